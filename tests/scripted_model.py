@@ -148,7 +148,9 @@ async def scripted_workers(script, files=None):
 @asynccontextmanager
 async def frontend(settings, *, keys=OPEN, spans=None):
     config = RouterConfig(**settings)
-    router = await (Router.connect(config, spans=spans) if spans else connected(config, random.SystemRandom()))
+    router = await (
+        Router.connect(config, keys=keys, spans=spans) if spans else connected(config, random.SystemRandom(), keys)
+    )
     ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False)
     address = f"127.0.0.1:{await ingress.start()}"
     transport = httpx.ASGITransport(http_app(router, keys, ignore_unknown_fields=config.unknown_fields == "warn"))

@@ -19,7 +19,7 @@ from paceline.drafters.selection import default_drafter
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
-from paceline.router.tenants.auth import OPEN
+from paceline.router.tenants.auth import OPEN, Keys
 from paceline.runtime import trust
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import Connect
@@ -64,9 +64,9 @@ async def small_cluster(
         yield http, client
 
 
-async def connected(config: RouterConfig, rng: random.Random) -> Router:
+async def connected(config: RouterConfig, rng: random.Random, keys: Keys = OPEN) -> Router:
     """Return a router once all its workers are up."""
-    router = await Router.connect(config, rng=rng, timeout_s=TIMEOUT_S)
+    router = await Router.connect(config, keys=keys, rng=rng, timeout_s=TIMEOUT_S)
 
     async def all_up() -> bool:
         return all(worker.up for worker in router.snapshot().workers)

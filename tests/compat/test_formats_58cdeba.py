@@ -11,8 +11,8 @@ from paceline.audit.chain import list_log_files
 from paceline.audit.reading import find_responses
 from paceline.audit.verification import verify
 from paceline.registry.kube import connected
+from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.stores import SqliteCounters
 from paceline.routing.classifier import read_classifier
 from paceline.training.capture import completions
 from paceline.training.capture.conversations import read_conversations

@@ -196,8 +196,16 @@ def route_and_budget_lines(counters: Any) -> Iterator[str]:
             if routes["unavailable_models"]:
                 yield printable(f"  no verifier is up for {', '.join(routes['unavailable_models'])}")
     match counters:
+        case {"stats": {"unavailable_budget_stores": stores, "budgets": {"refusing": True}}}:
+            yield f"budgets: cannot save usage to {' or '.join(stores)}, so tenants with budgets are REFUSED"
         case {"stats": {"unavailable_budget_stores": [_, *_] as stores}}:
             yield f"budgets: cannot save usage to {' or '.join(stores)}, so a budget may be exceeded"
+    match counters:
+        case {"stats": {"budgets": {"warning": warning, "corrupt_files": paths}}}:
+            if warning:
+                yield printable(warning)
+            for path in paths:
+                yield printable(f"budgets: a corrupt file was set aside, so some usage may be lost: {path}")
 
 
 def guardrail_lines(counters: Any) -> Iterator[str]:

@@ -155,7 +155,20 @@ class RouterConfig(ServiceConfig):
     """Local folder in which a machine's routers keep the usage of tenants with budgets. Machines share it through
     `registry.redis`, or else `affinity_redis`. Defaults to one for each keys file under `$PACELINE_HOME/budgets`."""
     budget_timeout_s: float = Field(1.0, gt=0)
-    """Maximum wait for the state folder or Redis. After it, a request proceeds on the usage that this router knows."""
+    """Maximum wait for the state folder or Redis. After it, `budget_on_store_error` applies."""
+    budget_on_store_error: Literal["allow", "refuse"] = "allow"
+    """While Redis is unavailable, or the state folder if there is no Redis, requests of tenants with budgets proceed on
+    the usage that this router knows (`allow`) or get a retryable 503 (`refuse`)."""
+    budget_namespace: str = ""
+    """Name under which budget usage is kept in Redis. Clusters that have the same one share their budgets. Defaults to
+    the variable PACELINE_BUDGET_NAMESPACE, which the Helm chart sets for each release, or else to `registry.name`."""
+    shared_rate_limits: bool = False
+    """Count each API key's rate limits across all routers, through `registry.redis`, or else `affinity_redis`."""
+    rate_limit_timeout_s: float = Field(0.2, gt=0)
+    """With `shared_rate_limits`: maximum wait for Redis. After it, each router counts alone until Redis responds."""
+    previous_cluster_token_file: str = ""
+    """File with the cluster token that is being replaced, to carry over the guardrail state and routes that it signed
+    in Redis. It authenticates no calls."""
 
     @model_validator(mode="before")
     @classmethod

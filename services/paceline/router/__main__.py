@@ -41,7 +41,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         for number in process.handled_signals(signal.SIGTERM, signal.SIGINT):
             signal.signal(number, _raise_stopped)
-        config = check_config(load(RouterConfig, options.config, options.overrides))
+        config = load(RouterConfig, options.config, options.overrides)
+        check_config(config, lambda warning: command.log_line("router", process.WARNING + warning))
         return _serve(config, parent_holds_ports=options.ports_held)
     except PacelineError as error:
         command.log_line("router", str(error))

@@ -19,7 +19,7 @@ from paceline.guardrails.state import SavedRules, state_keys
 from paceline.rounds.counters import GuardrailStatus
 from paceline.rounds.steering import Scope, Steering
 from paceline.router.shared_state import local_folder, redis_url
-from paceline.router.state_stores import FolderStore, RedisStore, Store
+from paceline.router.state_stores import FolderStore, Store, redis_stores
 from paceline.router.webhook import post_alert, webhook_client
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -80,9 +80,10 @@ class GuardrailMonitor:
         self._loaded_at = 0.0  # when the rules in force were read from a file, by any replica; 0 if there are none
         self._refusal = ""  # why the file is invalid
         self._webhook = ""
-        self._redis = RedisStore(config, "guardrails") if redis_url(config) else None
-        self._stores: list[Store] = [_folder_store(config), *filter(None, [self._redis])]
-        self._stored_keys: dict[str, set[str]] = {}  # by store: the entries to delete once they leave the rules
+        shared = redis_stores(config, "guardrails")
+        self._redis = shared[0] if shared else None
+        self._stores: list[Store] = [_folder_store(config), *shared]
+        self._stored_keys: dict[Store, set[str]] = {}  # the entries to delete once they leave the rules
         self._available = dict.fromkeys((store.name for store in self._stores), False)
         self._sessions: dict[str, _Session] = {}
         self._alerts: asyncio.Queue[tuple[GuardrailDecision, float]] = asyncio.Queue(MAX_QUEUED_ALERTS)
@@ -238,7 +239,7 @@ class GuardrailMonitor:
         saved = _parse_saved(stored)
         stored.pop(RULES_KEY, None)
         # The first exchange also finds the entries that were edited out of the file while no router was running.
-        known = self._stored_keys.setdefault(store.name, state_keys(saved.book) if saved else set())
+        known = self._stored_keys.setdefault(store, state_keys(saved.book) if saved else set())
         if saved is not None and self._refusal:
             self._webhook = self._webhook or saved.book.webhook
             if saved.time > self._loaded_at and saved.book.label != self.guardrails.label:

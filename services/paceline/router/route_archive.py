@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from paceline.config.base import VersionedConfig
 from paceline.config.router import RouterConfig
-from paceline.router.shared_state import local_folder, redis_url
-from paceline.router.state_stores import FolderStore, RedisStore, Store
+from paceline.router.shared_state import local_folder
+from paceline.router.state_stores import FolderStore, Store, redis_stores
 from paceline.routing.classifier import LinearClassifier
 from paceline.routing.loading import Routes, load_routes
 from paceline.routing.schema import RouteBook
@@ -38,8 +38,9 @@ class RouteArchive:
 
     def __init__(self, config: RouterConfig) -> None:
         folder = local_folder(config, "routes", configured=config.routes_state_folder, source_file=config.routes_file)
-        self._redis = RedisStore(config, "routes", budget_s=TIMEOUT_S) if redis_url(config) else None
-        self._stores: list[Store] = [FolderStore(folder, "routes"), *filter(None, [self._redis])]
+        shared = redis_stores(config, "routes", budget_s=TIMEOUT_S)
+        self._redis = shared[0] if shared else None
+        self._stores: list[Store] = [FolderStore(folder, "routes"), *shared]
         self._saved: _SavedRoutes | None = None  # the routes in force
 
     async def start(self) -> None:

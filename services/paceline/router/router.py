@@ -36,8 +36,8 @@ from paceline.router.resolve import engine_options, resolve, resolve_model, text
 from paceline.router.route_table import RouteTable
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
-from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.stores import open_stores
+from paceline.router.tenants.auth import OPEN, Keys
+from paceline.router.tenants.storage import TenantStorage
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
@@ -85,6 +85,7 @@ class Router:
     """Serves requests with the configured workers, as a ``Backend``. Create it with ``connect``, on one event loop.
 
     Args:
+        keys: those of the frontends, whose budgets and rate limits the router keeps.
         clock: monotonic seconds.
         rng: source of seeds and ids; by default the operating system's.
         texts: tokenises long texts. The caller closes a pool it passes in; by default the router owns one.
@@ -96,6 +97,7 @@ class Router:
         self,
         config: RouterConfig,
         *,
+        keys: Keys = OPEN,
         clock: Callable[[], float] = time.monotonic,
         rng: random.Random | None = None,
         spans: RouterSpans | None = None,
@@ -114,7 +116,8 @@ class Router:
         policy = _round_policy(config)
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
         self._routes = RouteTable(config, self._workers) if config.routes_file else None
-        self._budgets = BudgetLedger(open_stores(config))
+        self._storage = TenantStorage(config, keys)
+        self._budgets = self._storage.ledger
         self._on_request = on_request
         self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
@@ -163,6 +166,7 @@ class Router:
         await self._driver.wait_until(lambda: sum(map(workers.num_up, Side)) == self._driver.num_links, SETTLE_S)
         if self._monitors.auditor is not None:
             await self._monitors.auditor.writer.open()
+        await self._storage.start()
         await self._monitors.start()  # last, so that retries while no verifier is up do not repeat its alerts
 
     async def close(self, grace_s: float = 0.0) -> None:
@@ -181,7 +185,7 @@ class Router:
             await self._affinity.aclose()
         if self._routes is not None:
             await self._routes.close()
-        await self._budgets.close()
+        await self._storage.close()
         await self._monitors.close()
         if self._owns_texts:
             self._texts.close()
@@ -316,11 +320,11 @@ class Router:
         names = ("messages", "messages_per_token", "sessions_per_message", "router_share")
         audit = {} if self._monitors.auditor is None else {"audit_failure": self._monitors.auditor.writer.failure}
         affinity = [replace(self._affinity.state(), name="affinity")] if self._affinity else []
-        redis = [asdict(state) for state in (*self._driver.redis_states(), *affinity)]
+        redis = [asdict(state) for state in (*self._driver.redis_states(), *affinity, *self._storage.redis_states())]
         stats = asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
         if self._routes is not None:
             stats["routes"] = self._routes.status()
-        return stats | {"unavailable_budget_stores": sorted(self._budgets.unavailable_stores)}
+        return stats | self._storage.stats()
 
     def snapshot(self) -> RouterStats:
         return RouterStats(

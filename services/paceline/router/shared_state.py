@@ -8,10 +8,17 @@ from pathlib import Path
 
 from paceline.config.router import RouterConfig
 from paceline.engine.loader.resolver import cache_root
+from paceline.runtime.trust import Trust, read_token
 
 
 def redis_url(config: RouterConfig) -> str:
     return config.registry.redis or config.affinity_redis
+
+
+def cluster_trusts(config: RouterConfig) -> list[Trust]:
+    """Return the credentials under which state is kept in Redis: the current ones, then any previous token."""
+    previous = read_token(config.previous_cluster_token_file, "previous_cluster_token_file")
+    return [Trust.of(config), *([Trust(previous)] if previous else [])]
 
 
 def local_folder(config: RouterConfig, feature: str, *, configured: str, source_file: str) -> Path:

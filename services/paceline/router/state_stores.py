@@ -14,7 +14,7 @@ from typing import Literal, Protocol
 
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
-from paceline.router.shared_state import redis_url
+from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
 
@@ -89,18 +89,26 @@ class FolderStore:
         return self._folder / f"{key}.json"
 
 
+def redis_stores(config: RouterConfig, feature: Feature, *, budget_s: float = BUDGET_S) -> list[RedisStore]:
+    """Return the current token's store and any previous token's, which share a client; none without Redis."""
+    if not redis_url(config):
+        return []
+    client = RedisClient(redis_url(config), budget_s=budget_s, max_pause_s=MAX_PAUSE_S, purpose=feature)
+    return [RedisStore(client, trust, config.registry.name, feature) for trust in cluster_trusts(config)]
+
+
 class RedisStore:
     """One hash per cluster and feature. Entries steer traffic, so they are signed with the cluster token."""
 
     name = "redis"
     private = False
 
-    def __init__(self, config: RouterConfig, feature: Feature, *, budget_s: float = BUDGET_S) -> None:
-        self.client = RedisClient(redis_url(config), budget_s=budget_s, max_pause_s=MAX_PAUSE_S, purpose=feature)
+    def __init__(self, client: RedisClient, trust: Trust, cluster_name: str, feature: Feature) -> None:
+        self.client = client
         self._feature = feature
-        self._trust = Trust.of(config)
+        self._trust = trust
         # Clusters that have different tokens stay apart even if both have the default name.
-        cluster = self._trust.signature(f"{feature} {config.registry.name}".encode())[:16]
+        cluster = trust.signature(f"{feature} {cluster_name}".encode())[:16]
         self._hash = f"paceline-{feature}:".encode() + cluster
         self._warn = RateLimitedLogger(log)
 

@@ -13,7 +13,7 @@ from paceline.cli.status import guardrail_lines
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import describe_refusal, read_rules
 from paceline.router.serve.assembly import check_config
-from paceline.router.state_stores import RedisStore
+from paceline.router.state_stores import redis_stores
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
@@ -154,7 +154,7 @@ async def test_a_refusal_does_not_quote_the_webhook(rules, tmp_path, write):
 
 async def test_redis_entries_need_a_signature_and_one_replica_sends_each_alert():
     async with redis_server() as redis, redis_client(redis.url) as client:
-        store = RedisStore(RouterConfig(affinity_redis=redis.url), "guardrails")
+        (store,) = redis_stores(RouterConfig(affinity_redis=redis.url), "guardrails")
         await store.client.start()
         await until(lambda: store.write({"good": b"{}"}, ()))
         (key,) = await run_command(client, "KEYS", "*")

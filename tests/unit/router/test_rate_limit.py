@@ -69,12 +69,19 @@ async def test_grpc_enforces_and_reports_the_limit() -> None:
     assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-def test_reloading_keeps_the_usage_of_unchanged_keys(tmp_path: Path) -> None:
-    path, entry = tmp_path / "keys", "{}: {{tenant: a, tokens_per_minute: {}}}\n".format
-    path.write_text(entry("first-key", 1) + entry("second-key", 1))
-    before = auth._load(config := RouterConfig(api_keys_file=str(path)))
-    for caller in before.values():
-        caller.rate.charge(10**6)
-    path.write_text(entry("first-key", 1) + entry("second-key", 5))
-    after = auth._reload(config, before).values()
-    assert [caller.rate.headers()["x-ratelimit-remaining-tokens"] for caller in after] == ["0", "5"]
+async def test_reloading_keeps_usage_and_the_charges_of_running_requests(tmp_path: Path) -> None:
+    path = tmp_path / "keys"
+    path.write_text("first-key: {tenant: a, tokens_per_minute: 1}")
+    loaded = auth.load_keys(config := RouterConfig(api_keys_file=str(path)))
+    running = loaded.caller("first-key").rate
+    now = running.clock()
+    running.clock = lambda: now
+    running.charge(30)
+    path.write_text("first-key: {tenant: a, tokens_per_minute: 100, tokens_per_day: 5}")
+    await loaded.reload(config)
+    running.charge(20)
+    assert loaded.caller("first-key").rate.headers()["x-ratelimit-remaining-tokens"] == "50"
+    assert loaded.tenants_with_budgets == {"a"}
+    path.write_text("first-key: {tenant: a, tokens_per_minute: 2}")
+    await loaded.reload(config)
+    assert running.headers()["x-ratelimit-reset-tokens"] == "60s"

@@ -6,8 +6,9 @@ from datetime import datetime
 
 import pytest
 from paceline.config.router import RouterConfig
+from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
-from paceline.router.tenants.budgets.stores import RedisCounters, SqliteCounters
+from paceline.router.tenants.budgets.redis_store import redis_stores
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget
 from paceline_client import AsyncClient, OverloadedError
@@ -92,7 +93,7 @@ async def test_budgets_reset_at_midnight_utc_and_the_latest_reset_is_reported(tm
 async def test_a_router_restores_what_redis_lost_including_the_usage_of_a_dead_router():
     async with redis_server() as server, redis_client(server.url) as client:
         config = RouterConfig(affinity_redis=server.url, budget_timeout_s=PATIENCE_S)
-        dead, survivor, new = (BudgetLedger([RedisCounters(config)], lambda: at("2027-01-01T12:00")) for _ in range(3))
+        dead, survivor, new = (BudgetLedger(redis_stores(config), lambda: at("2027-01-01T12:00")) for _ in range(3))
         dead.charge("acme", tokens=10, responses=1)
         await dead.sync("acme")
         await dead.close()

@@ -43,7 +43,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         """Write responses instead of yielding them, so that cancelling the call closes the generator at once."""
         try:
             headers = merge_headers(context.invocation_metadata() or ())
-            request = self._parse_request(message, headers, context)
+            request = await self._parse_request(message, headers, context)
             rounds_per_message = _rounds_per_message(headers)
             async with (
                 writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
@@ -67,9 +67,11 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             await abort(context, error)
             raise  # abort always raises
 
-    def _parse_request(self, message: generation.GenerateRequest, headers: dict[str, str], context: Context) -> Request:
+    async def _parse_request(
+        self, message: generation.GenerateRequest, headers: dict[str, str], context: Context
+    ) -> Request:
         caller = self._keys.authenticate(headers)
-        caller.rate.admit()
+        await caller.rate.acquire()
         context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:

@@ -155,7 +155,7 @@ class _Api:
             return endpoint.error_response(error, {})
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
-            caller.rate.admit()
+            await caller.rate.acquire()
             body = self._drop_unknown_fields(await self._read_body(request), endpoint.fields)
             parsed = self._limit_logprobs(endpoint.parse(body))
         except ClientDisconnect:

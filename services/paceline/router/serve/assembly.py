@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import logging
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
 from paceline.audit.writer import prepare
@@ -14,20 +16,24 @@ from paceline.router.metrics import RouterMetrics
 from paceline.router.route_table import check_routes
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
+from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys
+from paceline.router.tenants.storage import durability_warning
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import host_of
-from paceline.runtime.trust import Trust, metrics_token
+from paceline.runtime.trust import metrics_token
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest
 
+log = logging.getLogger(__name__)
+
 _GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
 
 
-def check_config(config: RouterConfig) -> RouterConfig:
+def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning) -> RouterConfig:
     """Run every check that is possible before start-up and return the configuration. Raises InvalidRequest."""
     registry = config.registry
     if not (config.verifiers or registry.redis or registry.selector):
@@ -37,14 +43,18 @@ def check_config(config: RouterConfig) -> RouterConfig:
         raise InvalidRequest("registry", expected="redis or selector", got="both")
     if registry.redis:
         Address.parse(registry.redis, "registry.redis")
+    if config.shared_rate_limits and not redis_url(config):
+        hint = "set registry.redis or affinity_redis"
+        raise InvalidRequest("shared_rate_limits", expected="false, as the router has no Redis", got=True, hint=hint)
     if config.audit.folder:
         prepare(config.audit)
     check_guardrails(config)
     check_routes(config)
-    load_keys(config)
+    if load_keys(config).tenants_with_budgets and (warning := durability_warning(config)):
+        warn(warning)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")
-    trust = Trust.of(config)
+    trust = cluster_trusts(config)[0]
     for address in (*config.verifiers, *config.drafts):
         trust.require("a worker", host_of(address))
     return config
@@ -52,19 +62,25 @@ def check_config(config: RouterConfig) -> RouterConfig:
 
 def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_folder: Path | None = None) -> Replica:
     """Create an unstarted replica with its telemetry. All replicas on the same ports share ``metrics_folder``."""
+    keys = load_keys(config)
     tracing = setup(config.telemetry, "router", uuid.uuid4().hex)
     spans = OtelRouterSpans(tracing)
     metrics = RouterMetrics(MetricRegistry(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:
         if metrics is None:
-            return await Router.connect(config, spans=spans, texts=texts)
+            return await Router.connect(config, keys=keys, spans=spans, texts=texts)
         return metrics.watch(
             await Router.connect(
-                config, spans=spans, texts=texts, on_round=metrics.round_ended, on_request=metrics.request_ended
+                config,
+                keys=keys,
+                spans=spans,
+                texts=texts,
+                on_round=metrics.round_ended,
+                on_request=metrics.request_ended,
             )
         )
 
     gc.freeze()  # Ray's modules are permanent, and scanning them would stall every request
     gc.set_threshold(_GC_THRESHOLD)
-    return Replica(config, grpc_port, http_port, connect, metrics, on_stop=tracing.shutdown)
+    return Replica(config, grpc_port, http_port, connect, metrics, keys=keys, on_stop=tracing.shutdown)

@@ -12,7 +12,7 @@ from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
-from paceline.router.tenants.auth import AllowedHosts, load_keys
+from paceline.router.tenants.auth import AllowedHosts, Keys, load_keys
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import NO_PAGES
 from paceline.runtime.http.server import HttpServer
@@ -51,13 +51,14 @@ class Replica:
         connect: Connect,
         metrics: RouterMetrics | None = None,
         *,
+        keys: Keys | None = None,
         on_stop: Callable[[], object] = lambda: None,
     ) -> None:
         self._config = config
         self._on_stop = on_stop
         self._certificates = Certificates.of(config.ingress_tls, "ingress_tls")
         self._health_servers = health_servers(config.grpc_host, config.health_port)
-        keys = self._keys = load_keys(config)
+        keys = self._keys = keys or load_keys(config)
         self._texts = TextPool()
         self._backend = LazyBackend(lambda: connect(config, self._texts))
         self._grpc = grpc_ingress(

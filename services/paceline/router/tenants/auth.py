@@ -25,7 +25,7 @@ import logging
 import re
 import stat
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import Field, ValidationError
@@ -37,7 +37,7 @@ from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
 from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
-from paceline.router.tenants.rate_limit import RateLimit
+from paceline.router.tenants.rate_limit import RateLimit, RateStore
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
@@ -76,6 +76,8 @@ class Keys:
 
     def __init__(self, callers: Mapping[str, Caller] | None) -> None:
         self._callers = callers  # keyed by digest, so that lookup time reveals nothing about a key
+        self.tenants_with_budgets = _tenants_with_budgets(callers or {})
+        self.rate_store: RateStore | None = None
 
     def authenticate(self, headers: Mapping[str, str]) -> Caller:
         """Identify the caller, or raise Unauthenticated. If no key is required, the header is not even parsed."""
@@ -86,10 +88,18 @@ class Keys:
             return ANONYMOUS
         if not key:
             raise Unauthenticated("an API key is required: send 'authorization: Bearer KEY'")
-        caller = self._callers.get(_digest(key))
+        caller = self._callers.get(digest := _digest(key))
         if caller is None:
             raise Unauthenticated("the API key is not known")
+        caller.rate.share(self.rate_store, digest)
         return caller
+
+    async def reload(self, config: RouterConfig) -> None:
+        """Read the keys file again. Raises InvalidRequest."""
+        self._callers, changed = await asyncio.to_thread(_reload, config, self._callers or {})
+        for rate, limits in changed:  # here, because the buckets belong to the event loop
+            rate.set_limits(limits.requests_per_minute, limits.tokens_per_minute)
+        self.tenants_with_budgets = await asyncio.to_thread(_tenants_with_budgets, self._callers)
 
     async def watch_file(self, config: RouterConfig, interval_s: float = RELOAD_INTERVAL_S) -> None:
         """Reload the keys file whenever it changes, until cancelled. An invalid file is logged and ignored."""
@@ -98,10 +108,14 @@ class Keys:
             if (signature := file_signature(config.api_keys_file)) != last_signature:
                 last_signature = signature
                 try:
-                    self._callers = await asyncio.to_thread(_reload, config, self._callers or {})
+                    await self.reload(config)
                 except InvalidRequest as error:
                     log.error("invalid API keys file, keeping the previous keys: %s", error)
             await asyncio.sleep(interval_s)
+
+
+def _tenants_with_budgets(callers: Mapping[str, Caller]) -> frozenset[str]:
+    return frozenset(caller.tenant for caller in callers.values() if caller.quota.budgets)
 
 
 OPEN = Keys(None)
@@ -152,9 +166,17 @@ def _digest(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
 
 
-def _reload(config: RouterConfig, previous: Mapping[str, Caller]) -> dict[str, Caller]:
-    """Unchanged entries keep their rate limit usage."""
-    return {key: previous[key] if previous.get(key) == caller else caller for key, caller in _load(config).items()}
+def _reload(
+    config: RouterConfig, previous: Mapping[str, Caller]
+) -> tuple[dict[str, Caller], list[tuple[RateLimit, RateLimit]]]:
+    """Known keys keep their RateLimit, which running requests charge. Also pair the outdated ones with new limits."""
+    callers, changed = _load(config), []
+    for digest in callers.keys() & previous.keys():
+        caller, rate = callers[digest], previous[digest].rate
+        callers[digest] = replace(caller, rate=rate)
+        if rate != caller.rate:
+            changed.append((rate, caller.rate))
+    return callers, changed
 
 
 def _load(config: RouterConfig) -> dict[str, Caller]:

@@ -1,15 +1,17 @@
 """Per-key limits on requests and tokens per minute: two token buckets, each holding one minute's allowance.
 
 A request's cost is known only afterwards, so it is admitted while any tokens remain. Its prompt is charged once it is
-tokenised and its output when it ends, and a debt must be waited off. Each router replica counts separately.
+tokenised and its output when it ends, and a debt must be waited off. Each router replica counts separately,
+unless it has a ``RateStore`` that responds.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
 
 from paceline.types.errors import Overloaded
 
@@ -19,11 +21,31 @@ HEADERS = tuple(
 )
 
 
+class Charge(NamedTuple):
+    unit: str
+    limit: int
+    amount: float
+    known: float  # the earlier usage, for a store that does not have the bucket
+
+
+class RateStore(Protocol):
+    """Buckets that routers share, by the digest of their API key."""
+
+    async def add(self, digest: str, charges: Sequence[Charge]) -> list[float] | None:
+        """Return each bucket's usage after its charge, or None if the store is unavailable."""
+
+    def sync_soon(self, digest: str, rate: RateLimit) -> None:
+        """Call ``rate.sync`` in the background."""
+
+
 @dataclass(slots=True)
 class _Bucket:
     limit: int  # per minute
     used: float = 0.0
     updated_at: float = -math.inf
+    unsent: float = 0.0  # charged here, and not yet sent to the store
+    in_flight: float = 0.0  # sent, and not yet confirmed
+    undelivered: float = 0.0  # sent during an outage; repeated unless it has been waited off
 
     def refill(self, now: float) -> float:
         """Bring the bucket up to date and return the remaining allowance."""
@@ -43,29 +65,94 @@ class RateLimit:
     tokens_per_minute: int | None = None
     clock: Callable[[], float] = field(default=time.monotonic, compare=False)
     _buckets: dict[str, _Bucket] = field(init=False, compare=False)
+    _store: RateStore | None = field(default=None, init=False, compare=False)
+    _digest: str = field(default="", init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
-        limits = {"requests": self.requests_per_minute, "tokens": self.tokens_per_minute}
-        self._buckets = {unit: _Bucket(limit) for unit, limit in limits.items() if limit}
+        self._buckets = {}
+        self.set_limits(self.requests_per_minute, self.tokens_per_minute)
+
+    def set_limits(self, requests_per_minute: int | None, tokens_per_minute: int | None) -> None:
+        """Change the limits and keep the usage."""
+        self.requests_per_minute, self.tokens_per_minute = requests_per_minute, tokens_per_minute
+        for unit, limit in (("requests", requests_per_minute), ("tokens", tokens_per_minute)):
+            if limit:
+                bucket = self._buckets.setdefault(unit, _Bucket(limit))
+                bucket.refill(self.clock())
+                if limit < bucket.limit:  # what was within the old limit must not become a long debt
+                    bucket.used = min(bucket.used, limit * max(1.0, bucket.used / bucket.limit))
+                bucket.limit = limit
+            else:
+                self._buckets.pop(unit, None)
+
+    def share(self, store: RateStore | None, digest: str) -> None:
+        self._store, self._digest = store, digest
 
     async def acquire(self) -> None:
-        """Count a client's request, or raise Overloaded."""
+        """As ``admit``, but with the usage on all routers. A key that is known to be over its limit costs no I/O."""
         self.admit()
+        if usage := await self.sync():
+            try:
+                self._raise_if_empty({unit: used - (unit == "requests") for unit, used in usage.items()})
+            except Overloaded:
+                self._count(-1, "requests")
+                await self.sync()
+                raise
 
     def admit(self) -> None:
         """Count a request, or raise Overloaded without counting it if the key has to wait."""
         now = self.clock()
-        waits = ((bucket.seconds_until(1, now), unit) for unit, bucket in self._buckets.items())
-        wait_s, unit = max(waits, default=(0.0, ""))
-        if wait_s:
-            message = f"this API key has reached its rate limit of {self._buckets[unit].limit} {unit} per minute"
-            raise Overloaded(message, retry_after_s=math.ceil(1e3 * wait_s) / 1e3)
-        self.charge(1, "requests")
+        self._raise_if_empty({unit: bucket.limit - bucket.refill(now) for unit, bucket in self._buckets.items()})
+        self._count(1, "requests")
 
     def charge(self, amount: int, unit: str = "tokens") -> None:
+        """A negative amount is a refund."""
+        self._count(amount, unit)
+        if self._store is not None and unit in self._buckets:
+            self._store.sync_soon(self._digest, self)
+
+    async def sync(self) -> dict[str, float]:
+        """Send the charges to the store. Adopt and return its usage by unit, which is empty if there is no reply."""
+        if self._store is None or not self._buckets:
+            return {}
+        buckets, charges = dict(self._buckets), []
+        for unit, bucket in buckets.items():
+            bucket.refill(self.clock())
+            amount = bucket.unsent + min(bucket.undelivered, max(0.0, bucket.used - bucket.unsent))
+            bucket.unsent = bucket.undelivered = 0.0
+            bucket.in_flight += amount
+            charges.append(Charge(unit, bucket.limit, amount, max(0.0, bucket.used - bucket.in_flight)))
+        try:
+            totals = await self._store.add(self._digest, charges)
+        finally:
+            for charge in charges:
+                buckets[charge.unit].in_flight -= charge.amount
+        if totals is None:
+            for charge in charges:
+                buckets[charge.unit].undelivered += charge.amount
+            return {}
+        usage = dict(zip(buckets, totals, strict=True))
+        for unit, bucket in buckets.items():
+            # Requests beyond the limit were refused, and their routers are about to refund them.
+            used = min(usage[unit], bucket.limit) if unit == "requests" else usage[unit]
+            bucket.used, bucket.updated_at = used + bucket.unsent, self.clock()
+        return usage
+
+    def _count(self, amount: int, unit: str) -> None:
         if (bucket := self._buckets.get(unit)) is not None:
             bucket.refill(self.clock())
-            bucket.used += amount
+            bucket.used = max(0.0, bucket.used + amount)
+            bucket.unsent += amount
+
+    def _raise_if_empty(self, usage: dict[str, float]) -> None:
+        waits = (
+            ((usage.get(unit, 0.0) + 1 - bucket.limit) * MINUTE_S / bucket.limit, unit)
+            for unit, bucket in self._buckets.items()
+        )
+        wait_s, unit = max(waits, default=(0.0, ""))
+        if wait_s > 0:
+            message = f"this API key has reached its rate limit of {self._buckets[unit].limit} {unit} per minute"
+            raise Overloaded(message, retry_after_s=math.ceil(1e3 * wait_s) / 1e3)
 
     def headers(self) -> dict[str, str]:
         """Return OpenAI's rate limit headers, which its clients and gateways read, for the limits that are set."""

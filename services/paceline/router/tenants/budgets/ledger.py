@@ -10,17 +10,19 @@ import asyncio
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
 from paceline.router.tenants.budgets.stores import Account, Counters, CounterStore
-from paceline.types.errors import BudgetExceeded
+from paceline.types.errors import BudgetExceeded, Unavailable
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Budget
 
 FLUSH_INTERVAL_S = 1.0  # bounds the usage that a crash loses
-REFRESH_EVERY = 60  # flushes; idle tenants are then exchanged too, which restores a store that lost them
+REFRESH_INTERVAL_S = 60.0
+BATCH_TENANTS = 32  # in one exchange, which requests may have to wait for
 CLOSE_TIMEOUT_S = 3.0
 _DAY_S = 86_400
 _ADJECTIVES = {"day": "daily", "month": "monthly"}
@@ -42,24 +44,44 @@ def _periods_of_day(midnight: float) -> Mapping[str, tuple[str, float]]:
 
 
 class BudgetLedger:
-    """Belongs to one event loop. ``clock`` returns Unix time."""
+    """Belongs to one event loop.
 
-    def __init__(self, stores: Sequence[CounterStore], clock: Callable[[], float] = time.time) -> None:
+    Args:
+        clock: returns Unix time.
+        tenants: returns those with a budget. Their usage is held even while they are idle, to restore a store from.
+        required_store: the name of a store without which requests are refused.
+    """
+
+    def __init__(
+        self,
+        stores: Sequence[CounterStore],
+        clock: Callable[[], float] = time.time,
+        *,
+        tenants: Callable[[], Collection[str]] = tuple,
+        required_store: str = "",
+    ) -> None:
         self._stores = stores
+        self._tenants = tenants
+        self._required_store = required_store
         self._clock = clock
         self._id = uuid.uuid4().hex[:12]
         self._counters: defaultdict[Account, dict[str, int]] = defaultdict(dict)  # of all routers
         self._unsaved: set[str] = set()  # tenants
-        self._flusher: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._closed = False
         self.unavailable_stores: set[str] = set()  # those whose last exchange failed
 
+    def start(self) -> None:
+        self._tasks = [asyncio.create_task(loop) for loop in (self._flush_periodically(), self._refresh_periodically())]
+
     async def check(self, tenant: str, budgets: Sequence[Budget]) -> None:
-        """Raise BudgetExceeded if one of the budgets is used up."""
+        """Raise BudgetExceeded if one of the budgets is used up, or Unavailable if the required store is down."""
         if budgets:
             self.raise_if_spent(tenant, budgets)  # usage only grows, so a refusal needs no I/O
-            await self.sync(tenant)
+            failed = await self.sync(tenant)
             self.raise_if_spent(tenant, budgets)
+            if self._required_store in failed:
+                raise Unavailable("this tenant's budget cannot be checked, because its store is unavailable")
 
     def remaining(self, tenant: str, budget: Budget) -> int:
         """Return what is left of a budget, as far as this router knows. It is negative after an excess."""
@@ -90,28 +112,41 @@ class BudgetLedger:
                 counters[name] = counters.get(name, 0) + amount
         self._unsaved.add(tenant)
 
-    async def sync(self, tenant: str) -> None:
-        """Save this router's usage of the tenant, and read that of the others."""
+    async def sync(self, *tenants: str) -> set[str]:
+        """Save this router's usage of the tenants, and read that of the others. Return the names of failed stores."""
         if self._closed:
-            return
-        self._flusher = self._flusher or asyncio.create_task(self._flush_periodically())
-        accounts = self._accounts(tenant)
-        # Only what is known to be saved is marked so, because the caller can be cancelled.
-        own = self._own_counters(accounts) if tenant in self._unsaved else {account: {} for account in accounts}
+            return set()
+        unsaved = {tenant: self._own_counters(tenant) for tenant in tenants if tenant in self._unsaved}
+        own = {
+            account: unsaved.get(tenant, {}).get(account, {})
+            for tenant in tenants
+            for account in self._accounts(tenant)
+        }
         stored = await asyncio.gather(*(self._exchange(store, own) for store in self._stores))
-        if own == self._own_counters(accounts) and None not in stored:
-            self._unsaved.discard(tenant)
+        if None not in stored:  # only what is known to be saved is marked so, because the caller can be cancelled
+            self._unsaved -= {tenant for tenant, sent in unsaved.items() if sent == self._own_counters(tenant)}
+        failed = set()
         for store, held in zip(self._stores, stored, strict=True):
-            if held is not None and (missing := self._missing_from(held)):
-                await self._exchange(store, missing)
+            if held is None or ((missing := self._missing_from(held)) and not await self._exchange(store, missing)):
+                failed.add(store.name)
+        self.unavailable_stores = failed
+        return failed
+
+    async def refresh(self) -> None:
+        """Exchange every tenant's usage, which restores what a store has lost. Unsaved usage goes first."""
+        periods = {period for period, _ in current_periods(self._clock()).values()}
+        for account in [account for account in self._counters if account.period not in periods]:
+            del self._counters[account]
+        known = {*self._tenants(), *(account.tenant for account in self._counters)}
+        await self._sync_in_batches([*self._unsaved, *(known - self._unsaved)])
 
     async def close(self) -> None:
-        if self._flusher is not None:
-            self._flusher.cancel()
-            await asyncio.gather(self._flusher, return_exceptions=True)
-            flush = asyncio.create_task(self._flush(self._unsaved))
-            await asyncio.wait([flush], timeout=CLOSE_TIMEOUT_S)
-            flush.cancel()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._counters:  # this router may hold the last copy of them
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.refresh(), CLOSE_TIMEOUT_S)
         self._closed = True
         for store in self._stores:
             await store.close()
@@ -119,10 +154,10 @@ class BudgetLedger:
     def _accounts(self, tenant: str) -> list[Account]:
         return [Account(tenant, period) for period, _ in current_periods(self._clock()).values()]
 
-    def _own_counters(self, accounts: Sequence[Account]) -> Counters:
+    def _own_counters(self, tenant: str) -> Counters:
         return {
             account: {name: value for name, value in self._counters[account].items() if name.endswith(self._id)}
-            for account in accounts
+            for account in self._accounts(tenant)
         }
 
     def _missing_from(self, held: Counters) -> Counters:
@@ -135,25 +170,21 @@ class BudgetLedger:
 
     async def _exchange(self, store: CounterStore, counters: Counters) -> Counters | None:
         held = await store.exchange(counters, self._clock())
-        if held is None:
-            self.unavailable_stores.add(store.name)
-            return None
-        self.unavailable_stores.discard(store.name)
-        for account, values in held.items():
+        for account, values in (held or {}).items():
             known = self._counters[account]
             known.update({name: value for name, value in values.items() if value > known.get(name, 0)})
         return held
 
-    async def _flush(self, tenants: set[str]) -> None:
-        for tenant in list(tenants):
-            await self.sync(tenant)
+    async def _sync_in_batches(self, tenants: Sequence[str]) -> None:
+        for start in range(0, len(tenants), BATCH_TENANTS):
+            await self.sync(*tenants[start : start + BATCH_TENANTS])
 
     async def _flush_periodically(self) -> None:
         while True:
-            for _ in range(REFRESH_EVERY):
-                await asyncio.sleep(FLUSH_INTERVAL_S)
-                await self._flush(self._unsaved)
-            periods = {period for period, _ in current_periods(self._clock()).values()}
-            for account in [account for account in self._counters if account.period not in periods]:
-                del self._counters[account]
-            await self._flush({account.tenant for account in self._counters})
+            await asyncio.sleep(FLUSH_INTERVAL_S)
+            await self._sync_in_batches(list(self._unsaved))
+
+    async def _refresh_periodically(self) -> None:
+        while True:
+            await self.refresh()
+            await asyncio.sleep(REFRESH_INTERVAL_S)

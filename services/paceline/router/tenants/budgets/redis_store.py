@@ -1,0 +1,60 @@
+"""Usage counters in Redis: one sorted set per account, because ZADD GT is an atomic maximum."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from paceline.config.router import RouterConfig
+from paceline.redis_client.client import Command, RedisClient
+from paceline.router.shared_state import cluster_trusts, redis_url
+from paceline.router.tenants.budgets.stores import RETENTION_S, Counters, is_counter
+
+NAMESPACE_VARIABLE = "PACELINE_BUDGET_NAMESPACE"
+
+
+def redis_stores(config: RouterConfig) -> list[RedisCounters]:
+    """Return a store for each key prefix. The ledger copies between them, as between any stores.
+
+    Release 0.2.0 derived its prefix from the cluster token. Using that one too carries its usage over, and lets its
+    routers see ours during an upgrade and after a rollback.
+    """
+    client = RedisClient(redis_url(config), budget_s=config.budget_timeout_s, purpose="budgets")
+    name = config.registry.name
+    namespace = config.budget_namespace or os.environ.get(NAMESPACE_VARIABLE) or name
+    by_token = [trust.signature(f"budgets {name}".encode())[:16] for trust in cluster_trusts(config)]
+    return [RedisCounters(client, b"paceline-budgets:" + part) for part in (os.fsencode(namespace), *by_token)]
+
+
+class RedisCounters:
+    name = "redis"
+
+    def __init__(self, client: RedisClient, prefix: bytes) -> None:
+        self._client = client
+        self._prefix = prefix
+
+    async def exchange(self, counters: Counters, now: float) -> Counters | None:
+        await self._client.start()
+        keys = {account: self._prefix + f":{account.tenant}:{account.period}".encode() for account in counters}
+        commands: list[Command] = []
+        for account, values in counters.items():
+            if values:
+                scores = (part for name, value in values.items() for part in (value, name))
+                commands += [("ZADD", keys[account], "GT", *scores), ("EXPIRE", keys[account], RETENTION_S)]
+        replies = await self._client.execute([*commands, *(("ZRANGE", k, 0, -1, "WITHSCORES") for k in keys.values())])
+        if None in replies:
+            return None
+        try:
+            return {account: _parse(reply) for account, reply in zip(keys, replies[len(commands) :], strict=True)}
+        except (ValueError, OverflowError):  # not written by a router
+            return None
+
+    async def close(self) -> None:
+        await self._client.close()
+
+
+def _parse(reply: list[Any]) -> dict[str, int]:
+    """RESP3 replies with pairs, and RESP2 with a flat list."""
+    flat = [part for item in reply for part in ((item,) if isinstance(item, bytes) else item)]
+    pairs = ((os.fsdecode(name), int(float(value))) for name, value in zip(flat[::2], flat[1::2], strict=True))
+    return {name: value for name, value in pairs if is_counter(name, value)}

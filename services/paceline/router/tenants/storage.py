@@ -1,0 +1,74 @@
+"""Opens the stores of a router's budgets and rate limits, and reports what they cannot keep."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from paceline.config.router import RouterConfig
+from paceline.router.shared_state import local_folder, redis_url
+from paceline.router.tenants.auth import Keys
+from paceline.router.tenants.budgets.file_store import SqliteCounters
+from paceline.router.tenants.budgets.ledger import BudgetLedger
+from paceline.router.tenants.budgets.redis_store import redis_stores
+from paceline.router.tenants.budgets.stores import CounterStore
+from paceline.router.tenants.shared_rates import SharedRates
+from paceline.runtime.mounts import MOUNT_TABLE, mount_of
+from paceline.types.workers import CacheTier
+
+
+def durability_warning(config: RouterConfig, mount_table: Path = MOUNT_TABLE) -> str:
+    """Return why budget usage would not outlive this router's container or a reboot, or an empty string."""
+    folder, url = _budget_folder(config), redis_url(config)
+    place = mount_of(folder, mount_table).temporary_place
+    # A server on a Unix socket, such as that of `paceline up`, is taken to end with the router.
+    if not place or (url and not url.startswith("unix:")):
+        return ""
+    return (
+        f"budgets will reset when this router is replaced, and other machines count separately: {folder} is {place}; "
+        "use an external Redis (in the Helm chart, redis.mode) or put budget_state_folder on a persistent volume"
+    )
+
+
+def _budget_folder(config: RouterConfig) -> Path:
+    return local_folder(config, "budgets", configured=config.budget_state_folder, source_file=config.api_keys_file)
+
+
+class TenantStorage:
+    """Creates no file or connection unless a tenant has a budget or rate limits are shared."""
+
+    def __init__(self, config: RouterConfig, keys: Keys, mount_table: Path = MOUNT_TABLE) -> None:
+        folder = _budget_folder(config)
+        # On a local disk, containers share one file although their host names differ.
+        host = "" if mount_of(folder, mount_table).is_local else socket.gethostname()
+        self._keys = keys
+        self._file = SqliteCounters(folder, config.budget_timeout_s, host)
+        self._warning = durability_warning(config, mount_table)
+        self._rates = SharedRates(config) if config.shared_rate_limits else None
+        stores: list[CounterStore] = [self._file, *(redis_stores(config) if redis_url(config) else ())]
+        self._required = stores[-1].name if config.budget_on_store_error == "refuse" else ""
+        self.ledger = BudgetLedger(stores, tenants=lambda: keys.tenants_with_budgets, required_store=self._required)
+
+    async def start(self) -> None:
+        self.ledger.start()
+        if self._rates is not None:
+            await self._rates.start()
+            self._keys.rate_store = self._rates
+
+    async def close(self) -> None:
+        await self.ledger.close()
+        if self._rates is not None:
+            await self._rates.close()
+
+    def redis_states(self) -> list[CacheTier]:
+        return [replace(self._rates.client.state(), name="rate limits")] if self._rates else []
+
+    def stats(self) -> dict[str, Any]:
+        budgets = {
+            "warning": self._warning if self._keys.tenants_with_budgets else "",
+            "refusing": self._required in self.ledger.unavailable_stores,
+            "corrupt_files": self._file.corrupt_files,
+        }
+        return {"unavailable_budget_stores": sorted(self.ledger.unavailable_stores), "budgets": budgets}
