@@ -1,4 +1,6 @@
-"""Tenant shares when the offered load is four times the router's capacity.
+"""Whether one tenant can harm another, by the number of its requests or by their size.
+
+Case overload: tenant shares when the offered load is four times the router's capacity.
 
 An in-process router with 32 concurrency slots serves a fake target whose steps take a fixed time per row. Its capacity
 is the throughput with one closed-loop client per slot, measured before and after. A modest tenant requests less than
@@ -11,6 +13,14 @@ Bars:
   - The modest tenant queues no longer than it did alone plus the duration of one of its responses.
   - Every rejection takes at most 5 ms of router CPU time, and 99 % take at most 5 ms of wall-clock time.
   - Goodput is at least 0.9 of the capacity.
+
+Case largest: `paceline up --model fake:step_ms=8` with default settings and two API keys. A light tenant streams one
+short response after another, first alone. Then, for each kind of request, a heavy tenant sends the largest valid one
+back to back; one that is unfinished at the end of its phase is cancelled. --against also measures another checkout.
+
+Bars, for each kind:
+  - No request is refused or fails.
+  - The light tenant's 99th-percentile gap between tokens is at most 3 times that when alone.
 """
 
 from __future__ import annotations
@@ -34,10 +44,14 @@ from paceline.types.requests import Committed, Completed, Quota, Request, Sampli
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
+from bench.lib.checkout import THIS, add_against_option, checkouts_to_compare
 from bench.lib.harness import OFF, cluster
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
+from bench.serving import fairness_largest
+from bench.serving.fairness_requests import KINDS
 
+CASES = ("overload", "largest")
 MAX_SESSIONS = 32
 MAX_WAITING = 64
 ROW_MS = 8.0
@@ -221,8 +235,25 @@ def main() -> int:
         default=SampleSize(OVERLOAD_S, quick=OVERLOAD_S * QUICK_TIME_SCALE),
         help="measured duration of the overload (default: %(default)s)",
     )
+    add = options.add_argument
+    add("--cases", nargs="+", choices=CASES, default=CASES, help="cases to run (default: all)")
+    add("--kinds", nargs="+", choices=KINDS, default=list(KINDS), help="kinds of large request (default: all)")
+    add(
+        "--kind-seconds",
+        type=float,
+        default=SampleSize(fairness_largest.PHASE_S, quick=fairness_largest.PHASE_S / 2),
+        help="duration for each kind (default: %(default)s)",
+    )
+    add_against_option(options)
     with benchmark_run(options) as arguments:
-        met = asyncio.run(measure(arguments.seconds, QUICK_TIME_SCALE if arguments.quick else 1.0))
+        met = True
+        if "overload" in arguments.cases:
+            print("case overload")
+            met &= asyncio.run(measure(arguments.seconds, QUICK_TIME_SCALE if arguments.quick else 1.0))
+        if "largest" in arguments.cases:
+            for name, checkout in checkouts_to_compare(arguments.against).items():
+                print(f"case largest, {name} checkout")
+                met &= fairness_largest.measure(checkout, arguments.kinds, arguments.kind_seconds) or name != THIS
     return 0 if met or not arguments.check else 1
 
 
