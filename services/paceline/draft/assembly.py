@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import NAME as AUTO
@@ -32,6 +33,9 @@ from paceline.types.workers import CacheTier, ComputeResources
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
+if TYPE_CHECKING:
+    from paceline.engine.grammar import Grammars
+
 FALLBACK = "lookup"  # `auto` without its model; routers may select it, requests may not
 
 
@@ -44,6 +48,7 @@ class OfferedDrafter:
     redis_state: Callable[[], CacheTier] | None = None
     resources: ComputeResources | None = None  # this and the next: of a draft model
     used_kv_tokens: Callable[[], int] = lambda: 0
+    grammars: Grammars | None = None  # if its drafts follow grammars
 
     @property
     def has_engine(self) -> bool:
@@ -97,6 +102,10 @@ def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: st
 
 def background_tasks_of(offered: list[OfferedDrafter]) -> list[Runner]:
     return [entry.background_task for entry in offered if entry.background_task is not None]
+
+
+def compilers_of(offered: list[OfferedDrafter]) -> dict[str, Grammars]:
+    return {name: entry.grammars for entry in offered if entry.grammars for name in _served_names(entry.drafter)}
 
 
 def redis_state_of(offered: list[OfferedDrafter]) -> Callable[[], CacheTier] | None:
@@ -205,12 +214,14 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         vocabulary=wire.to_vocabulary(text.vocabulary_digest(files)),
         eos_token_ids=eos,
     )
+    grammars = make_grammars(files, eos=eos, vocab_size=vocab_size).prepare()
     return OfferedDrafter(
-        create(loaded.engine, grammars=make_grammars(files, eos=eos, vocab_size=vocab_size)),
+        create(loaded.engine, grammars=grammars),
         model,
         info.kv_tokens,
         resources=info.resources,
         used_kv_tokens=lambda: loaded.engine.num_used_kv_tokens,
+        grammars=grammars,
     )
 
 
@@ -265,7 +276,7 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
         tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
         vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
     )
-    return OfferedDrafter(drafter, model, settings.context_tokens)
+    return OfferedDrafter(drafter, model, settings.context_tokens, grammars=loaded.grammars.prepare())
 
 
 _FACTORIES: dict[str, Callable[[DraftConfig, Progress], OfferedDrafter]] = {

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import uuid
+from contextlib import closing
 from functools import partial
 
 from paceline.config.draft import DraftConfig
-from paceline.draft.assembly import assemble, background_tasks_of, describe, redis_state_of
+from paceline.draft.assembly import assemble, background_tasks_of, compilers_of, describe, redis_state_of
+from paceline.draft.grammars import DraftGrammars
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
@@ -30,6 +32,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
     with loading():
         offered = await thread.run(partial(assemble, config, progress))
     incarnation = uuid.uuid4().hex
+    grammars = DraftGrammars(compilers_of(offered), max_sessions=config.max_sessions)
     worker = DraftWorker(
         [entry.drafter for entry in offered],
         default_drafter(config),
@@ -40,6 +43,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         session_ttl_s=config.session_ttl_s,
         max_ahead_outcomes=config.max_ahead_outcomes,
         feature_wait_s=config.hidden.wait_ms / 1e3,
+        compile_grammar=grammars.compile,
     )
     tracing = setup(config.telemetry, "draft", incarnation)
     metrics = None
@@ -56,13 +60,14 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
     )
     trust = load_worker_trust(config)
     server = create_worker_server(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
-    return await serve_until_stopped(
-        "draft",
-        config,
-        server,
-        service,
-        model_id=worker.model_id(""),
-        shut_down=tracing.shutdown,
-        pages={} if metrics is None else {"/metrics": metrics.text},
-        announce=partial(announce, config, trust, Side.DRAFT),
-    )
+    with closing(grammars):
+        return await serve_until_stopped(
+            "draft",
+            config,
+            server,
+            service,
+            model_id=worker.model_id(""),
+            shut_down=tracing.shutdown,
+            pages={} if metrics is None else {"/metrics": metrics.text},
+            announce=partial(announce, config, trust, Side.DRAFT),
+        )

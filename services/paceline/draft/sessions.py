@@ -103,6 +103,11 @@ class LeasedSession:
         """The number of tokens that the target may still commit."""
         return self.session.prompt_len + self.session.sampling.max_tokens - self.num_tokens
 
+    @property
+    def can_draft(self) -> bool:
+        grammar = self.session.grammar
+        return not self.failed and (grammar is None or grammar.state.done())
+
     def opened_by(self, opening: SessionOpen) -> bool:
         """Whether ``opening`` repeats the call that created this session."""
         same = replace(opening, tokens=()) == self._opening

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
-from paceline.drafters.interface import AheadRequest, Drafter, SharedDrafter
+from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
@@ -38,6 +38,7 @@ class DraftWorker:
         session_ttl_s: a session idle for this long is released.
         max_ahead_outcomes: upper bound on the verdicts per round that are drafted ahead for.
         feature_wait_s: the longest a task waits for features in flight.
+        compile_grammar: starts compiling a new session's grammar. The session gets no drafts until that is done.
 
     Raises:
         InvalidRequest: the default is not offered, or two drafters share a name.
@@ -55,6 +56,7 @@ class DraftWorker:
         session_ttl_s: float = 300.0,
         max_ahead_outcomes: int = 16,
         feature_wait_s: float = WAIT_S,
+        compile_grammar: Callable[[DraftSession], CompiledGrammar | None] = lambda _: None,
     ) -> None:
         self._lanes = {drafter.name: Lane(drafter, feature_wait_s) for drafter in drafters}
         self._extra_names: dict[str, tuple[str, str]] = {}  # extra name -> (lane name, model id)
@@ -70,6 +72,7 @@ class DraftWorker:
         self.max_queue = max_queue
         self.max_draft_tokens = max_draft_tokens
         self._max_ahead_outcomes = max_ahead_outcomes
+        self._compile_grammar = compile_grammar
         self._ttl_s = session_ttl_s
         self._sessions: dict[str, LeasedSession] = {}
         self.intake = FeatureIntake(incarnation)
@@ -119,7 +122,9 @@ class DraftWorker:
             self._drop(opening.session_id)
         elif len(self._sessions) >= self.max_sessions:
             raise Overloaded(f"{self.max_sessions} sessions are open", retry_after_s=RETRY_AFTER_S)
-        leased = self._sessions[opening.session_id] = LeasedSession(opening, name, now)
+        leased = LeasedSession(opening, name, now)
+        leased.session.grammar = self._compile_grammar(leased.session)
+        self._sessions[opening.session_id] = leased
         lane.changes[opening.session_id] = leased.session
 
     def release(self, session_id: str, lease_epoch: int, *, append_from: int = 0, appended: Sequence[int] = ()) -> bool:
@@ -176,7 +181,7 @@ class DraftWorker:
                 self.on_candidate_used(lane.drafter, pending, proposal)
             result = leased.finish_round(DraftResult(fence, proposal))
             return None if task.used_candidate else result
-        if max_tokens <= 0 or leased.failed or self._num_queued() >= self.max_queue or lane.behind_prefill(task):
+        if max_tokens <= 0 or not leased.can_draft or self._num_queued() >= self.max_queue or lane.behind_prefill(task):
             return leased.finish_round(DraftResult(fence, empty_proposal(lane.drafter)))
         leased.pending = lane.queue[fence.session_id] = pending
         return None
@@ -334,6 +339,8 @@ class DraftWorker:
 
     def _drop(self, session_id: str) -> None:
         leased = self._sessions.pop(session_id)
+        if (grammar := leased.session.grammar) is not None:
+            grammar.state.cancel()
         self.intake.release(self._lane(leased.session.drafter).remove(session_id))
 
     def _finish(

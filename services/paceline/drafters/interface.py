@@ -8,12 +8,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from paceline.rounds.pricing import FREE, Prices
 from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution, VerifierLoad
 from paceline.types.params import SamplingParams
+
+if TYPE_CHECKING:  # lookup-only workers do not load torch
+    from paceline.sampling.logits_processors import GrammarState
+
+
+@dataclass(frozen=True, slots=True)
+class CompiledGrammar:
+    """The state of a session's grammar after its first ``num_tokens`` tokens, which another thread computes."""
+
+    state: Future[GrammarState]
+    num_tokens: int
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +49,7 @@ class DraftSession:
     tokenizer: str = ""  # fingerprint of the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects
     defer_prefill: bool = False  # see SessionOpen
+    grammar: CompiledGrammar | None = None  # until the drafter takes it; without one, the drafter compiles its own
 
     def one_hot(self, draft: Sequence[int]) -> tuple[SparseDistribution, ...]:
         """Return the distributions of a deterministic draft. Only rejection mode needs them."""

@@ -57,6 +57,11 @@ class DraftProcessors:
         if grammar is None or self._grammars is None:
             return None
         try:
-            return self._grammars.state(grammar, tokens[session.prompt_len :])
+            if (compiled := session.grammar) is None:
+                return self._grammars.state(grammar, tokens[session.prompt_len :])
+            state = compiled.state.result()  # a failure is kept, so that it is not repeated in every round
         except InvalidRequest:
             return None
+        session.grammar = None
+        state.commit(tokens[compiled.num_tokens :])
+        return state

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import takewhile
@@ -225,11 +226,10 @@ class MatcherState:
 
 
 class Grammars:
-    """Compiles grammars for one model's tokenizer. Not thread-safe.
+    """Compiles grammars for one model's tokenizer. Several threads may compile at once.
 
     Each session compiles its own matcher: copies would share lexer states and their limit, so one request could affect
-    another's output. Ordinary grammars compile in about a millisecond. The tokenizer is parsed on first use, which
-    takes a third of a second for 50,000 tokens.
+    another's output. Ordinary grammars compile in about a millisecond.
 
     Args:
         tokenizer: The content of tokenizer.json.
@@ -244,6 +244,15 @@ class Grammars:
         self._limits = limits.to_llguidance()
         self._tokenizer: LLTokenizer | None = None
 
+    def prepare(self) -> Grammars:
+        """Parse the tokenizer now instead of on first use, when it would stall every request.
+
+        That holds the GIL for a third of a second per 50,000 tokens. ``state`` reports an unusable tokenizer.
+        """
+        with suppress(Unsupported):
+            self._tokenizer = self._read_tokenizer("grammar")
+        return self
+
     def state(self, grammar: Grammar, committed: Sequence[int] = ()) -> MatcherState:
         """Compile a grammar and advance it past the committed tokens. Slow, as it also computes the first mask.
 
@@ -252,7 +261,7 @@ class Grammars:
                 violate it.
             Unsupported: This model's tokenizer cannot be used with grammars.
         """
-        tokenizer = self._tokenizer = self._tokenizer or self._read_tokenizer(grammar)
+        tokenizer = self._tokenizer = self._tokenizer or self._read_tokenizer(_field(grammar))
         try:
             source = _SOURCES[grammar.kind](grammar.source)
         except ValueError as error:
@@ -283,15 +292,15 @@ class Grammars:
         message = LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(source), self._tokenizer, limits=self._limits)
         return _shorten(_LARK_CONTEXT.sub("", message))
 
-    def _read_tokenizer(self, grammar: Grammar) -> LLTokenizer:
+    def _read_tokenizer(self, field: str) -> LLTokenizer:
         if not self._eos:
-            raise Unsupported(_field(grammar), got="a grammar", hint="this model has no EOS token")
+            raise Unsupported(field, got="a grammar", hint="this model has no EOS token")
         try:
             with panics_as_errors():
                 return LLTokenizer(self._tokenizer_json.decode(), eos_token=list(self._eos))
         except (ValueError, RuntimeError) as error:
             hint = f"this model's tokenizer cannot be used with grammars: {_shorten(str(error))}"
-            raise Unsupported(_field(grammar), got="a grammar", hint=hint) from error
+            raise Unsupported(field, got="a grammar", hint=hint) from error
 
 
 def make_grammars(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:

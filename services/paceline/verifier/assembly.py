@@ -175,7 +175,7 @@ def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Prog
 
 def build_grammar_compiler(loaded: LoadedTarget) -> Grammars:
     info = loaded.engine.info
-    return make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
+    return make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size).prepare()
 
 
 def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierDescription:

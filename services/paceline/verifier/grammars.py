@@ -11,9 +11,10 @@ from paceline.sampling.logits_processors import GrammarState
 from paceline.types.errors import InvalidRequest, Overloaded, Unsupported
 from paceline.types.messages import SessionOpen
 from paceline.types.params import Grammar
+from paceline.types.requests import MAX_CHOICES
 
 COMPILE_TIMEOUT_S = 5.0  # half of the router's timeout for Open
-MAX_WAITING = 64
+MAX_WAITING = 2 * MAX_CHOICES  # each choice of a request compiles its own matcher
 
 
 class Compiler(Protocol):

@@ -24,7 +24,7 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import BackendChoice
-from paceline.engine.grammar import make_grammars
+from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.model_files import GENERATION
 from paceline.engine.loader.resolver import LocalModel
@@ -38,6 +38,7 @@ class LoadedDrafter:
     drafter: ContextDrafter
     tokenizer_files: dict[str, bytes]  # of the target
     backend: str  # for logs
+    grammars: Grammars
 
 
 def read_projector(folder: Path) -> Projector:
@@ -92,7 +93,7 @@ def load_drafter(
     )
     processors = DraftProcessors(vocab_size=vocab_size, eos=eos, grammars=grammars)
     description = str(choice) if kernels or choice.fallback else "torch (no kernels for the drafter's dimensions)"
-    return LoadedDrafter(ContextDrafter(served, processors), files, description)
+    return LoadedDrafter(ContextDrafter(served, processors), files, description, grammars)
 
 
 def _shapes(config: HiddenConfig | EagleConfig) -> dict[str, list[int]]:
