@@ -7,9 +7,9 @@ import json
 import re
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib import metadata
 from typing import Any
 
@@ -22,7 +22,7 @@ from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Event, Request, Started
 
-MAX_REJECTIONS_PER_MINUTE = 600  # rejected requests cost the sender nothing, so only this many are recorded
+MAX_REJECTIONS_PER_MINUTE = 600  # recorded per tenant; a rejected request costs its sender nothing
 _UNWRITABLE = "the audit log cannot be written at the moment"
 
 
@@ -62,6 +62,22 @@ class _Session:
     dropped: bool = False  # a record was dropped, which makes the later ones unreadable
 
 
+@dataclass(slots=True)
+class _Allowance:
+    """What one tenant's rejected requests may add to the log."""
+
+    rejections: RateLimit = field(default_factory=lambda: RateLimit(MAX_REJECTIONS_PER_MINUTE))
+    notices: RateLimit = field(default_factory=lambda: RateLimit(1))  # that rejections are being omitted
+
+
+def _admits(limit: RateLimit) -> bool:
+    try:
+        limit.admit()
+    except Overloaded:
+        return False
+    return True
+
+
 class Auditor:
     """``versions`` returns the current config and guardrail versions. If ``blocking``, unaudited output is an error."""
 
@@ -71,7 +87,7 @@ class Auditor:
         self._versions = versions
         self._blocking = blocking
         self._sessions: dict[str, _Session] = {}
-        self._rejections = RateLimit(MAX_REJECTIONS_PER_MINUTE)
+        self._allowances = defaultdict[str, _Allowance](_Allowance)  # bounded by the tenants in the keys file
 
     @property
     def refusal(self) -> str:
@@ -121,10 +137,15 @@ class Auditor:
             if not session.dropped:
                 self.writer.append([session.records.end(now)])
         elif not fact.session_id and not self.writer.full:
-            with suppress(Overloaded):
-                self._rejections.admit()
-                records = SessionRecords(replace(fact, session_id=f"none-{secrets.token_hex(8)}"))
-                self.writer.append([records.request(now, self._versions()), records.end(now)])
+            self._record_rejection(fact, now)
+
+    def _record_rejection(self, fact: RequestFact, now: float) -> None:
+        allowance = self._allowances[fact.request.tenant]
+        if _admits(allowance.rejections):
+            records = SessionRecords(replace(fact, session_id=f"none-{secrets.token_hex(8)}"))
+            self.writer.append([records.request(now, self._versions()), records.end(now)])
+        elif _admits(allowance.notices):  # not a gap record, with which any tenant could make verification fail
+            self.writer.append([{"kind": "rejections_omitted", "time": now, "tenant": fact.request.tenant}])
 
     def record_decision(self, decision: GuardrailDecision) -> None:
         self.writer.append([{"kind": "decision", "time": time.time(), **asdict(decision)}])

@@ -19,11 +19,12 @@ from paceline.audit.retention import DAY_S, clean_up
 from paceline.audit.verification import verify
 from paceline.audit.writer import MAX_PENDING, AuditWriter
 from paceline.config.router import AuditConfig
-from paceline.router.audit import Auditor
+from paceline.router.audit import MAX_REJECTIONS_PER_MINUTE, Auditor
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
 from paceline.types.facts import RequestFact
 from paceline.types.messages import NO_TRACE
 from paceline.types.params import SamplingParams
+from paceline.types.requests import Request
 
 from tests.unit.telemetry.telemetry_kit import completed, fact
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
@@ -141,6 +142,18 @@ def auditor_with_session(writer: AuditWriter, *, blocking: bool = False) -> Audi
     auditor.session_started(RequestFact(session_id="s", sampling=SamplingParams()), None)
     auditor.round_ended(ROUND)
     return auditor
+
+
+async def test_a_tenants_rejections_do_not_crowd_out_anothers(tmp_path: Path) -> None:
+    auditor = Auditor(writer_of(tmp_path, Disk(), on_write_error="block"), dict, blocking=True)
+    for tenant in ["greedy"] * 2 * MAX_REJECTIONS_PER_MINUTE + ["other"]:
+        auditor.request_ended(RequestFact(request=Request(tenant=tenant), outcome=Unavailable("refused")))
+    assert await auditor.writer.written(auditor.writer.appended, FOREVER_S)
+    lines = [line for path in list_log_files(tmp_path).values() for line in path.read_bytes().splitlines()]
+    await auditor.writer.close()
+    assert sum(b'"other"' in line for line in lines) == 1
+    assert sum(b'"rejections_omitted"' in line and b'"greedy"' in line for line in lines) == 1
+    assert findings(tmp_path) == []
 
 
 async def test_block_policy_holds_tokens_until_a_full_disk_has_space(tmp_path: Path) -> None:
