@@ -13,9 +13,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
 from functools import lru_cache, partial
+from itertools import accumulate, pairwise
 from typing import Any
 
 from paceline.runtime.shares import FairExecutor
@@ -62,17 +63,29 @@ class TextPool:
         """
         if texts.characters <= INLINE_CHARACTERS:
             return self._encode(int(self._clock()), codec, texts, context_length)
-        work = lambda process: process.encode(codec, texts, context_length)  # noqa: E731
-        prompt, words, prediction = await self._run_shared(tenant, (codec, texts, context_length), work)
-        return EncodedTexts(tuple(prompt), tuple(map(tuple, words)), tuple(prediction))
+        lengths, tokens = await self._encode_in_process(codec, texts, context_length, tenant)
+        bounds = pairwise(accumulate(lengths, initial=0))
+        prompt, *words, prediction = (tuple(tokens[start:end]) for start, end in bounds)
+        return EncodedTexts(prompt, tuple(words), prediction)
+
+    async def tokenize(self, codec: TextCodec, texts: RequestTexts, max_tokens: int, tenant: str) -> Sequence[int]:
+        """Return all tokens of ``encode`` in one buffer, because there may be too many to make an object of each."""
+        return (await self._encode_in_process(codec, texts, max_tokens, tenant))[1]
 
     async def json_within_limit(self, content: bytes, max_values: int, tenant: str = "") -> bool:
         """Return whether a JSON body has at most ``max_values`` values. Raises InvalidRequest for invalid JSON."""
-        return bool(
-            await self._run_shared(
-                tenant, object(), lambda process: process.call("json_within_limit", max_values, payloads=(content,))
-            )
+        fits, _ = await self._run_shared(
+            tenant, object(), lambda process: process.call("json_within_limit", max_values, payloads=(content,))
         )
+        return bool(fits)
+
+    async def _encode_in_process(
+        self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str
+    ) -> tuple[list[int], Sequence[int]]:
+        lengths, payload = await self._run_shared(
+            tenant, (codec, texts, context_length), lambda process: process.encode(codec, texts, context_length)
+        )
+        return lengths, memoryview(payload).cast("I")
 
     async def _run_shared(self, tenant: str, key: object, work: Callable[[_Process], Any]) -> Any:
         if (job := self._jobs.get((tenant, key))) is None:
@@ -97,7 +110,7 @@ class TextPool:
         timer.start()
         completed = False
         try:
-            result = work(process)
+            result, payload = work(process)
             completed = True
         except (EOFError, OSError) as error:
             if process.interrupted:
@@ -109,7 +122,7 @@ class TextPool:
                 self._idle.append(process)
             else:
                 self._discard(process)
-        return _unwrap(*result)
+        return _unwrap(*result), payload
 
     def _acquire(self) -> _Process:
         while self._idle:
@@ -167,12 +180,12 @@ class _Process:
         if codec not in self._codecs:
             self._codecs.append(codec)
             self.call("load_codec", len(self._codecs) - 1, list(codec.files), payloads=tuple(codec.files.values()))
-        return self.call("encode", self._codecs.index(codec), asdict(texts), context_length)
+        return self.call("encode", self._codecs.index(codec), texts, context_length)
 
     def call(self, job: str, *arguments: object, payloads: tuple[bytes, ...] = ()) -> Any:
-        for part in (json.dumps([job, arguments]).encode(), *payloads):
+        for part in (json.dumps([job, arguments], default=_fields).encode(), *payloads):
             self._connection.send_bytes(part)
-        return json.loads(self._connection.recv_bytes())
+        return json.loads(self._connection.recv_bytes()), self._connection.recv_bytes()
 
     def interrupt(self) -> None:
         """Kill the process from another thread, which unblocks any pending call."""
@@ -183,6 +196,11 @@ class _Process:
         self._process.kill()
         self._process.wait()
         self._connection.close()
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """Like ``asdict``, without its slow deep copy."""
+    return {field.name: getattr(value, field.name) for field in fields(value)}
 
 
 def _encode_at_second(_second: int, codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:

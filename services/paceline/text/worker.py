@@ -1,6 +1,7 @@
 """``python -m paceline.text.worker FD``: the ``TextPool`` subprocess, which runs jobs one at a time.
 
-A job is a JSON message followed by any binary payloads. The response is JSON.
+A job is a JSON message followed by any binary payloads. So is the response, which has one payload: any token
+ids, as there can be too many for the router to parse as JSON.
 """
 
 from __future__ import annotations
@@ -8,7 +9,9 @@ from __future__ import annotations
 import json
 import os
 import sys
+from array import array
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -28,18 +31,22 @@ class Jobs:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._codecs: dict[int, TextCodec] = {}
+        self.payload = b""  # of the next response
 
     def load_codec(self, codec_id: int, names: Sequence[str]) -> None:
         self._codecs[codec_id] = TextCodec({name: self._connection.recv_bytes() for name in names})
 
-    def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[Any]:
+    def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[int]:
+        """Return the lengths of the prompt, each word and the prediction. Their tokens are the payload."""
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
         markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
         restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
         request_texts = RequestTexts(**{**texts, **restored})
         encoded = encode(self._codecs[codec_id], request_texts, context_length)
-        return [encoded.prompt, encoded.words, encoded.prediction]
+        parts = (encoded.prompt, *encoded.words, encoded.prediction)
+        self.payload = array("I", chain(*parts)).tobytes()
+        return list(map(len, parts))
 
     def json_within_limit(self, max_values: int) -> bool:
         """Return whether the JSON payload has at most ``max_values`` values. Containers count extra."""
@@ -81,6 +88,8 @@ def main() -> None:
                 details = [error.field, error.expected, quoted(error.got), error.hint, error.code]
                 response = [False, [isinstance(error, Unsupported), *details]]
             connection.send_bytes(json.dumps(response).encode())
+            connection.send_bytes(jobs.payload)
+            jobs.payload = b""
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import gzip
 import json
 import weakref
 from typing import Any
@@ -11,8 +12,9 @@ from typing import Any
 import httpx
 import pytest
 from paceline.router.http.app import http_app
-from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
+from paceline.router.http.body import INFLATE_BYTES, MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
 from paceline.router.tenants.auth import OPEN
+from paceline.runtime.strict_json import MAX_DEPTH
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, Overloaded
 from starlette.requests import Request
@@ -116,29 +118,63 @@ async def test_body_with_too_many_values_is_rejected_before_parsing(prompt: Any,
     assert response.status_code == status
 
 
-async def test_incomplete_bodies_share_a_memory_budget() -> None:
+async def read_json(bodies: BodyReader, request: Request, tenant: str = "") -> dict[str, Any]:
+    async with bodies.read(request, tenant, 0, dict) as body:
+        return body
+
+
+async def test_each_tenant_has_a_share_of_the_memory_for_incomplete_bodies() -> None:
     bodies, on = BodyReader(None, max_buffered_bytes=3 * SMALL_BODY_BYTES), asyncio.Event()
 
-    def reading(size: int) -> asyncio.Future[Any]:
+    def reading(size: int, tenant: str = "greedy") -> asyncio.Future[Any]:
         """Read a body whose last part has not arrived yet."""
         pieces = [b'{"a": "' + b"a" * size, b'"}']
 
         async def receive() -> Any:
-            if len(pieces) == 1:
+            if len(pieces) == 1 and tenant == "greedy":
                 await on.wait()
             return {"type": "http.request", "body": pieces.pop(0), "more_body": bool(pieces)}
 
         headers = [(b"content-type", b"application/json")]
-        return asyncio.ensure_future(bodies.read_json(Request({"type": "http", "headers": headers}, receive), 0))
+        return asyncio.ensure_future(read_json(bodies, Request({"type": "http", "headers": headers}, receive), tenant))
 
     first = [reading(SMALL_BODY_BYTES + 1) for _ in range(2)]
     await asyncio.sleep(0)
     refused, small = reading(SMALL_BODY_BYTES + 1), reading(9)
     with pytest.raises(Overloaded):
         await bounded(refused)
+    assert "a" in await bounded(reading(SMALL_BODY_BYTES + 1, "other"))
     on.set()
-    for body in (*first, small, reading(2 * SMALL_BODY_BYTES)):
+    for body in (*first, small):
         assert "a" in await bounded(body)
+    assert "a" in await bounded(reading(2 * SMALL_BODY_BYTES))
+
+
+@pytest.mark.parametrize("size", [INFLATE_BYTES - 1, INFLATE_BYTES, INFLATE_BYTES + 1, MAX_BODY_BYTES])
+@pytest.mark.parametrize(("trailer", "status"), [(b"", 200), (b"x", 400)])
+async def test_gzip_is_decompressed_in_steps(size: int, trailer: bytes, status: int) -> None:
+    content = gzip.compress(b'{"prompt": "a"}'.rjust(size)) + trailer
+    headers = {"content-type": "application/json", "content-encoding": "gzip"}
+    async with app_client() as client:
+        assert (await client.post("/v1/completions", content=content, headers=headers)).status_code == status
+
+
+@pytest.mark.parametrize("stream", ["true", "false"])
+@pytest.mark.parametrize(
+    ("value", "status"),
+    [
+        *((number, 400) for number in ("1e999", "-1E+309", "9" * 400 + ".0", "9" * 5000)),
+        *((value, 200) for value in ("1e308", "1e-999", "9" * 4000, r'"\ud800"', r'{"\udfff": 1}')),
+        *(("[" * depth + "]" * depth, status) for depth, status in ((MAX_DEPTH - 2, 200), (MAX_DEPTH - 1, 400))),
+    ],
+    ids=lambda value: str(value)[:10],
+)
+async def test_whatever_is_accepted_can_be_echoed(value: str, status: int, stream: str) -> None:
+    content = f'{{"input": "a", "stream": {stream}, "metadata": {{"echoed": {value}}}}}'
+    async with app_client() as client:
+        response = await client.post("/v1/responses", content=content, headers={"content-type": "application/json"})
+    assert response.status_code == status
+    assert ('"echoed"' if status == 200 else "valid JSON") in response.text
 
 
 @pytest.mark.parametrize(
@@ -169,7 +205,7 @@ async def test_a_rejected_gzip_body_is_not_kept_in_memory(content: bytes) -> Non
     headers = [(b"content-type", b"application/json"), (b"content-encoding", b"gzip")]
     request = Request({"type": "http", "headers": headers}, receive)
     with pytest.raises(InvalidRequest, match="gzip"):
-        await BodyReader(None).read_json(request, 0)
+        await read_json(BodyReader(None), request)
     reference = weakref.ref(request)
     del request
     await until(lambda: gc.collect() >= 0 and reference() is None, "the request to be freed")  # its stream closes later

@@ -6,11 +6,12 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 from importlib import metadata
-from typing import Any
+from typing import Any, TypeVar
 
 from starlette.applications import Starlette
 from starlette.middleware.cors import CORSMiddleware
@@ -23,7 +24,6 @@ from paceline.router.backend import Backend
 from paceline.router.chat.messages import drop_unknown_message_fields
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
-from paceline.router.http.anthropic.request import parse_count_request
 from paceline.router.http.body import BodyReader
 from paceline.router.http.choices import expand_choices
 from paceline.router.http.completions import CompletionBuilder
@@ -44,6 +44,8 @@ from paceline.router.validation import (
 )
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
+from paceline.runtime.http.large_json import LargeJson, dump_pieces
+from paceline.runtime.offload import offload
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
@@ -51,6 +53,9 @@ from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unaut
 from paceline.types.requests import Model, Request
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+TokenizerRoute = Callable[[TokenizerEndpoints, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
@@ -93,12 +98,12 @@ def http_app(
         ("POST", "/v1/chat/completions", partial(api.generate, CHAT_COMPLETIONS)),
         ("POST", "/v1/responses", partial(api.generate, RESPONSES)),
         ("POST", "/v1/messages", partial(api.generate, ANTHROPIC)),
-        ("POST", "/v1/messages/count_tokens", api.count_tokens),
+        ("POST", "/v1/messages/count_tokens", partial(api.use_tokenizer, ANTHROPIC, api.count_tokens)),
         ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
         ("GET", "/v1/models/{model:path}", api.model),
-        ("POST", "/tokenize", api.tokenize),
-        ("POST", "/detokenize", api.detokenize),
+        ("POST", "/tokenize", partial(api.use_tokenizer, COMPLETIONS, TokenizerEndpoints.tokenize)),
+        ("POST", "/detokenize", partial(api.use_tokenizer, COMPLETIONS, TokenizerEndpoints.detokenize)),
         ("GET", "/tokenizer_info", api.tokenizer_info),
         ("GET", "/healthz", api.healthz),
         ("GET", "/readyz", api.readyz),
@@ -156,8 +161,8 @@ class _Api:
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
             await caller.rate.acquire()
-            body = self._drop_unknown_fields(await self._read_body(request), endpoint.fields)
-            parsed = self._limit_logprobs(endpoint.parse(body))
+            async with self._read_body(request, caller, partial(self._parse, endpoint)) as (body, requested):
+                parsed = self._limit_logprobs(requested)
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
@@ -185,16 +190,34 @@ class _Api:
             endpoint.request_id_headers,
         )
 
-    async def count_tokens(self, request: HttpRequest) -> ASGIApp:
+    async def use_tokenizer(self, api: Endpoint, route: TokenizerRoute, request: HttpRequest) -> ASGIApp:
+        """Serve a route that counts as a request but is charged no tokens. Errors have the format of ``api``."""
         try:
-            tokenizer = self._tokenizer(request)
-            body = self._drop_unknown_fields(await self._read_body(request), ANTHROPIC.fields)
-            return Json({"input_tokens": len(await tokenizer.chat_prompt(parse_count_request(body)))})
+            caller = self._authenticate(request)
         except PacelineError as error:
-            return ANTHROPIC.error_response(error, {})
+            return api.error_response(error, {})
+        try:
+            await caller.rate.acquire()
+            tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller)
+            async with self._read_body(request, caller, dict) as body:
+                pieces = await offload(caller.tenant, partial(dump_pieces, await route(tokenizer, body)))
+            return LargeJson(pieces, caller.rate.headers())
+        except PacelineError as error:
+            if isinstance(error, InvalidRequest):
+                self._backend.record_rejection(Request(request_id=uuid.uuid4().hex, tenant=caller.tenant), error)
+            return api.error_response(error, caller.rate.headers())
 
-    async def _read_body(self, request: HttpRequest) -> dict[str, Any]:
-        return await self._body_reader.read_json(request, longest_context(self._backend.models()))
+    async def count_tokens(self, tokenizer: TokenizerEndpoints, body: dict[str, Any]) -> dict[str, Any]:
+        return await tokenizer.count_tokens(self._drop_unknown_fields(body, ANTHROPIC.fields))
+
+    def _read_body(
+        self, request: HttpRequest, caller: Caller, parse: Callable[[dict[str, Any]], T]
+    ) -> AbstractAsyncContextManager[T]:
+        return self._body_reader.read(request, caller.tenant, longest_context(self._backend.models()), parse)
+
+    def _parse(self, endpoint: Endpoint, body: dict[str, Any]) -> tuple[dict[str, Any], ParsedRequest]:
+        known = self._drop_unknown_fields(body, endpoint.fields)
+        return known, endpoint.parse(known)
 
     def _drop_unknown_fields(self, body: dict[str, Any], known_fields: Set[str]) -> dict[str, Any]:
         """Remove and log unknown fields if the router is configured to. Otherwise the parser rejects them."""
@@ -228,14 +251,9 @@ class _Api:
         hint = "no embedding model is served; Paceline only generates text"
         raise InvalidRequest("path", expected="a generation endpoint", got="/v1/embeddings", hint=hint)
 
-    async def tokenize(self, request: HttpRequest) -> ASGIApp:
-        return Json(await self._tokenizer(request).tokenize(await self._read_body(request)))
-
-    async def detokenize(self, request: HttpRequest) -> ASGIApp:
-        return Json(await self._tokenizer(request).detokenize(await self._read_body(request)))
-
     async def tokenizer_info(self, request: HttpRequest) -> ASGIApp:
-        return Json(self._tokenizer(request).info(request.query_params.get("model", "")))
+        tokenizer = TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request))
+        return Json(tokenizer.info(request.query_params.get("model", "")))
 
     async def version(self, request: HttpRequest) -> ASGIApp:
         return Json({"version": metadata.version("paceline")})
@@ -299,10 +317,6 @@ class _Api:
 
     def _models(self, caller: Caller) -> Sequence[Model]:
         return self._backend.models(caller.tenant, caller.quota)
-
-    def _tokenizer(self, request: HttpRequest) -> TokenizerEndpoints:
-        """Authenticate the request, and return the endpoints for its caller."""
-        return TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request))
 
     def _model_card(self, model: Model) -> dict[str, object]:
         details = {

@@ -4,43 +4,54 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from typing import Any
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, TypeVar
 
 from starlette.requests import Request as HttpRequest
 
 from paceline.runtime.http.errors import BodyTooLarge
+from paceline.runtime.offload import offload
 from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.shares import RETRY_AFTER_S, Shares
 from paceline.runtime.strict_json import parse_json
 from paceline.text.pool import TextPool
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded
 
+T = TypeVar("T")
+
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 BODY_TIMEOUT_S = 30.0
-MAX_BUFFERED_BYTES = 256 << 20  # over all bodies being read; above it, only small bodies are accepted
-SMALL_BODY_BYTES = 64 << 10
+MAX_BUFFERED_BYTES = 256 << 20  # over all bodies being read or parsed, divided by ``Shares``
+SMALL_BODY_BYTES = 64 << 10  # bodies up to this size are always accepted
+INFLATE_BYTES = 256 << 10  # decompressed before yielding to the event loop
 MAX_JSON_VALUES = 2**16  # in addition to token ids; parsing a million empty lists takes half a second
 MAX_UNCHECKED_COMMAS = 2**14  # a body with no more commas has few values, so they need not be counted
 
 
 class BodyReader:
-    """Reads the request bodies of one frontend, which share a memory budget.
+    """Reads the request bodies of one frontend, whose tenants share a memory budget.
 
     Args:
-        text_pool: counts the values of large bodies off the event loop, before they are parsed on it. None skips this.
+        text_pool: counts the values of large bodies in another process, before this one parses them. None skips this.
     """
 
     def __init__(self, text_pool: TextPool | None, *, max_buffered_bytes: int = MAX_BUFFERED_BYTES) -> None:
         self._text_pool = text_pool
-        self._max_buffered_bytes = max_buffered_bytes
-        self._buffered_bytes = 0
+        self._memory = Shares(max_buffered_bytes)
 
-    async def read_json(self, request: HttpRequest, max_token_ids: int) -> dict[str, Any]:
-        """Return the request's JSON object, which may have ``MAX_JSON_VALUES + max_token_ids`` values.
+    @asynccontextmanager
+    async def read(
+        self, request: HttpRequest, tenant: str, max_token_ids: int, parse: Callable[[dict[str, Any]], T]
+    ) -> AsyncIterator[T]:
+        """Yield ``parse`` of the request's JSON object, which may have ``MAX_JSON_VALUES + max_token_ids`` values.
+
+        For a large body, ``parse`` runs in another thread. The body counts against the budget until the block ends.
 
         Raises:
             InvalidRequest: the body is not a JSON object, or is too large (BodyTooLarge).
             DeadlineExceeded: it arrives too slowly.
-            Overloaded: other bodies have used up the memory budget.
+            Overloaded: the tenant has used its share of the memory budget.
         """
         # Browsers let any web page POST form and text types to this host. JSON needs a CORS preflight.
         content_type = request.headers.get("content-type", "")
@@ -48,43 +59,66 @@ class BodyReader:
             raise InvalidRequest("content-type", expected="application/json", got=content_type)
         content = bytearray()
         try:
-            async with asyncio.timeout(BODY_TIMEOUT_S):
-                await self._read_into(request, content)
+            async with asyncio.timeout(BODY_TIMEOUT_S), aclosing(_chunks(request)) as chunks:
+                async for chunk in chunks:
+                    self._append(tenant, content, chunk)
         except TimeoutError:
             raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from None
         else:
-            return await self._parse(bytes(content), MAX_JSON_VALUES + max_token_ids)
+            await self._check_values(tenant, content, MAX_JSON_VALUES + max_token_ids)
+            yield await offload(tenant, lambda: parse(_json_object(content)), num_bytes=len(content))
         finally:
-            self._buffered_bytes -= len(content)
+            self._memory.release(tenant, _charged_bytes(len(content)))
 
-    async def _read_into(self, request: HttpRequest, content: bytearray) -> None:
-        length = request.headers.get("content-length", "0")
-        if length.isdecimal() and int(length) > MAX_BODY_BYTES:
-            raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got=f"{length[:20]} bytes")
-        encoding = request.headers.get("content-encoding", "").strip().lower()
-        if encoding not in ("", "identity", "gzip", "x-gzip"):
-            raise InvalidRequest("content-encoding", expected="gzip or no encoding", got=encoding)
-        gzip = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS) if encoding.endswith("gzip") else None
-        async for data in request.stream():
-            try:
-                # gzip can expand a thousandfold, so decompression stops one byte past the limit.
-                chunk = data if gzip is None else gzip.decompress(data, MAX_BODY_BYTES + 1 - len(content))
-            except zlib.error as error:
-                raise InvalidRequest("body", expected="gzip (see content-encoding)", got="invalid data") from error
-            content += chunk
-            self._buffered_bytes += len(chunk)
-            if len(content) > MAX_BODY_BYTES:
-                raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got="more")
-            if self._buffered_bytes > self._max_buffered_bytes and len(content) > SMALL_BODY_BYTES:
-                raise Overloaded("too many large request bodies are being read", retry_after_s=1)
-        if gzip is not None and (not gzip.eof or gzip.unused_data):
-            raise InvalidRequest("body", expected="one complete gzip stream", got="truncated or trailing data")
+    def _append(self, tenant: str, content: bytearray, chunk: bytes) -> None:
+        size = len(content) + len(chunk)
+        if size > MAX_BODY_BYTES:
+            raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got="more")
+        added = _charged_bytes(size) - _charged_bytes(len(content))
+        if added and not self._memory.take(tenant, added):
+            raise Overloaded("too many large request bodies are being read", retry_after_s=RETRY_AFTER_S)
+        content += chunk
 
-    async def _parse(self, content: bytes, max_values: int) -> dict[str, Any]:
+    async def _check_values(self, tenant: str, content: bytearray, max_values: int) -> None:
         pool = self._text_pool if content.count(b",") > MAX_UNCHECKED_COMMAS else None
-        if pool is not None and not await pool.json_within_limit(content, max_values):
+        if pool is not None and not await pool.json_within_limit(bytes(content), max_values, tenant):
             raise BodyTooLarge("body", expected=f"JSON of at most {max_values} values", got="more")
-        value = parse_json(content, "body")
-        if not isinstance(value, dict):
-            raise InvalidRequest("body", expected="a JSON object", got=value)
-        return value
+
+
+def _charged_bytes(size: int) -> int:
+    return size if size > SMALL_BODY_BYTES else 0
+
+
+async def _chunks(request: HttpRequest) -> AsyncGenerator[bytes, None]:
+    """Yield the decoded body. gzip can expand a thousandfold, so it is decompressed in bounded steps."""
+    length = request.headers.get("content-length", "0")
+    if length.isdecimal() and int(length) > MAX_BODY_BYTES:
+        raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got=f"{length[:20]} bytes")
+    encoding = request.headers.get("content-encoding", "").strip().lower()
+    if encoding not in ("", "identity", "gzip", "x-gzip"):
+        raise InvalidRequest("content-encoding", expected="gzip or no encoding", got=encoding)
+    gzip = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS) if encoding.endswith("gzip") else None
+    async for data in request.stream():
+        if gzip is None:
+            yield data
+            continue
+        try:
+            chunk = gzip.decompress(data, INFLATE_BYTES)
+            while len(chunk) == INFLATE_BYTES and not gzip.eof:
+                yield chunk
+                await asyncio.sleep(0)
+                chunk = gzip.decompress(gzip.unconsumed_tail, INFLATE_BYTES)
+        except zlib.error as error:
+            raise InvalidRequest("body", expected="gzip (see content-encoding)", got="invalid data") from error
+        yield chunk
+        if gzip.unused_data:  # zlib would keep all that follows
+            break
+    if gzip is not None and (not gzip.eof or gzip.unused_data):
+        raise InvalidRequest("body", expected="one complete gzip stream", got="truncated or trailing data")
+
+
+def _json_object(content: bytearray) -> dict[str, Any]:
+    value = parse_json(content, "body")
+    if not isinstance(value, dict):
+        raise InvalidRequest("body", expected="a JSON object", got=value)
+    return value

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Literal
 
 from paceline.router.backend import Backend
 from paceline.router.chat.turn import ChatTurn
+from paceline.router.http.anthropic.request import parse_count_request
 from paceline.router.http.requests import ParsedRequest, parse_chat
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
 from paceline.router.resolve import texts_to_encode, unknown_model
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import parse_text
+from paceline.runtime.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode, require_text_fits
-from paceline.text.pool import TextPool
+from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import InvalidRequest, NotFound, Unsupported
 
-_DETOKENIZE_BATCH_SIZE = 4096  # tokens decoded before yielding to the event loop
 _NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
 
 
@@ -51,7 +52,7 @@ class TokenizerEndpoints:
         self._text_pool = text_pool
 
     async def tokenize(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        request = validate(TokenizeBody, body)
+        request = await offload(self._caller.tenant, partial(validate, TokenizeBody, body))
         codec, context_length = self._codec(request.model)
         if (request.prompt is None) == (request.messages is None):
             raise InvalidRequest("prompt", expected="either a prompt or messages", got=sorted(body))
@@ -61,7 +62,7 @@ class TokenizerEndpoints:
             chat_fields = {
                 name: getattr(request, name) for name in ("model", "messages", "tools", "chat_template_kwargs")
             }
-            tokens = await self.chat_prompt(parse_chat(chat_fields))
+            tokens = await self._chat_prompt(await offload(self._caller.tenant, partial(parse_chat, chat_fields)))
         else:
             text = parse_text(request.prompt, "prompt")
             require_text_fits(codec, text, context_length)
@@ -71,33 +72,36 @@ class TokenizerEndpoints:
             )
         return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
 
-    async def chat_prompt(self, parsed: ParsedRequest) -> list[int]:
+    async def count_tokens(self, body: Mapping[str, Any]) -> dict[str, Any]:
+        parsed = await offload(self._caller.tenant, partial(parse_count_request, body))
+        return {"input_tokens": len(await self._chat_prompt(parsed))}
+
+    async def _chat_prompt(self, parsed: ParsedRequest) -> Sequence[int]:
         """Return the prompt that a chat request would have."""
         codec, _ = self._codec(parsed.model)
         try:
-            turn = ChatTurn(parsed.to_request(), self._backend.chat_format(parsed.model))
+            make_turn = partial(ChatTurn, parsed.to_request(), self._backend.chat_format(parsed.model))
+            turn = await offload(self._caller.tenant, make_turn)
             return await self._encode(codec, texts_to_encode(turn, codec))
         except InvalidRequest as error:
             raise parsed.client_error(error) from None
 
-    async def _encode(self, codec: TextCodec, texts: RequestTexts) -> list[int]:
-        if self._text_pool is None:
-            encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
-        else:
-            encoded = await self._text_pool.encode(codec, texts, _NO_TOKEN_LIMIT)
+    async def _encode(self, codec: TextCodec, texts: RequestTexts) -> Sequence[int]:
+        if self._text_pool is not None and texts.characters > INLINE_CHARACTERS:
+            return await self._text_pool.tokenize(codec, texts, _NO_TOKEN_LIMIT, self._caller.tenant)
+        encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
         return [*encoded.prompt, *(token for word in encoded.words for token in word)]
 
     async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
         """Decode token ids, including special tokens."""
         request = validate(DetokenizeBody, body)
         codec, _ = self._codec(request.model)
-        tokens = parse_token_ids(request.tokens, "tokens")
         reader = codec.detokenizer((), special=True)
-        parts: list[str] = []
-        for start in range(0, len(tokens), _DETOKENIZE_BATCH_SIZE):
-            parts += map(reader.feed, tokens[start : start + _DETOKENIZE_BATCH_SIZE])
-            await asyncio.sleep(0)
-        return {"prompt": "".join(parts) + reader.flush()}
+
+        def decode() -> str:
+            return "".join(map(reader.feed, parse_token_ids(request.tokens, "tokens"))) + reader.flush()
+
+        return {"prompt": await offload(self._caller.tenant, decode)}
 
     def info(self, model: str) -> dict[str, Any]:
         codec, context_length = self._codec(model)

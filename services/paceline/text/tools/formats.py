@@ -6,6 +6,7 @@ A parser passes text through until something looks like a call. If that fails to
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -225,6 +226,8 @@ def _literal(scanner: Scanner, depth: int = 0) -> Parse[Any]:
         return (yield from _container(scanner, depth))
     word = yield from scanner.word()
     if word not in _CONSTANTS and not _NUMBER.fullmatch(word):
+        raise NotACall
+    if word not in _CONSTANTS and math.isinf(float(word)):  # JSON has no infinity
         raise NotACall
     return _CONSTANTS[word] if word in _CONSTANTS else json.loads(word)
 
