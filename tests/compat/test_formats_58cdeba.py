@@ -10,9 +10,11 @@ from paceline.advisor.__main__ import main as advise
 from paceline.audit.chain import list_log_files
 from paceline.audit.reading import find_responses
 from paceline.audit.verification import verify
+from paceline.config.router import RouterConfig
 from paceline.registry.kube import connected
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
+from paceline.router.tenants.budgets.redis_store import redis_stores
 from paceline.routing.classifier import read_classifier
 from paceline.training.capture import completions
 from paceline.training.capture.conversations import read_conversations
@@ -21,6 +23,7 @@ from paceline.types.requests import Budget
 
 from tests.compat.record_http import key_paths, merge_keys
 from tests.kube_api import kube_api
+from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_eval_gate import Cluster
 from tests.unit.provenance.kit import run
@@ -61,12 +64,32 @@ async def test_audit_log_and_anchors():
 
 @pytest.mark.parametrize("period", ["day", "month"])
 @pytest.mark.parametrize(("unit", "spent"), EXPECTED["spent"].items())
-async def test_budget_usage(unit, spent, period):
-    ledger = BudgetLedger([SqliteCounters(Path("budgets"), PATIENCE_S)], lambda: EXPECTED["time"])
+@pytest.mark.parametrize("host", ["", "on-a-network"])
+async def test_budget_usage(unit, spent, period, host):
+    ledger = BudgetLedger([SqliteCounters(Path("budgets"), PATIENCE_S, host)], lambda: EXPECTED["time"])
     await ledger.check("acme", [Budget(unit, period, spent + 1)])
     with pytest.raises(BudgetExceeded):
         await ledger.check("acme", [Budget(unit, period, spent)])
     await ledger.close()
+
+
+async def test_budget_usage_in_redis_is_shared_with_old_routers_and_outlives_their_token(monkeypatch):
+    key = "paceline-budgets:b71c221796d7465a:acme:2026-12"  # the prefix is what the release computed for this token
+    monkeypatch.setenv("PACELINE_CLUSTER_TOKEN", "the-token-of-the-release")
+    async with redis_server() as redis, redis_client(redis.url) as old:
+        config = RouterConfig(affinity_redis=redis.url, budget_timeout_s=PATIENCE_S)
+        upgraded = BudgetLedger(redis_stores(config), lambda: EXPECTED["time"])
+        for total in ("10", "30"):
+            await run_command(old, "ZADD", key, "GT", total, "tokens 0123456789ab")
+            upgraded.charge("acme", tokens=2, responses=0)
+            await upgraded.sync("acme")
+        assert await run_command(old, "ZCOUNT", key, "4", "4") == 1
+        await upgraded.close()
+        monkeypatch.setenv("PACELINE_CLUSTER_TOKEN", "a-token-that-came-later")
+        rotated = BudgetLedger(redis_stores(config), lambda: EXPECTED["time"])
+        await rotated.sync("acme")
+        await rotated.close()
+    assert rotated.remaining("acme", Budget("tokens", "month", 100)) == 66
 
 
 def test_route_classifier():

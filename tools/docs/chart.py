@@ -176,6 +176,9 @@ class Router(Pods):
     audit_access_mode: Literal["", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"] = ""
     """Access mode of those claims, looked up by default. `ReadWriteOnce` keeps all routers on one node, and
     `ReadWriteOncePod` stops the only router before it starts the next."""
+    previous_cluster_token: bool = False
+    """Whether the Secret has the token that is being replaced, as previous-cluster-token. Routers then carry the
+    guardrail state and routes in Redis over to the new token."""
     guardrails: RuleBook = RuleBook()
     """The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart."""
     routes: RouteBook = RouteBook()
@@ -205,7 +208,7 @@ class ChartTls(Group):
 
 class Redis(Group):
     mode: Literal["none", "trial", "external"] = "none"
-    """`trial` runs a single pod without persistence."""
+    """`trial` runs a single pod without persistence. With `none`, every rollout resets tenant budgets."""
     url_secret: str = ""
     """For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`."""
     image: Pinned = "valkey/valkey:8.1.3"

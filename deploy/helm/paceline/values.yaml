@@ -161,6 +161,9 @@ router:
   # Access mode of those claims, looked up by default. `ReadWriteOnce` keeps all routers on one node, and
   # `ReadWriteOncePod` stops the only router before it starts the next.
   auditAccessMode: ""
+  # Whether the Secret has the token that is being replaced, as previous-cluster-token. Routers then carry the guardrail
+  # state and routes in Redis over to the new token.
+  previousClusterToken: false
   # The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart.
   guardrails: {}
   # The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart.
@@ -203,7 +206,7 @@ tls:
   secretPrefix: ""
 
 redis:
-  # `trial` runs a single pod without persistence.
+  # `trial` runs a single pod without persistence. With `none`, every rollout resets tenant budgets.
   mode: "none"
   # For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`.
   urlSecret: ""

@@ -37,8 +37,8 @@ def write(tmp_path):
 def start(tmp_path):
     """Start a router whose drafts are all wrong, with the state folder of the named machine."""
 
-    def start(machine, redis=""):
-        files = {"guardrails_file": str(tmp_path / "rules"), "guardrails_state_folder": str(tmp_path / machine)}
+    def start(machine, redis="", **files):
+        files |= {"guardrails_file": str(tmp_path / "rules"), "guardrails_state_folder": str(tmp_path / machine)}
         return cluster([ScriptedVerifier()], [ScriptedDraft(DraftScript(wrong_every=1))], affinity_redis=redis, **files)
 
     return start
@@ -85,6 +85,21 @@ async def test_a_rule_that_fires_on_one_router_acts_on_the_others_and_on_their_s
     assert lines[1].startswith("  the rules file is REFUSED: rules.0.signal: expected")
     assert lines[2].startswith("  rule floor fired for drafter guess, model ")
     assert lines[3].startswith("  canary new running, 10% of sessions against guess")
+
+
+async def test_the_previous_token_carries_a_fired_rule_over_to_a_new_one(start, write, tmp_path):
+    write(RULES)
+    old, new = tmp_path / "old", tmp_path / "new"
+    for path in (old, new):
+        path.touch(0o600)
+        path.write_text(path.name * 8)
+    async with redis_server() as redis:
+        async with start("a", redis.url, cluster_token_file=str(old)) as router:
+            await num_drafted(router)
+        for machine, previous, num_fired in (("b", "", 0), ("c", str(old), 1), ("d", "", 1)):
+            tokens = {"cluster_token_file": str(new), "previous_cluster_token_file": previous}
+            async with start(machine, redis.url, **tokens) as router:
+                assert len(status(router).fired) == num_fired
 
 
 async def test_a_router_acts_alone_during_a_redis_outage_and_then_fills_the_empty_server(start, write):

@@ -234,6 +234,9 @@ telemetry:
       - {key: metrics-token, path: metrics-token}
       {{- if eq .component "router" }}
       - {key: api-keys.yaml, path: api-keys.yaml}
+      {{- if .values.previousClusterToken }}
+      - {key: previous-cluster-token, path: previous-cluster-token}
+      {{- end }}
       {{- end }}
 {{- if ne .root.Values.tls.mode "none" }}
 - {name: tls, secret: {secretName: {{ include "paceline.tlsPrefix" .root }}-{{ .component }}, defaultMode: 288}}

@@ -24,6 +24,9 @@ routes_file: /etc/paceline/config/routes.yaml
 routes_state_folder: /tmp/routes  # outlives a container restart; a new pod reads the last valid routes from Redis
 {{- end }}
 budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
+{{- if .values.previousClusterToken }}
+previous_cluster_token_file: /etc/paceline/secrets/previous-cluster-token
+{{- end }}
 {{- if .values.tlsSecret }}
 ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/ingress/tls.key}
 {{- end }}
@@ -69,6 +72,8 @@ containers:
       - {name: grpc, containerPort: 9000}
       - {name: health, containerPort: 9002}
     env:
+      {{- /* Not in the ConfigMap, where an unknown key would keep the pods of an older image from restarting. */}}
+      - {name: PACELINE_BUDGET_NAMESPACE, value: {{ dig "registry" "name" (printf "%s.%s" .root.Release.Namespace .root.Release.Name) .config | quote }}}
       {{- if eq .values.mode "rayservice" }}
       # Otherwise Ray kills the node 30 s after SIGTERM, even if its router is still draining.
       - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ add .values.drainSeconds 10 | quote }}}
@@ -110,6 +115,9 @@ containers:
 {{- end }}
 {{- $_ = set . "rules" (include "paceline.router.rules" $ | fromYamlArray) }}
 {{- $_ = set . "config" (mergeOverwrite (include "paceline.router.config" . | fromYaml) .values.config) }}
+{{- if and .config.shared_rate_limits (not (or .config.affinity_redis (dig "registry" "redis" "" .config))) }}
+{{- fail "redis.mode: expected trial or external, as router.config.shared_rate_limits is set; got none" }}
+{{- end }}
 {{- if eq .values.mode "deployment" }}
 {{ include "paceline.deployment" . }}
     spec:
