@@ -96,6 +96,7 @@ DAMAGE = {
     "truncated": lambda path: path.write_bytes(path.read_bytes()[:4096]),
     "values": lambda path: change(path, "UPDATE counters SET value = 'many'"),
     "schema": lambda path: change(path, "ALTER TABLE counters RENAME value TO other"),
+    "no log": lambda path: Path(f"{path}-wal").unlink(),
     "emptied": lambda path: path.write_bytes(b""),
 }
 

@@ -53,6 +53,7 @@ class SqliteCounters:
     def __init__(self, folder: Path, timeout_s: float, host: str = "") -> None:
         self.corrupt_files: list[str] = []  # set aside by any router
         self._path = folder / (f"{_STEM}.{quote(host, safe='')}.sqlite" if host else f"{_STEM}.sqlite")
+        self._wal = Path(f"{self._path}-wal")
         self._timeout_s = timeout_s
         self._thread = BoundedThread("budgets")
         self._warn = RateLimitedLogger(log)
@@ -125,12 +126,14 @@ class SqliteCounters:
 
     def _connect(self) -> sqlite3.Connection:
         """Reopen a file that changed, since cached pages would hide damage. Normally only checkpoints change it."""
-        if self._database is not None and file_signature(str(self._path)) == self._signature:
+        if self._database is not None and file_signature(str(self._path)) == self._signature and self._wal.exists():
             return self._database
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._locked():
-            if Path(f"{self._path}-wal").exists() and not (self._path.exists() and self._path.stat().st_size):
+            if self._wal.exists() and not (self._path.exists() and self._path.stat().st_size):
                 self._set_aside("only its write-ahead log is left")
+            elif not self._wal.exists() and Path(f"{self._path}-shm").exists():
+                self._set_aside("its write-ahead log was deleted")
             self._disconnect()
             database = self._database = sqlite3.connect(self._path, self._timeout_s)
             previous, self._signature = self._signature, file_signature(str(self._path))
