@@ -96,10 +96,11 @@ class Keys:
 
     async def reload(self, config: RouterConfig) -> None:
         """Read the keys file again. Raises InvalidRequest."""
-        self._callers, changed = await asyncio.to_thread(_reload, config, self._callers or {})
+        callers, changed = await asyncio.to_thread(_reload, config, self._callers or {})
+        self._callers = callers
         for rate, limits in changed:  # here, because the buckets belong to the event loop
             rate.set_limits(limits.requests_per_minute, limits.tokens_per_minute)
-        self.tenants_with_budgets = await asyncio.to_thread(_tenants_with_budgets, self._callers)
+        self.tenants_with_budgets = await asyncio.to_thread(_tenants_with_budgets, callers)
 
     async def watch_file(self, config: RouterConfig, interval_s: float = RELOAD_INTERVAL_S) -> None:
         """Reload the keys file whenever it changes, until cancelled. An invalid file is logged and ignored."""
