@@ -56,7 +56,7 @@ async def test_excess_requests_are_rejected_with_retry_after(fake_cluster: Hoste
 
 
 async def assert_rejected_over_grpc(client: AsyncClient) -> None:
-    with pytest.raises(OverloadedError, match=f"{MAX_SESSIONS} requests are running") as refused:
+    with pytest.raises(OverloadedError, match=f"{MAX_SESSIONS} running") as refused:
         await client.generate(PROMPT, max_tokens=1)
     assert refused.value.retry_after_s is not None
     assert 0 < refused.value.retry_after_s <= 60

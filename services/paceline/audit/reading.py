@@ -12,6 +12,7 @@ from paceline.audit.anchors import Anchors, anchor_folder, read_anchors
 from paceline.audit.chain import encode, is_being_written, list_log_files, parse_line, read_log_lines
 from paceline.audit.index import REQUEST, build_index, load_index
 from paceline.audit.records import SOURCE_LETTERS, Record
+from paceline.audit.shared_inputs import InputUnpacker
 from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
 
@@ -172,6 +173,7 @@ class _FileReader:
         self._search = search
         self._rounds = rounds
         self._header: Record = {}
+        self._inputs = InputUnpacker()
         self._header_findings: list[str] = []
         self._running: dict[str, AuditedResponse] = {}
         self._unconfirmed = [self._header_findings]  # The findings of whatever ended after the latest anchor.
@@ -230,12 +232,15 @@ class _FileReader:
         if not record:
             return None
         with suppress(TypeError):
+            has_input = record["kind"] != "request" or self._inputs.unpack(record)
             if record["kind"] == "file":
                 self._header, self._running = record, self._by_router.setdefault(record["router"], {})
             elif record["kind"] == "request" and self._wanted(record):
                 if (replaced := self._running.get(record["session"])) is not None:
                     self._unconfirmed.append(replaced.findings)
                 findings = list(self._header_findings)
+                if not has_input:
+                    findings.append(f"{self._name}: the record with its prompt is missing or was changed")
                 self._running[record["session"]] = AuditedResponse(record, self._header, findings=findings)
             response = _apply_record(self._running, record)
             if response is not None and record["kind"] == "end":

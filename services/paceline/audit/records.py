@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, fields
 from typing import Any
 
+from paceline.audit.shared_inputs import INPUT_FIELDS, SHARED, SharedInput, numeric_options
 from paceline.types.errors import PacelineError
 from paceline.types.facts import Pairing, RequestFact
 from paceline.types.messages import TokenSource
@@ -67,10 +68,13 @@ class SessionRecords:
 
     def request(self, now: float, versions: dict[str, str]) -> Record:
         fact, request = self._fact, self._fact.request
-        options = sampling_options(fact.sampling or request.sampling)
-        content = {"options": options, "drafter": request.speculation.drafter, **self._input(request)}
-        if not self._keeps_ids or (fact.sampling is None and not _fits_size_limit(content)):
-            content = {"options": {name: value for name, value in options.items() if isinstance(value, int | float)}}
+        content = fact.prompt_cache
+        if content is None:
+            content = self._content()
+        elif not content:
+            shared = self._content()
+            content |= {name: shared.pop(name) for name in shared.keys() - INPUT_FIELDS}
+            content[SHARED] = SharedInput(shared)
         return {
             "kind": "request",
             "session": fact.session_id,
@@ -86,17 +90,26 @@ class SessionRecords:
             "prompt_version": request.baggage.get(PROMPT_VERSION, ""),
             "trace_id": fact.trace.traceparent[3:35],
             "content": request.content,
-            "prompt_hash": hash_tokens(fact.prompt) if fact.prompt else "",
             "resumed_at": len(self._resumed_tokens),
             "resumed": request.resume is not None,
             **({} if request.route is None else {"route": asdict(request.route)}),
             "billed": {
                 "prompt_tokens": len(fact.prompt) if request.bills_prompt else 0,
                 "output": request.bills_output,
+                **({"buffered": True} if fact.buffered else {}),
             },
             **versions,
             **content,
         }
+
+    def _content(self) -> Record:
+        """Return the fields whose cost grows with the request. They are the same for all choices of a prompt."""
+        fact, request = self._fact, self._fact.request
+        options = sampling_options(fact.sampling or request.sampling)
+        content = {"options": options, "drafter": request.speculation.drafter, **self._input(request)}
+        if not self._keeps_ids or (fact.sampling is None and not _fits_size_limit(content)):
+            content = {"options": numeric_options(options)}
+        return {"prompt_hash": hash_tokens(fact.prompt) if fact.prompt else "", **content}
 
     def _input(self, request: Request) -> Record:
         values: Record = {"prompt": self._fact.prompt or request.tokens, "before": self._resumed_tokens}
@@ -152,7 +165,8 @@ class SessionRecords:
             record["finish"] = outcome.finish.reason.name.lower() if isinstance(outcome, Completed) else "cancelled"
         if isinstance(outcome, Completed) and outcome.calls:
             record["calls"] = [asdict(call) if keeps_text else {"name": call.name} for call in outcome.calls]
-        record["delivered_tokens"] = self._fact.delivered_tokens
+        record["delivered_tokens"] = 0 if self._fact.waived else self._fact.delivered_tokens
+        record["billed_prompt_tokens"] = len(self._fact.prompt) if self._fact.pays_for_prompt else 0
         if isinstance(outcome, Completed):
             record |= {"cached_tokens": outcome.stats.cached, "reasoning_tokens": outcome.reasoning_tokens}
         return record | {"answer_hash": self._output_hash.hexdigest()}

@@ -1,7 +1,8 @@
 """Sums token usage from an audit log.
 
 A prompt counts once its response has a token, so a request that failed before that is free. The parts of a resumed
-response count as one, at the time of the first.
+response count as one, at the time of the first. A resume that continues no other part is a response of its own, and
+the output that it brought counts as input.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pathlib import Path
 
 from paceline.audit.reading import AuditedResponse, Search, read_events
 from paceline.audit.records import Record
+from paceline.audit.resumes import RESUME_WINDOW_S, ResumeHistory
 
 RESUME_MARGIN_S = 86_400  # how long before the reported period a resumed response may have begun
 COUNTS = (
@@ -46,14 +48,52 @@ class UsageCaveats:
 @dataclass(slots=True)
 class _Part:
     response: AuditedResponse
-    logged_until: int = 0  # the index after its last logged token
+    num_logged: int = 0
+    tokens: list[int] = field(default_factory=list)  # only of resumed sessions, and if the content policy keeps them
+    latest_at: float = 0.0  # the time of its last record
 
     @property
-    def delivered_until(self) -> int:
+    def resumed_at(self) -> int | None:
+        return int(self.response.request["resumed_at"]) if _is_resume(self.response.request) else None
+
+    @property
+    def completed(self) -> bool:
+        return self.response.outcome in {"stop", "length"}
+
+    @property
+    def num_delivered(self) -> int:
         """Without a count in the end record, as after a crash or in older logs, the logged tokens stand in."""
-        request, end = self.response.request, self.response.end
-        delivered = end.get("delivered_tokens")
-        return self.logged_until if delivered is None else int(request["resumed_at"] + delivered)
+        buffered = self.response.request.get("billed", {}).get("buffered")
+        return int(self.response.end.get("delivered_tokens", 0 if buffered else self.num_logged))
+
+
+class _Response:
+    """Parts that continue each other."""
+
+    def __init__(self, first: _Part) -> None:
+        self.parts: list[_Part] = []
+        self.history = ResumeHistory()
+        self._tokens: list[int] = []
+        self.add(first)
+
+    def is_continued_by(self, part: _Part) -> bool:
+        request = part.response.request
+        return (
+            part.resumed_at is not None
+            and self.history.covers(part.resumed_at)
+            and request["time"] <= self.parts[-1].latest_at + RESUME_WINDOW_S
+            and all(ours == theirs for ours, theirs in zip(self._tokens, request.get("before", ()), strict=False))
+        )
+
+    def add(self, part: _Part) -> None:
+        self.parts.append(part)
+        self.history = self.history.after_stream(part.resumed_at, part.num_delivered)
+        tokens = [*part.response.request.get("before", ()), *part.tokens[: part.num_delivered]]
+        self._tokens[: len(tokens)] = tokens
+
+
+def _is_resume(request: Record) -> bool:
+    return bool(request.get("resumed") or request["resumed_at"])
 
 
 def read_usage(
@@ -66,54 +106,68 @@ def read_usage(
     search = replace(search, since=max(0.0, search.since - RESUME_MARGIN_S))
     resumes = read_events(
         folder,
-        lambda request: bool(request.get("resumed") or request["resumed_at"]),
+        _is_resume,
         rounds=False,
         search=replace(search, on_unreadable=lambda *_: None),  # the second pass reports them
     )
     resumed_sessions = {response.request["session"] for response, _ in resumes}
     resumed: dict[str, list[_Part]] = {}
-    for part in _read_parts(folder, lambda r: r["session"] in resumed_sessions or wanted(r), search, caveats):
+    for part in _read_parts(folder, wanted, resumed_sessions, search, caveats):
         request = part.response.request
         if request["session"] in resumed_sessions:
             # The client supplies the session id, so it alone does not identify a response.
-            key = json.dumps([request[name] for name in ("session", "tenant", "model", "prompt_hash", "choice")])
-            resumed.setdefault(key, []).append(part)
-        else:
-            yield from _usage([part], caveats)
+            names = ("session", "tenant", "model", "prompt_hash", "choice", "options")
+            resumed.setdefault(json.dumps([request[name] for name in names], sort_keys=True), []).append(part)
+        elif part.num_delivered:
+            yield _usage(_Response(part), caveats)
     for parts in resumed.values():
-        parts.sort(key=lambda part: part.response.request["time"])
-        if wanted(parts[0].response.request):
-            yield from _usage(parts, caveats)
+        for response in _join(parts):
+            if wanted(response.parts[0].response.request):
+                yield _usage(response, caveats)
 
 
 def _read_parts(
-    folder: Path, wanted: Callable[[Record], bool], search: Search, caveats: UsageCaveats
+    folder: Path, wanted: Callable[[Record], bool], resumed_sessions: set[str], search: Search, caveats: UsageCaveats
 ) -> Iterator[_Part]:
     running: dict[int, _Part] = {}
-    for response, record in read_events(folder, wanted, search=replace(search, on_finding=caveats.findings.add)):
+    search = replace(search, on_finding=caveats.findings.add)
+    for response, record in read_events(folder, lambda r: r["session"] in resumed_sessions or wanted(r), search=search):
         part = running.setdefault(id(response), _Part(response))
+        part.latest_at = record.get("time", part.latest_at)
         caveats.warnings.update(response.warnings)
         if record["kind"] == "round":
-            part.logged_until = record["index"] + len(record["sources"])
+            part.num_logged = record["index"] + len(record["sources"]) - response.request["resumed_at"]
+            if record["session"] in resumed_sessions:
+                part.tokens += record.get("ids", ())
         elif record["kind"] == "end":
             yield running.pop(id(response))
     yield from running.values()
 
 
-def _usage(parts: Sequence[_Part], caveats: UsageCaveats) -> Iterator[ResponseUsage]:
-    request = parts[0].response.request
-    num_generated = max(part.delivered_until for part in parts)
-    if not num_generated:
-        return
+def _join(parts: Sequence[_Part]) -> list[_Response]:
+    """Group one session's parts into responses. The original comes first even if the routers' clocks differ."""
+    responses: list[_Response] = []
+    for part in sorted(parts, key=lambda part: (part.resumed_at is not None, part.response.request["time"])):
+        if responses and (part.num_delivered or part.completed) and responses[-1].is_continued_by(part):
+            responses[-1].add(part)
+        elif part.num_delivered:
+            responses.append(_Response(part))
+    return responses
+
+
+def _usage(response: _Response, caveats: UsageCaveats) -> ResponseUsage:
+    first = response.parts[0].response
+    request = first.request
     if "billed" not in request and "prompt" not in request:
         caveats.num_unknown_prompts += 1
     billed = request.get("billed") or {"prompt_tokens": len(request.get("prompt", ())), "output": True}
-    num_input, num_output = billed["prompt_tokens"], num_generated if billed["output"] else 0
+    num_input = first.end.get("billed_prompt_tokens", billed["prompt_tokens"]) + request["resumed_at"]
+    num_output = response.history.paid_until - request["resumed_at"] if billed["output"] else 0
     counts = {"responses": 1, "input_tokens": num_input, "output_tokens": num_output}
-    end = next((part.response.end for part in reversed(parts) if part.response.outcome in {"stop", "length"}), None)
+    end = next((part.response.end for part in reversed(response.parts) if part.completed), None)
     if end is None:
         counts = {f"interrupted_{name}": count for name, count in counts.items()}
     else:
         counts["cached_tokens"] = min(num_input, end.get("cached_tokens", 0))
-        counts["reasoning_tokens"] = end.get("reasoning_tokens", 0)
-    yield ResponseUsage(request, Counter(counts))
+        counts["reasoning_tokens"] = min(num_output, end.get("reasoning_tokens", 0))
+    return ResponseUsage(request, Counter(counts))

@@ -31,6 +31,7 @@ from paceline.audit import index, retention
 from paceline.audit.anchors import ANCHOR, anchor_folder, append_anchor
 from paceline.audit.chain import FORMAT_VERSION, LOG, NAME, ChainHead, list_log_files, open_private
 from paceline.audit.records import Record
+from paceline.audit.shared_inputs import SHARED, InputPacker
 from paceline.config.router import AuditConfig
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest
@@ -75,6 +76,7 @@ class _File:
         self.displaced = False  # It was deleted, replaced or truncated, so records written to it cannot be read.
         self._header = header
         self._anchors = anchors
+        self._inputs = InputPacker()
         self._path = f"{folder}/{self.name}{LOG}"
         folder.mkdir(0o750, parents=True, exist_ok=True)
         self._file = open(self._path, "xb", buffering=0, opener=open_private)  # noqa: SIM115
@@ -86,6 +88,7 @@ class _File:
 
     def append(self, records: Sequence[Record], write: Write) -> bool:
         """Write the records, or return False if the file turns out to be displaced. Raises OSError."""
+        records = [self._inputs.pack(record) if SHARED in record else record for record in records]
         data, head = self.head.extended(records if self.size else [self._header, *records])
         descriptor, done = self._file.fileno(), 0
         if self._check_displaced():
@@ -94,6 +97,7 @@ class _File:
             while done < len(data):
                 done += write(descriptor, data[done:], self.size + done)
         except OSError:
+            self._inputs = InputPacker()
             os.ftruncate(descriptor, self.size)
             raise
         self.head, self.size = head, self.size + len(data)

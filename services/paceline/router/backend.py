@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from paceline.router.tenants.meter import Meter
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
@@ -23,7 +24,7 @@ _NOT_CONNECTED = "the router is not connected to a verifier yet"
 
 
 class Backend(Protocol):
-    def generate(self, request: Request) -> AsyncGenerator[Event, None]:
+    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
         """Yield Started, one Committed per round, then Completed. Closing the generator aborts the request."""
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
@@ -93,8 +94,8 @@ class LazyBackend:
             return self.refusal()
         return self._connect_error if self._router is None else "no verifier is up"
 
-    def generate(self, request: Request) -> AsyncGenerator[Event, None]:
-        return self._connected().generate(request)
+    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
+        return self._connected().generate(request, meter)
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
         return self._router.models(tenant, quota) if self._router else ()

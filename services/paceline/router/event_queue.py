@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from paceline.rounds.session import SessionSpec
 from paceline.types.messages import Finish
-from paceline.types.requests import Committed, Completed, Event, Started
+from paceline.types.requests import Completed, Event, Started
 from paceline.types.workers import VerifierInfo
 
 HIGH_WATERMARK = 256  # unread events, one per round, at which a session is paused
@@ -22,7 +22,6 @@ class EventQueue:
     """
 
     def __init__(self, set_paused: Callable[[bool], None]) -> None:
-        self.num_output_tokens = 0  # including unread ones
         self._events: deque[Event] = deque()
         self._error: BaseException | None = None
         self._loop = asyncio.get_running_loop()
@@ -33,8 +32,6 @@ class EventQueue:
     def put(self, event: Event) -> None:
         self._events.append(event)
         self._wake()
-        if isinstance(event, Committed):
-            self.num_output_tokens = event.index + len(event.verdict.tokens)
         if len(self._events) >= HIGH_WATERMARK and not self._paused:
             self._paused = True
             self._set_paused(True)

@@ -36,8 +36,7 @@ class Monitors:
         self._guard: GuardrailMonitor | None = None
         if config.guardrails_file:
             self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision)
-        self._enabled = [monitor for monitor in (self.auditor, self._guard) if monitor is not None]
-        self.observers = [monitor.round_ended for monitor in self._enabled]
+        self.observers = [monitor.round_ended for monitor in (self.auditor, self._guard) if monitor is not None]
 
     async def start(self) -> None:
         if self._guard is not None:
@@ -60,8 +59,13 @@ class Monitors:
             self._guard.session_started(fact)
 
     def request_ended(self, fact: RequestFact) -> None:
-        for monitor in reversed(self._enabled):  # a decision is recorded before the end of the request that caused it
-            monitor.request_ended(fact)
+        if self._guard is not None:
+            self._guard.request_ended(fact)
+
+    def record_end(self, fact: RequestFact) -> None:
+        """Write a request's end to the audit log, once its count is final. For a session, only the first call does."""
+        if self.auditor is not None:
+            self.auditor.request_ended(fact)
 
     def counters(self) -> OversightCounters:
         decisions = () if self._guard is None else tuple((*key, count) for key, count in self._guard.counts.items())

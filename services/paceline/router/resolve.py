@@ -122,7 +122,7 @@ def resolve(
     _check_drafter(request.speculation.drafter, model, workers)
     if not 0 <= request.choice < MAX_CHOICES:
         raise InvalidRequest("choice", expected=f"a whole number from 0 to {MAX_CHOICES - 1}", got=request.choice)
-    session_id = resume.session_id if resume else f"s-{rng.getrandbits(SESSION_ID_BITS):024x}"  # unguessable
+    session_id = resume.session_id if resume else new_session_id(rng)
     spec = SessionSpec(
         session_id=session_id,
         prompt=prompt,
@@ -139,6 +139,10 @@ def resolve(
         prediction=encoded.prediction,
     )
     return spec, _previous_finish(spec, model, codec)
+
+
+def new_session_id(rng: random.Random) -> str:
+    return f"s-{rng.getrandbits(SESSION_ID_BITS):024x}"  # unguessable
 
 
 def _with_model_defaults(requested: SamplingRequest, codec: TextCodec | None, config: RouterConfig) -> SamplingRequest:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 from paceline.config.router import RouterConfig
 from paceline.rounds.workers import Workers
@@ -33,6 +34,12 @@ log = logging.getLogger(__name__)
 
 RELOAD_INTERVAL_S = 0.5
 CHECKS_PER_REPAIR = 10  # of the file, for each check that the stores still have the routes in force
+
+
+class Routing(NamedTuple):
+    choice: RouteChoice
+    route: Route
+    models: tuple[str, ...]  # to try, in order
 
 
 def check_routes(config: RouterConfig) -> None:
@@ -124,21 +131,21 @@ class RouteTable:
         route = book.routes.get(name or book.default)
         return name if route is None else route.model
 
-    async def choose(self, request: Request) -> tuple[RouteChoice, Route, tuple[str, ...]] | None:
+    async def choose(self, request: Request) -> Routing | None:
         """Return the route and its models to try, or None if the request is not routed."""
         routes = self._routes
         alias = request.model or routes.book.default
         route = routes.book.routes.get(alias)
         if route is None or request.resume is not None:  # a resume names the model that began the response
             return None
-        if REPLAY_OF in request.baggage and request.model in route.models:  # and so does a replay
+        if request.admin and REPLAY_OF in request.baggage and request.model in route.models:  # and so does a replay
             return None
         is_usable = partial(self._is_usable, request, route)
         rules = applicable_rules(route, request, is_usable)
         classifiers = {rule.classifier for rule in rules if rule.classifier}
         selection = select(route, rules, await self._classify(routes, classifiers, request), is_usable)
         # Without a usable model, the attempt on the default one reports and records the missing permission.
-        return RouteChoice(alias, routes.version, selection.rule), route, selection.models or (route.model,)
+        return Routing(RouteChoice(alias, routes.version, selection.rule), route, selection.models or (route.model,))
 
     def _is_usable(self, request: Request, route: Route, model: str) -> bool:
         if not request.quota.permits(model):

@@ -1,6 +1,6 @@
 """The router: admits requests, resolves their defaults and streams their events to the frontends.
 
-``rounds`` schedules the rounds, and ``driver`` owns the connections to the workers.
+``generation`` serves a request, ``rounds`` schedules the rounds, and ``driver`` owns the connections to the workers.
 """
 
 from __future__ import annotations
@@ -11,56 +11,47 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import asdict, replace
-from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import RouterStats
 from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.prediction import PredictionUsage
 from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
 from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
-from paceline.router.chat.turn import ChatTurn
 from paceline.router.driver import Driver
-from paceline.router.event_queue import EventQueue, already_finished
-from paceline.router.fallback import generate_with_fallbacks
+from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
-from paceline.router.prediction import count_usage, start_usage
-from paceline.router.resolve import engine_options, resolve, resolve_model, texts_to_encode
+from paceline.router.preparation import PreparationContext, chat_format_of
 from paceline.router.route_table import RouteTable
+from paceline.router.sessions import Sessions
 from paceline.router.spans import NoSpans, RouterSpans
-from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
+from paceline.router.tenants.admission import Admission, ConcurrencySlots
 from paceline.router.tenants.auth import OPEN, Keys
+from paceline.router.tenants.meter import Meter
+from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
 from paceline.text.output_processor import TokenReader
 from paceline.text.pool import TextPool
 from paceline.types.errors import (
-    DeadlineExceeded,
-    InvalidRequest,
     Leaving,
     NotFound,
     PacelineError,
-    StaleLease,
     Unavailable,
 )
 from paceline.types.facts import RequestFact
-from paceline.types.messages import Finish
-from paceline.types.requests import UNRESTRICTED, Committed, Completed, Event, Model, Quota, Request, Started
-from paceline.types.workers import Side, VerifierInfo
+from paceline.types.requests import UNRESTRICTED, Event, Model, Quota, Request
+from paceline.types.workers import Side
 
 CONNECT_TIMEOUT_S = 10.0
 SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up
-MIN_TIMEOUT_S = 0.001  # a request's timeout of 0 would mean the default
 MAX_REPORTED_TENANTS = 16
 _SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
 
@@ -117,8 +108,6 @@ class Router:
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
         self._routes = RouteTable(config, self._workers) if config.routes_file else None
         self._storage = TenantStorage(config, keys)
-        self._budgets = self._storage.ledger
-        self._on_request = on_request
         self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
         self._rounds = Rounds(
@@ -128,14 +117,31 @@ class Router:
             traced=bool(span_observers),
             perf=time.perf_counter,
         )
-        self._driver = Driver(config, self._rounds, self._deliver, router_id=self.router_id, clock=clock, rng=self._rng)
         self._texts = texts or TextPool()
         self._owns_texts = texts is None
         self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
         self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting)
-        self._admission = Admission(self._slots, clock)
-        self._queues: dict[str, EventQueue] = {}
-        self._facts: dict[str, RequestFact] = {}  # of running requests, by session id
+        self._sessions = Sessions(self._rounds, self._monitors, self._affinity, flush=self._flush, clock=clock)
+        self._driver = Driver(
+            config, self._rounds, self._sessions.deliver, router_id=self.router_id, clock=clock, rng=self._rng
+        )
+        admission = Admission(self._slots, clock)
+        self._metering = Metering(admission, self._storage.ledger, self._storage.receipts, config.max_waiting)
+        preparation = PreparationContext(
+            config=config,
+            workers=self._workers,
+            codecs=self._driver.codecs.get,
+            texts=self._texts,
+            routes=self._routes,
+            affinity=self._affinity,
+            models=self.models,
+            rng=self._rng,
+            clock=clock,
+        )
+        self._context = GenerationContext(
+            preparation, self._metering, self._sessions, self._monitors, self._spans, on_request
+        )
+        self._generations: dict[Meter, Generation] = {}  # until the meter is closed
         self._request_ended = asyncio.Event()
         self._closed = False
 
@@ -167,24 +173,25 @@ class Router:
         if self._monitors.auditor is not None:
             await self._monitors.auditor.writer.open()
         await self._storage.start()
+        self._metering.start()
         await self._monitors.start()  # last, so that retries while no verifier is up do not repeat its alerts
 
     async def close(self, grace_s: float = 0.0) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                while self._slots.num_running:
+                while self._generations or self._slots.num_running:
                     self._request_ended.clear()
                     await self._request_ended.wait()
         self._closed = True
         error = Leaving(_SHUTTING_DOWN)
-        for session_id, queue in list(self._queues.items()):
-            queue.fail(error)
-            self._rounds.cancel(session_id, self._clock())
+        self._metering.interrupt_all(error)
+        self._sessions.fail_all(error)
         await self._driver.close()
         if self._affinity is not None:
             await self._affinity.aclose()
         if self._routes is not None:
             await self._routes.close()
+        await self._metering.close()
         await self._storage.close()
         await self._monitors.close()
         if self._owns_texts:
@@ -195,8 +202,10 @@ class Router:
         served = [model for model in self._workers.models() if quota.permits(model.model_id)]
         return served if self._routes is None else self._routes.with_aliases(served, tenant, quota)
 
-    def generate(self, request: Request) -> AsyncGenerator[Event, None]:
+    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
         """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
+
+        The choices of one client request share its ``meter``.
 
         Raises:
             NotFound: the model is not served, or the tenant may not use it.
@@ -210,88 +219,33 @@ class Router:
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
             content=content_policy(self.config, request),
         )
-        return self._generate(request) if self._routes is None else self._generate_routed(request, self._routes)
+        return self._generate(request, meter or Meter())
 
-    async def _generate_routed(self, request: Request, routes: RouteTable) -> AsyncGenerator[Event, None]:
-        deadline = self._clock() + (request.timeout_s or self.config.request_timeout_s)
-        if (chosen := await routes.choose(request)) is not None:
-            events = generate_with_fallbacks(
-                request,
-                *chosen,
-                generate=self._generate,
-                is_up=lambda model: self._workers.serves(model, ()),
-                time_left_s=lambda: max(deadline - self._clock(), MIN_TIMEOUT_S),
-            )
-        else:
-            events = self._generate(request)
-        async with aclosing(events):
-            async for event in events:
-                yield event
-
-    async def _generate(self, request: Request) -> AsyncGenerator[Event, None]:
-        """Serve a request with the one model that it names."""
-        arrived_at, auditor = self._clock(), self._monitors.auditor
-        deadline = arrived_at + (request.timeout_s or self.config.request_timeout_s)
-        span = self._spans.start_request(request, self._monitors.versions())
-        fact = RequestFact(request=request, trace=span.trace())
-        outcome: Completed | BaseException | None = None
+    async def _generate(self, request: Request, meter: Meter) -> AsyncGenerator[Event, None]:
+        generation = self._generations.get(meter) or self._open(meter)
+        choice = meter.add_choice(request)
         try:
-            model, codec, turn, texts = self._precheck(request)
-            fact.model = model.model_id
-            await self._budgets.check(request.tenant, request.quota.budgets)
-            max_work = estimate_max_work(request, texts, self.config.max_tokens_limit or model.context_length)
-            ticket = Ticket(request.tenant, request.quota, max_work)
-            await self._admission.acquire(ticket, deadline - self._clock())
-            fact.admitted_s = self._clock() - arrived_at
-            spec = queue = None
-            actual_work = Work(max_work.prompt_tokens)
             try:
-                spec, finish = await self._resolve(turn, model, codec, texts, deadline)
-                spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived_at)
-                prediction_usage = await start_usage(spec)
-                request.charge(len(spec.prompt))
-                self._start_session(fact, spec, codec)
-                self._spans.bind_session(span, spec.session_id, spec.sampling)
-                queue = self._submit(spec, model, finish)
-                while outcome is None:
-                    event = turn.parse(await queue.get())
-                    if auditor is not None:
-                        event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
-                    event = await self._before_delivery(fact, event, prediction_usage)
-                    outcome = event if isinstance(event, Completed) else None
-                    yield event
-            except InvalidRequest as error:
-                raise turn.name_field(error) from None
+                async with aclosing(await generation.events(request, choice)) as events:
+                    async for event in events:
+                        yield event
             finally:
-                if spec is not None and queue is not None:
-                    self._end_session(spec.session_id, queue)
-                    actual_work = Work(len(spec.prompt), queue.num_output_tokens)
-                    request.charge(queue.num_output_tokens)
-                self._admission.release(ticket, actual_work)
+                self._metering.end(choice)
                 self._request_ended.set()
-        except BaseException as error:
-            outcome = outcome or error
+        except PacelineError:
+            await generation.bill.saved()  # the client may resume at once
             raise
-        finally:
-            assert outcome is not None, "a request either completes or fails"
-            fact.lasted_s, fact.outcome = self._clock() - arrived_at, outcome
-            self._report_end(fact)
-            self._spans.end_request(span, outcome, drifted=fact.drifted)
 
-    async def _before_delivery(self, fact: RequestFact, event: Event, prediction: PredictionUsage | None) -> Event:
-        """Add the route to ``Started``, and count the tokens that the client is about to get."""
-        request = fact.request
-        if prediction is not None:
-            event = count_usage(prediction, event)
-        if isinstance(event, Started):
-            return replace(event, route=request.route)
-        if isinstance(event, Committed):
-            if request.quota.budgets:
-                self._budgets.charge_round(fact, len(event.verdict.tokens))
-            fact.delivered_tokens += len(event.verdict.tokens)
-        elif request.quota.budgets:  # saved before the client can send its next request to another router
-            await self._budgets.sync(request.tenant)
-        return event
+    def _open(self, meter: Meter) -> Generation:
+        def forget() -> None:
+            del self._generations[meter]
+            self._request_ended.set()
+
+        generation = self._generations[meter] = Generation(self._context, meter)
+        meter.when_closed(forget)
+        if self._closed:
+            meter.interrupt(Leaving(_SHUTTING_DOWN))
+        return generation
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         try:
@@ -305,7 +259,7 @@ class Router:
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def chat_format(self, model: str) -> ChatFormat:
-        return self._chat_format(self.codec(model)[0])
+        return chat_format_of(self.codec(model)[0], self.config)
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         if self._monitors.auditor is not None:
@@ -339,106 +293,10 @@ class Router:
             calibration_errors=self._rounds.calibration_errors(),
         )
 
-    def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, ChatTurn, RequestTexts]:
-        """Run the cheap checks, which need no slot. Return the model, its codec, the turn and its texts to encode."""
-        if self._closed:
-            raise Leaving(_SHUTTING_DOWN)
-        model = resolve_model(request, self._workers, partial(self.models, request.tenant, request.quota))
-        codec = self._driver.codecs.get(model.codec_fingerprint)
-        if options := engine_options(request, codec, self.config):
-            model = self._workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
-        if codec is not None and request.text is not None:
-            require_text_fits(codec, request.text, model.context_length)
-        turn = ChatTurn(request, self._chat_format(codec), self.config.reasoning_format)
-        return model, codec, turn, texts_to_encode(turn, codec)
-
-    def _chat_format(self, codec: TextCodec | None) -> ChatFormat:
-        """Return the detected format, with the configured overrides."""
-        if codec is None:
-            return ChatFormat()
-        overrides = {"tool_format": self.config.tool_format, "reasoning_parser": self.config.reasoning_parser}
-        given: dict[str, Any] = {name: value for name, value in overrides.items() if value}
-        return replace(codec.chat_format, **given) if given else codec.chat_format
-
-    async def _resolve(
-        self, turn: ChatTurn, model: VerifierInfo, codec: TextCodec | None, texts: RequestTexts, deadline: float
-    ) -> tuple[SessionSpec, Finish | None]:
-        encoded = EncodedTexts()
-        if codec is not None and texts != NO_TEXTS:
-            try:
-                async with asyncio.timeout(deadline - self._clock()):
-                    encoded = await self._texts.encode(codec, texts, model.context_length)
-            except TimeoutError:
-                raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
-        spec, finish = resolve(
-            turn.request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng
-        )
-        if codec is not None:
-            make_reader = partial(codec.detokenizer, special=True)
-            spec = replace(spec, sampling=await turn.start(spec, make_reader, model.eos_token_ids))
-        if self._affinity is not None and len(self._workers.verifiers) > 1:
-            spec = replace(spec, cached_tokens=await self._affinity.lookup(spec.tenant, spec.prompt))
-        return spec, finish
-
-    def _start_session(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
-        """Bind the request to its session id. Another tenant must not take over a running session and its records."""
-        fact.prompt_tokens = len(spec.prompt)
-        if self._closed:
-            raise Leaving(_SHUTTING_DOWN)
-        previous = self._facts.get(spec.session_id)
-        if previous is not None and previous.request.tenant != spec.tenant:
-            raise NotFound(f"session {spec.session_id} is not known")
-        fact.session_id = spec.session_id
-        fact.prompt = spec.prompt
-        fact.sampling = spec.sampling
-        self._monitors.session_started(fact, codec)
-        self._facts[spec.session_id] = fact
-
-    def _report_end(self, fact: RequestFact) -> None:
-        if self._facts.get(fact.session_id) is fact:
-            del self._facts[fact.session_id]
-        self._monitors.request_ended(fact)
-        if self._on_request is not None:
-            self._on_request(fact)
-
     def _steer(self, steering: Steering) -> None:
         if not self._closed:
             self._rounds.steer(steering, self._clock())
             self._driver.flush()
 
-    def _submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> EventQueue:
-        """Start the session's rounds, unless it had already finished, and return its event queue."""
-        session_id, now = spec.session_id, self._clock()
-        previous = self._rounds.sessions.get(session_id)
-        if previous is not None:  # the client resumed before the loss of its old stream was detected
-            spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
-            self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
-            self._rounds.cancel(session_id, now)
-        if finish is not None:
-            return already_finished(spec, model, finish)
-        queue = self._queues[session_id] = EventQueue(partial(self._set_backpressure, session_id))
-        self._rounds.submit(spec, model, now)
-        session = self._rounds.sessions.get(session_id)
-        if self._affinity is not None and session is not None and session.verifier is not None:
-            self._affinity.record(spec.tenant, spec.prompt, session.verifier.worker)
+    def _flush(self) -> None:
         self._driver.flush()
-        return queue
-
-    def _set_backpressure(self, session_id: str, paused: bool) -> None:
-        self._rounds.set_backpressure(session_id, self._clock(), paused)
-        if not paused:
-            self._driver.flush()
-
-    def _end_session(self, session_id: str, queue: EventQueue) -> None:
-        """Release the session on both workers if it is still running and was not resumed on another stream."""
-        if self._queues.get(session_id) is queue:
-            del self._queues[session_id]
-            self._rounds.cancel(session_id, self._clock())
-            self._driver.flush()
-
-    def _deliver(self, session_id: str, event: Event | PacelineError) -> None:
-        if (queue := self._queues.get(session_id)) is not None:
-            if isinstance(event, PacelineError):
-                queue.fail(event)
-            else:
-                queue.put(event)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any
 
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
 from paceline.types.messages import NO_TRACE, StepReport, Trace
@@ -31,6 +32,10 @@ class RequestFact:
     prompt: tuple[int, ...] = ()
     sampling: SamplingParams | None = None
     delivered_tokens: int = 0  # output tokens handed to the frontend
+    pays_for_prompt: bool = False  # it was the first of its prompt's choices to have a token
+    buffered: bool = False  # the client gets no output until the whole request is complete
+    waived: bool = False  # it was buffered, and the client got an error instead
+    prompt_cache: dict[str, Any] | None = None  # shared by a prompt's choices, for what observers derive from it
     drifted: bool = False  # used a drafter on which a guardrail had fired
 
     @property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -161,16 +161,17 @@ class Request:
     grammar_field: str = ""  # the client's name for the option that set the grammar, for error messages
     speculation: SpeculationParams = field(default_factory=SpeculationParams)
     choice: int = 0  # index among completions of the same request and seed
+    prompt_index: int = 0  # within a batch
     resume: Resume | None = None
     tenant: str = ""
     quota: Quota = Quota()  # the tenant's current quota
-    charge: Callable[[int], object] = field(default=lambda _: None, compare=False)  # called with tokens used
+    admin: bool = False  # of its API key
     timeout_s: float | None = None
     trace: Trace = NO_TRACE
     baggage: Mapping[str, str] = field(default_factory=dict)  # W3C baggage from the caller
     content: ContentPolicy = "ids"  # the tenant's
     route: RouteChoice | None = None  # set by the router, together with ``model``
-    bills_prompt: bool = True  # false for the further choices of one prompt
+    bills_prompt: bool = True  # false for a prompt's further choices; a log without the meter's count uses it
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
 
@@ -252,6 +253,7 @@ class Completed:
     call_truncated: bool = False  # the output ended within the arguments of one more call
     accepted_prediction_tokens: int = 0  # tokens of the prediction that appeared in the output
     rejected_prediction_tokens: int = 0  # its other tokens, which are not billed
+    prompt_billed_elsewhere: bool = False  # with another choice, which had a token first
 
 
 Event = Started | Committed | Completed

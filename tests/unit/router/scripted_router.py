@@ -76,7 +76,7 @@ class ScriptedRouter:
     """Set when a generator is closed before completion."""
     shut: bool = False
 
-    async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
+    async def generate(self, request: Request, meter: object = None) -> AsyncGenerator[Event, None]:
         self.requests.append(request)
         self.asked.set()
         if self.refuse is not None:
@@ -185,7 +185,7 @@ class FixedTextRouter(ScriptedRouter):
         turn = ChatTurn(request, ChatFormat(self.tools_as))
         self.requests[-1] = turn.request
         session = SessionSpec("s-1", (1, 2, 3), SamplingParams(), request.speculation)
-        await turn.start(session, lambda _: _Characters(), ())
+        turn = await turn.for_choice(session, lambda _: _Characters(), ())
         yield Started(request.request_id, "s-1", "fake", MODEL.fingerprint, MODEL.numerics_class, (1, 2, 3), 7, 1)
         tokens = MARKERS.findall(self.output)
         for index in range(0, len(tokens), self.per_round):

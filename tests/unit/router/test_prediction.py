@@ -5,6 +5,8 @@ import json
 import pytest
 from paceline.audit.reading import find_responses
 from paceline.router.http.requests import parse_chat
+from paceline.router.tenants.meter import Meter
+from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Resume
 from paceline_client import InvalidRequestError
@@ -57,9 +59,11 @@ async def test_every_frontend_reports_usage_without_billing_rejected_tokens(tmp_
         assert counts((await complete(served, **predicting(""))).json()) == (0, 0)
         usage = (await served.sdk.generate("abc", model="big", seed=1, max_tokens=20, prediction=PREDICTED)).usage
         assert (usage.accepted_prediction_tokens, usage.rejected_prediction_tokens) == (20, 5)
-        charges = []
-        await collect(served.router, ask(20, model="big", prediction=PREDICTED, charge=charges.append))
-        assert sum(charges) == 23
+        rate = RateLimit(None, 100, lambda: 0.0)
+        assert [
+            event async for event in served.router.generate(ask(20, model="big", prediction=PREDICTED), Meter(rate))
+        ]
+        assert rate.headers()["x-ratelimit-remaining-tokens"] == "77"
 
 
 async def test_a_prediction_must_fit_the_context(tmp_path):

@@ -49,7 +49,7 @@ async def test_slots_are_granted_in_order() -> None:
 async def test_a_full_queue_rejects_with_retry_after() -> None:
     _, admission = make_admission(1, 0)
     await admission.acquire(ticket(), PATIENCE_S)
-    with pytest.raises(Overloaded, match="1 requests are running and 0 are waiting") as caught:
+    with pytest.raises(Overloaded, match=r"^the queue is full \(tenant a: 1 running, 0 waiting\)") as caught:
         await admission.acquire(ticket(), PATIENCE_S)
     assert 0 < caught.value.retry_after_s <= 60
 
@@ -125,7 +125,6 @@ async def test_events_come_out_in_order_and_the_error_last() -> None:
     queue.put(committed(0))
     queue.put(committed(1))
     queue.fail(Unavailable("gone"))
-    assert queue.num_output_tokens == 2
     assert [(await queue.get()), (await queue.get())] == [committed(0), committed(1)]
     with pytest.raises(Unavailable):
         await queue.get()

@@ -19,7 +19,7 @@ from tests.waiting import PATIENCE_S
 class Moving(ScriptedRouter):
     """Migrates to class "other" after its first round."""
 
-    async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
+    async def generate(self, request: Request, meter: object = None) -> AsyncGenerator[Event, None]:
         started: Started | None = None
         async for event in super().generate(request):
             yield event

@@ -116,19 +116,19 @@ async def test_routes_and_fallbacks_respect_a_tenants_models(tmp_path):
         assert routes_to == {"big": None, "assistant": ["big"]}
 
 
-async def test_a_route_named_after_its_model_does_not_reroute_a_resume_or_a_replay(tmp_path):
+async def test_a_route_named_after_its_model_does_not_reroute_a_resume_or_an_admins_replay(tmp_path):
     route = {"model": "big", "rules": [{"name": "all", "model": "small"}]}
     write_routes(tmp_path / "routes.yaml", route, routes={"big": route}, default="big")
     async with verifiers() as workers, router(tmp_path, workers, routes_file=str(tmp_path / "routes.yaml")) as served:
         requests = {
-            "small": [ask(2, model="big"), ask(2)],
+            "small": [ask(2, model="big"), ask(2), ask(2, model="big", baggage={"paceline.replay_of": "r"})],
             "big": [
-                ask(2, model="big", baggage={"paceline.replay_of": "r"}),
+                ask(2, model="big", baggage={"paceline.replay_of": "r"}, admin=True),
                 ask(2, model="big", tokens=None, resume=Resume(PROMPT, (97,), 1, "class-a", 1, "s-1")),
             ],
         }
         for model, group in requests.items():
-            assert [(await collect(served.router, request))[0].model for request in group] == [model, model]
+            assert [(await collect(served.router, request))[0].model for request in group] == [model] * len(group)
         assert [model.id for model in await served.sdk.models()].count("big") == 1
 
 

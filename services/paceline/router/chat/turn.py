@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -31,8 +32,8 @@ MakeReader = Callable[[Sequence[int]], TokenReader]  # takes the preceding token
 class ChatTurn:
     """The handling of one request's tools and reasoning.
 
-    Use ``request`` and ``close_reasoning`` to build the prompt, then call ``start``, and pass each event to ``parse``.
-    The output of a request without ``ChatOptions`` is left alone.
+    Use ``request`` and ``close_reasoning`` to build the prompt, then call ``read_prompt``. Each choice gets a copy
+    from ``for_choice`` to ``parse`` its events. The output of a request without ``ChatOptions`` is left alone.
 
     Raises:
         InvalidRequest: The model cannot follow the tool or reasoning options.
@@ -51,6 +52,7 @@ class ChatTurn:
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or self._budget_field
         if request.tools is not None or _has_tool_history(request):
             self._plan_tools(request.tools.functions if request.tools else _NO_TOOLS, options, chat_format)
+        self._block = Block.CLOSED  # at the end of the prompt
         self._parser: ChatOutputParser | None = None
 
     def _plan_tools(self, functions: str, options: ChatOptions, chat_format: ChatFormat) -> None:
@@ -64,33 +66,38 @@ class ChatTurn:
             self._spec, tool_names=plan.names, tool_format=plan.output_format, max_calls=plan.max_calls
         )
 
-    async def start(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> SamplingParams:
-        """Prepare to parse a session's new output. Return its options, with room for reasoning in the grammar."""
-        prompt, committed, sampling = session.prompt, session.committed, session.sampling
-        markers = self._spec.reasoning
-        if markers is None and not self._spec.tool_names:
+    def read_prompt(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> SamplingParams:
+        """Find whether the output begins with reasoning. Return the options, with room for that in the grammar."""
+        sampling, markers = session.sampling, self._spec.reasoning
+        if markers is None:
             return sampling
-        block = Block.CLOSED
-        if markers is not None:
-            block = markers.block_after("".join(map(make_reader(()).feed, prompt[-_PROMPT_TAIL_TOKENS:])))
-        parser = ChatOutputParser(
-            self._spec, make_reader(prompt), opened=block is Block.OPEN, session_id=session.session_id
-        )
-        stop_tokens = sampling.ends(eos)
-        for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
-            parser.feed(
-                [token for token in committed[index : index + _REPLAY_BATCH_TOKENS] if token not in stop_tokens]
-            )
-            await asyncio.sleep(0)
-        self._parser = parser
+        tail = "".join(map(make_reader(()).feed, session.prompt[-_PROMPT_TAIL_TOKENS:]))
+        block = self._block = markers.block_after(tail)
         budget = self._budget if self._budget is not None and self._budget < sampling.max_tokens else None
-        if markers is None or block is Block.CLOSED or (sampling.grammar is None and budget is None):
+        if block is Block.CLOSED or (sampling.grammar is None and budget is None):
             return sampling
         if budget is not None and markers.token_ids is None:
             hint = f"a budget needs {markers.start} and {markers.end} to be single tokens, which this model's are not"
             raise Unsupported(self._budget_field, got=f"a budget of {budget} tokens", hint=hint)
         grammar = markers.grammar(sampling.grammar, opened=block is Block.OPEN, budget=budget, eos=eos)
         return replace(sampling, grammar=grammar)
+
+    async def for_choice(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> ChatTurn:
+        """Return a turn that is ready to parse the session's new output."""
+        if self._spec.reasoning is None and not self._spec.tool_names:
+            return self
+        parser = ChatOutputParser(
+            self._spec, make_reader(session.prompt), opened=self._block is Block.OPEN, session_id=session.session_id
+        )
+        committed, stop_tokens = session.committed, session.sampling.ends(eos)
+        for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
+            parser.feed(
+                [token for token in committed[index : index + _REPLAY_BATCH_TOKENS] if token not in stop_tokens]
+            )
+            await asyncio.sleep(0)
+        turn = copy.copy(self)
+        turn._parser = parser  # noqa: SLF001
+        return turn
 
     def name_field(self, error: InvalidRequest) -> InvalidRequest:
         """Report an error in the grammar under the client's field, since the router may have generated the grammar."""

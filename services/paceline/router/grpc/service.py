@@ -14,6 +14,7 @@ from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
 from paceline.router.tenants.auth import Keys
+from paceline.router.tenants.meter import Meter
 from paceline.router.validation import longest_context
 from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates
@@ -43,11 +44,11 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         """Write responses instead of yielding them, so that cancelling the call closes the generator at once."""
         try:
             headers = merge_headers(context.invocation_metadata() or ())
-            request = await self._parse_request(message, headers, context)
+            request, meter = await self._parse_request(message, headers, context)
             rounds_per_message = _rounds_per_message(headers)
             async with (
                 writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
-                aclosing(self._backend.generate(request)) as events,
+                aclosing(self._backend.generate(request, meter)) as events,
             ):
                 await _send(events, write, rounds_per_message, with_deltas=request.chat is not None)
         except TimeoutError:
@@ -69,9 +70,9 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
 
     async def _parse_request(
         self, message: generation.GenerateRequest, headers: dict[str, str], context: Context
-    ) -> Request:
+    ) -> tuple[Request, Meter]:
         caller = self._keys.authenticate(headers)
-        await caller.rate.acquire()
+        meter = await Meter.admit(caller)
         context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
@@ -86,7 +87,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
             self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
             raise
-        return replace(request, baggage=parse_baggage(headers))
+        return replace(request, baggage=parse_baggage(headers)), meter
 
 
 def grpc_ingress(

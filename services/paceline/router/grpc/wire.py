@@ -95,7 +95,7 @@ def from_generate(
         resume=resume,
         tenant=caller.tenant,
         quota=caller.quota,
-        charge=caller.rate.charge,
+        admin=caller.admin,
         timeout_s=timeout_s,
         trace=trace,
     )

@@ -34,6 +34,7 @@ from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse
 from paceline.router.http.tokenizer import TokenizerEndpoints
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
+from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
     check_count,
@@ -160,7 +161,7 @@ class _Api:
             return endpoint.error_response(error, {})
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
-            await caller.rate.acquire()
+            meter = await Meter.admit(caller)
             async with self._read_body(request, caller, partial(self._parse, endpoint)) as (body, requested):
                 parsed = self._limit_logprobs(requested)
         except ClientDisconnect:
@@ -176,7 +177,7 @@ class _Api:
             request_id=header_id or parsed.request_id or request_id,
             tenant=caller.tenant,
             quota=caller.quota,
-            charge=caller.rate.charge,
+            admin=caller.admin,
             trace=parse_trace_context(headers),
             baggage=parse_baggage(headers),
         )
@@ -185,7 +186,7 @@ class _Api:
             expand_choices(base, parsed),
             endpoint.builder(CompletionBuilder(parsed, self._backend.token_reader), body),
             parsed,
-            caller.rate,
+            meter,
             endpoint.error_response,
             endpoint.request_id_headers,
         )
@@ -197,7 +198,7 @@ class _Api:
         except PacelineError as error:
             return api.error_response(error, {})
         try:
-            await caller.rate.acquire()
+            await Meter.admit(caller)
             tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller)
             async with self._read_body(request, caller, dict) as body:
                 pieces = await offload(caller.tenant, partial(dump_pieces, await route(tokenizer, body)))

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 
 from paceline.router.backend import Backend
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.tenants.meter import Meter
 from paceline.types.requests import MAX_CHOICES, SEED_BITS, Event, Request
 
 ChoiceEvent = tuple[int, Event]  # the index of a choice, and one of its events
@@ -24,39 +25,51 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
     prompts get different completions.
     """
     requests = []
-    for prompt in parsed.prompts or (None,):
+    for index, prompt in enumerate(parsed.prompts or (None,)):
         text, tokens = (prompt, None) if isinstance(prompt, str) else (None, prompt)
         sampling = parsed.sampling
         if parsed.n > 1 and sampling.seed is None:
             sampling = replace(sampling, seed=secrets.randbits(SEED_BITS))
-        first = replace(base, text=text, tokens=tokens, sampling=sampling, bills_output=not parsed.echo_only)
+        first = replace(
+            base, prompt_index=index, text=text, tokens=tokens, sampling=sampling, bills_output=not parsed.echo_only
+        )
         requests += [first, *(replace(first, choice=i, bills_prompt=False) for i in range(1, parsed.n))]
     return requests
 
 
-async def generate_choices(backend: Backend, requests: Sequence[Request]) -> AsyncGenerator[ChoiceEvent, None]:
+def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
     """Yield the events of all choices as they arrive. An error in one, or closing this generator, cancels them all.
 
     Each choice's generator runs in a single task from start to close, because the deadlines and trace contexts inside
     it are bound to a task. A lone choice runs in the caller's task.
     """
-    if len(requests) == 1:
-        async with aclosing(backend.generate(requests[0])) as events:
-            async for event in events:
-                yield 0, event
-        return
-    queue_size = _BUFFERED_EVENTS_PER_CHOICE * min(len(requests), _MAX_RUNNING_CHOICES)
-    queue: asyncio.Queue[ChoiceEvent | Exception | None] = asyncio.Queue(queue_size)  # None marks a finished choice
+    return _single_choice(backend, meter) if len(meter.requests) == 1 else _merged_choices(backend, meter)
+
+
+async def _single_choice(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
+    async with aclosing(backend.generate(meter.requests[0], meter)) as events:
+        async for event in events:
+            yield 0, event
+
+
+async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
+    requests = meter.requests
+    queue: asyncio.Queue[ChoiceEvent | Exception | None] = asyncio.Queue()  # None marks a finished choice
+    room = asyncio.Semaphore(_BUFFERED_EVENTS_PER_CHOICE * min(len(requests), _MAX_RUNNING_CHOICES))  # in the queue
     slots = asyncio.Semaphore(_MAX_RUNNING_CHOICES)
 
     async def run_choice(index: int) -> None:
+        """An event has been billed when it arrives here, so none may be dropped or queued after an error."""
         try:
-            async with slots, aclosing(backend.generate(requests[index])) as events:
+            async with slots, aclosing(backend.generate(requests[index], meter)) as events:
                 async for event in events:
-                    await queue.put((index, event))
-            await queue.put(None)
+                    queue.put_nowait((index, event))
+                    await room.acquire()
+            queue.put_nowait(None)
         except Exception as error:  # noqa: BLE001 - the consumer raises it
-            await queue.put(error)
+            for task in tasks:
+                task.cancel()
+            queue.put_nowait(error)
 
     tasks = [asyncio.ensure_future(run_choice(index)) for index in range(len(requests))]
     try:
@@ -64,6 +77,7 @@ async def generate_choices(backend: Backend, requests: Sequence[Request]) -> Asy
             while (item := await queue.get()) is not None:
                 if isinstance(item, Exception):
                     raise item
+                room.release()
                 yield item
     finally:
         for task in tasks:

@@ -82,6 +82,7 @@ class CompletionBuilder:
         self._is_chat = request.messages is not None
         self._created = int(time.time())
         self._choices: dict[int, _Choice] = {}
+        self._decoded_prompts: dict[int, str] = {}
         self._num_prompt_tokens = 0  # counts a prompt as often as the response reports it
 
     @property
@@ -184,11 +185,14 @@ class CompletionBuilder:
 
     def _prompt_text(self, choice: _Choice) -> str:
         """Return the prompt as the client sent it. Token ids are decoded, including special tokens."""
-        prompt = self._request.prompts[choice.index // self._request.n]
+        index = choice.index // self._request.n
+        prompt = self._request.prompts[index]
         if isinstance(prompt, str):
             return prompt
-        reader = self._make_reader(choice.started.model, ())
-        return "" if reader is None else "".join(map(reader.feed, prompt))
+        if index not in self._decoded_prompts:
+            reader = self._make_reader(choice.started.model, ())
+            self._decoded_prompts[index] = "" if reader is None else "".join(map(reader.feed, prompt))
+        return self._decoded_prompts[index]
 
     def _entry(self, choice: _Choice, content: dict[str, Any], finish_reason: str | None) -> dict[str, Any]:
         """Build an element of ``choices``, consuming the pending log probabilities and token ids."""
@@ -223,7 +227,11 @@ class CompletionBuilder:
 
     def _totals(self, choices: Sequence[_Choice]) -> dict[str, Any]:
         results = [choice.completed for choice in choices if choice.completed is not None]
-        per_prompt = results[:: self._request.n]
+        n = self._request.n
+        per_prompt = [
+            min(results[start : start + n], key=lambda result: result.prompt_billed_elsewhere)
+            for start in range(0, len(results), n)
+        ]
         usage = self._usage(sum(r.prompt_tokens for r in per_prompt), sum(r.completion_tokens for r in results))
         if self._is_chat:
             usage["completion_tokens_details"] = {"reasoning_tokens": sum(r.reasoning_tokens for r in results)}

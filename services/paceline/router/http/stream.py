@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.tenants.rate_limit import RateLimit
+from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.errors import Json, dump
 from paceline.types.requests import Event, Request, Started
 
@@ -66,14 +66,16 @@ class GenerationResponse:
     requests: Sequence[Request]
     builder: OutputBuilder
     parsed: ParsedRequest
-    rate_limit: RateLimit
+    meter: Meter
     error_response: ErrorResponse
     request_id_headers: Sequence[str]
     _unaudited: bool = field(default=False, init=False)
     _route_headers: dict[str, str] = field(default_factory=dict, init=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self.meter.expect(self.requests, buffered=not self.parsed.stream)
         responding = asyncio.ensure_future(self._respond(scope, receive, send))
+        responding.add_done_callback(lambda _: self.meter.close())
         disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
             await asyncio.wait((responding, disconnected), return_when=asyncio.FIRST_COMPLETED)
@@ -88,15 +90,17 @@ class GenerationResponse:
 
     def _headers(self) -> dict[str, str]:
         ids = dict.fromkeys(self.request_id_headers, self.requests[0].request_id)
-        return ids | self.rate_limit.headers() | self._route_headers
+        return ids | self.meter.rate.headers() | self._route_headers
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with aclosing(generate_choices(self.backend, self.requests)) as events:
+        async with aclosing(generate_choices(self.backend, self.meter)) as events:
             try:
                 first = await anext(events)
                 self._add_event(*first)
                 body = None if self.parsed.stream else await self._collect(events)
             except Exception as error:  # noqa: BLE001 - error_response reports it, and logs unexpected ones
+                await events.aclose()
+                self.meter.close(failed=True)
                 await self.error_response(self.parsed.client_error(error), self._headers())(scope, receive, send)
                 return
             if body is None:

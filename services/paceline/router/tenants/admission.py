@@ -17,6 +17,7 @@ other, and a tenant that gets too far ahead through them waits again.
 
 **Queueing.** A request is queued or rejected on arrival, and never evicted. Queue capacity is shared by weight too. A
 lone tenant may fill the queue; later tenants still get their share, so the queue can briefly reach twice its size.
+The later choices of a large batch take the places of its finished ones, and are never rejected.
 """
 
 from __future__ import annotations
@@ -73,11 +74,12 @@ def estimate_max_work(request: Request, texts: RequestTexts, max_tokens: int) ->
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """The claim of one request, or one of its choices, on a slot. ``ConcurrencySlots`` sets the optional fields."""
+    """The claim of one request, or one of its choices, on a slot. ``ConcurrencySlots`` sets ``state`` onwards."""
 
     tenant: str
     quota: Quota
     max_work: Work
+    has_begun: bool = False  # another choice of its request has output, which a rejection would waste
     state: TicketState = TicketState.WAITING
     rejection: Overloaded | None = None
     charged_tokens: float = 0.0
@@ -133,13 +135,13 @@ class ConcurrencySlots:
         tenant.waiting[ticket] = None
         self.num_waiting += 1
         admitted = self._fill_slots(now)
-        if ticket.state is TicketState.WAITING and not self._queue_fits(tenant):
+        if ticket.state is TicketState.WAITING and not (ticket.has_begun or self._queue_fits(tenant)):
             retry_after_s = self._retry_after_s(tenant)
             self._set_state(ticket, TicketState.REJECTED)
             tenant.num_rejected += 1
             ticket.rejection = Overloaded(
-                f"{self.num_running} requests are running and {self.num_waiting} are waiting "
-                f"(tenant {ticket.tenant}: {tenant.num_running} running, {len(tenant.waiting)} waiting)",
+                f"the queue is full (tenant {ticket.tenant}: {tenant.num_running} running, "
+                f"{len(tenant.waiting)} waiting)",
                 retry_after_s=retry_after_s,
             )
         return admitted

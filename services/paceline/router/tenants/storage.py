@@ -14,6 +14,7 @@ from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import redis_stores
 from paceline.router.tenants.budgets.stores import CounterStore
+from paceline.router.tenants.receipt_stores import ReceiptStore, RedisReceipts, SqliteReceipts
 from paceline.router.tenants.shared_rates import SharedRates
 from paceline.runtime.mounts import MOUNT_TABLE, mount_of
 from paceline.types.workers import CacheTier
@@ -37,7 +38,7 @@ def _budget_folder(config: RouterConfig) -> Path:
 
 
 class TenantStorage:
-    """Creates no file or connection unless a tenant has a budget or rate limits are shared."""
+    """Creates no file or connection until a budget or a rate limit needs one."""
 
     def __init__(self, config: RouterConfig, keys: Keys, mount_table: Path = MOUNT_TABLE) -> None:
         folder = _budget_folder(config)
@@ -45,6 +46,8 @@ class TenantStorage:
         host = "" if mount_of(folder, mount_table).is_local else socket.gethostname()
         self._keys = keys
         self._file = SqliteCounters(folder, config.budget_timeout_s, host)
+        url, timeout_s = redis_url(config), config.budget_timeout_s
+        self.receipts: ReceiptStore = RedisReceipts(url, timeout_s) if url else SqliteReceipts(folder, timeout_s, host)
         self._warning = durability_warning(config, mount_table)
         self._rates = SharedRates(config) if config.shared_rate_limits else None
         stores: list[CounterStore] = [self._file, *(redis_stores(config) if redis_url(config) else ())]
@@ -59,6 +62,7 @@ class TenantStorage:
 
     async def close(self) -> None:
         await self.ledger.close()
+        await self.receipts.close()
         if self._rates is not None:
             await self._rates.close()
 

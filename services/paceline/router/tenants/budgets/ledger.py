@@ -1,7 +1,7 @@
 """Counts and enforces tenant budgets. Requests of tenants without a budget do not touch the stores.
 
-A request reads the shared counters before it starts, and writes them before its last event. So a budget is exceeded
-only by the requests that were running when it ran out. While no store is available, a router counts alone.
+A request reads the shared counters before it starts, and writes them before its last event. While no store is
+available, a router counts alone.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from functools import lru_cache
 
 from paceline.router.tenants.budgets.stores import Account, Counters, CounterStore
 from paceline.types.errors import BudgetExceeded, Unavailable
-from paceline.types.facts import RequestFact
 from paceline.types.requests import Budget
 
 FLUSH_INTERVAL_S = 1.0  # bounds the usage that a crash loses
@@ -33,7 +32,7 @@ def current_periods(now: float) -> Mapping[str, tuple[str, float]]:
     return _periods_of_day(now - now % _DAY_S)
 
 
-@lru_cache(maxsize=1)  # needed for every round of a tenant with a budget
+@lru_cache(maxsize=1)  # needed several times for every request of a tenant with a budget
 def _periods_of_day(midnight: float) -> Mapping[str, tuple[str, float]]:
     day = datetime.fromtimestamp(midnight, UTC)
     next_month = (day.replace(day=28) + timedelta(days=4)).replace(day=1)
@@ -64,7 +63,7 @@ class BudgetLedger:
         self._tenants = tenants
         self._required_store = required_store
         self._clock = clock
-        self._id = uuid.uuid4().hex[:12]
+        self.id = uuid.uuid4().hex[:12]
         self._counters: defaultdict[Account, dict[str, int]] = defaultdict(dict)  # of all routers
         self._unsaved: set[str] = set()  # tenants
         self._tasks: list[asyncio.Task[None]] = []
@@ -98,17 +97,26 @@ class BudgetLedger:
             message = f"this tenant has used its {_ADJECTIVES[budget.period]} budget of {budget.limit} {budget.unit}"
             raise BudgetExceeded(message, resets_at=ends[budget.period], now=now)
 
-    def charge_round(self, fact: RequestFact, num_tokens: int) -> None:
-        """The prompt is charged with the first token, so that a request that fails before it is free."""
-        request, is_first = fact.request, num_tokens > 0 and not fact.delivered_tokens
-        prompt_tokens = fact.prompt_tokens if is_first and request.bills_prompt else 0
-        output_tokens = num_tokens if request.bills_output else 0
-        self.charge(request.tenant, tokens=prompt_tokens + output_tokens, responses=int(is_first))
+    def publish(self, tenant: str, values: Mapping[str, int]) -> None:
+        """Raise other counters of this router, by kind. They are exchanged with the usage, and last for the day."""
+        counters = self._today(tenant)
+        for kind, value in values.items():
+            name = f"{kind} {self.id}"
+            counters[name] = max(value, counters.get(name, 0))
+        self._unsaved.add(tenant)
+
+    def published(self, tenant: str) -> dict[str, dict[str, int]]:
+        """Return the day's counters by router id and kind."""
+        by_router: dict[str, dict[str, int]] = {}
+        for name, value in self._today(tenant).items():
+            kind, _, router = name.rpartition(" ")
+            by_router.setdefault(router, {})[kind] = value
+        return by_router
 
     def charge(self, tenant: str, *, tokens: int, responses: int) -> None:
         for account in self._accounts(tenant):
             counters = self._counters[account]
-            for name, amount in ((f"tokens {self._id}", tokens), (f"responses {self._id}", responses)):
+            for name, amount in ((f"tokens {self.id}", tokens), (f"responses {self.id}", responses)):
                 counters[name] = counters.get(name, 0) + amount
         self._unsaved.add(tenant)
 
@@ -151,12 +159,15 @@ class BudgetLedger:
         for store in self._stores:
             await store.close()
 
+    def _today(self, tenant: str) -> dict[str, int]:
+        return self._counters[Account(tenant, current_periods(self._clock())["day"][0])]
+
     def _accounts(self, tenant: str) -> list[Account]:
         return [Account(tenant, period) for period, _ in current_periods(self._clock()).values()]
 
     def _own_counters(self, tenant: str) -> Counters:
         return {
-            account: {name: value for name, value in self._counters[account].items() if name.endswith(self._id)}
+            account: {name: value for name, value in self._counters[account].items() if name.endswith(self.id)}
             for account in self._accounts(tenant)
         }
 

@@ -1,0 +1,169 @@
+"""Serves one client request: grants it as a whole, then runs each choice on one model after another."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from paceline.rounds.prediction import PredictionUsage
+from paceline.router.chat.turn import ChatTurn
+from paceline.router.event_queue import EventQueue
+from paceline.router.fallback import Attempt, generate_with_fallbacks
+from paceline.router.monitors import Monitors
+from paceline.router.prediction import count_usage, start_usage
+from paceline.router.preparation import Preparation, PreparationContext
+from paceline.router.sessions import Sessions
+from paceline.router.spans import RequestSpan, RouterSpans
+from paceline.router.tenants.meter import ChoiceMeter, Meter
+from paceline.router.tenants.metering import Metering
+from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.types.facts import RequestFact
+from paceline.types.requests import Committed, Completed, Event, Request, Started
+
+MIN_TIMEOUT_S = 0.001  # a request's timeout of 0 would mean the default
+
+
+@dataclass(frozen=True, slots=True)
+class GenerationContext:
+    """The parts of a router that serving a request needs."""
+
+    preparation: PreparationContext
+    metering: Metering
+    sessions: Sessions
+    monitors: Monitors
+    spans: RouterSpans
+    on_request: Callable[[RequestFact], None] | None
+
+
+class Generation:
+    """One client request, from its first choice until its meter is closed."""
+
+    def __init__(self, context: GenerationContext, meter: Meter) -> None:
+        self.bill = context.metering.open(meter)
+        self._context = context
+        self._meter = meter
+        self._preparation = Preparation(context.preparation)
+        self._clock = context.preparation.clock
+        self._refused_models: set[str] = set()
+
+    async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[Event, None]:
+        """Route a choice, and return the generator of its events."""
+        deadline = self._deadline(request)
+        if (routing := await self._preparation.route(request)) is None:
+            return self._attempt(choice, Attempt(request))
+        return generate_with_fallbacks(
+            request,
+            routing,
+            generate=partial(self._attempt, choice),
+            is_up=lambda model: self._context.preparation.workers.serves(model, ()),
+            time_left_s=lambda: max(deadline - self._clock(), MIN_TIMEOUT_S),
+        )
+
+    def _deadline(self, request: Request) -> float:
+        return self._clock() + (request.timeout_s or self._context.preparation.config.request_timeout_s)
+
+    async def _attempt(self, choice: ChoiceMeter, attempt: Attempt) -> AsyncGenerator[Event, None]:
+        """Serve a choice with the one model that the attempt names."""
+        context, request, auditor = self._context, attempt.request, self._context.monitors.auditor
+        arrived_at, deadline = self._clock(), self._deadline(request)
+        span = context.spans.start_request(request, context.monitors.versions())
+        fact = choice.fact = RequestFact(request=request, trace=span.trace(), buffered=self._meter.buffered)
+        queue = turn = None
+        try:
+            await self._admit(choice, attempt, deadline)
+            fact.admitted_s = self._clock() - arrived_at
+            queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
+            attempt.on_submitted()
+            while not choice.completed:
+                event = turn.parse(await queue.get())
+                if auditor is not None:
+                    event = await auditor.wait_recorded(fact.session_id, event, deadline - self._clock())
+                if prediction is not None:
+                    event = count_usage(prediction, event)
+                if isinstance(event, Committed):
+                    choice.deliver(event.verdict.tokens)
+                elif isinstance(event, Started):
+                    choice.start()
+                    event = replace(event, route=request.route)
+                else:
+                    event = await self._complete(choice, event)
+                yield event
+        except BaseException as error:
+            if turn is not None and isinstance(error, InvalidRequest):
+                fact.outcome = turn.name_field(error)
+                raise fact.outcome from None
+            fact.outcome = fact.outcome or error
+            raise
+        finally:
+            assert fact.outcome is not None, "a request either completes or fails"
+            fact.lasted_s = self._clock() - arrived_at
+            context.sessions.end(fact, queue)
+            self._report_end(fact)
+            context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
+
+    async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: float) -> None:
+        request, metering = attempt.request, self._context.metering
+        self._meter.raise_if_interrupted()
+        choice.fact.model = self._preparation.model(request).model_id
+        if self.bill.reservation is None:
+            metering.refuse_if_spent(request)
+        prompt = await self._preparation.check(request)
+        try:
+            await self._preparation.once("grant", partial(self._grant, choice, deadline))
+            await metering.admit(choice, prompt.max_work, deadline - self._clock())
+        except PacelineError:
+            attempt.refused = True
+            raise
+
+    async def _grant(self, choice: ChoiceMeter, deadline: float) -> None:
+        """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
+        request, metering = choice.fact.request, self._context.metering
+        requests = self._meter.requests or [choice.request]
+        if request.resume is not None and choice.needs_receipt:
+            spec, _ = await self._preparation.resolve(request, deadline)
+            await metering.redeem(self.bill, choice, spec)
+        if request.quota.budgets or requests[-1].prompt_index:
+            sizes = await self._preparation.sizes(requests, deadline)
+            if request.quota.budgets:
+                await metering.reserve(self.bill, choice, sizes, deadline - self._clock())
+
+    async def _submit(
+        self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: float
+    ) -> tuple[EventQueue, ChatTurn, PredictionUsage | None]:
+        context, fact = self._context, choice.fact
+        prompt = await self._preparation.check(fact.request)
+        spec, finish = await self._preparation.resolve(fact.request, deadline)
+        spec = replace(spec, deadline=deadline, trace=fact.trace, arrived_at=arrived_at)
+        turn = prompt.turn
+        if prompt.codec is not None:
+            make_reader = partial(prompt.codec.detokenizer, special=True)
+            turn = await turn.for_choice(spec, make_reader, prompt.model.eos_token_ids)
+        prediction = await start_usage(spec)
+        self._meter.raise_if_interrupted()
+        if fact.request.resume is None and choice.needs_receipt:
+            context.metering.issue_receipt(self.bill, choice, spec)
+        if self._meter.requests and self._meter.requests[-1].choice:
+            fact.prompt_cache = prompt.audit_cache
+        context.sessions.bind(fact, spec, prompt.codec)
+        context.spans.bind_session(span, spec.session_id, spec.sampling)
+        return context.sessions.submit(spec, prompt.model, finish), turn, prediction
+
+    async def _complete(self, choice: ChoiceMeter, event: Completed) -> Completed:
+        event = choice.fact.outcome = choice.complete(event)
+        self._context.metering.complete(self.bill, choice)
+        await self.bill.saved()
+        return event
+
+    def _report_end(self, fact: RequestFact) -> None:
+        context = self._context
+        context.monitors.request_ended(fact)  # first: a decision is recorded before the end that caused it
+        if fact.buffered and fact.delivered_tokens:  # whether it is billed depends on the other choices
+            self._meter.when_closed(partial(context.monitors.record_end, fact))
+        elif fact.session_id:
+            context.monitors.record_end(fact)
+        elif fact.request.model not in self._refused_models:  # one record stands for all choices
+            self._refused_models.add(fact.request.model)
+            context.monitors.record_end(fact)
+        if context.on_request is not None:
+            context.on_request(fact)

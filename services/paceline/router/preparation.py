@@ -1,0 +1,200 @@
+"""Routes, checks and tokenises each prompt of a client request once, however many choices it has."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from paceline.config.router import RouterConfig
+from paceline.rounds.session import SessionSpec
+from paceline.rounds.workers import Workers
+from paceline.router.affinity_index import AffinityIndex
+from paceline.router.chat.turn import ChatTurn
+from paceline.router.fallback import possible_attempts
+from paceline.router.resolve import engine_options, new_session_id, resolve, resolve_model, texts_to_encode
+from paceline.router.route_table import RouteTable, Routing
+from paceline.router.tenants.admission import Work, estimate_max_work
+from paceline.router.tenants.metering import PromptSize
+from paceline.runtime.offload import offload
+from paceline.text.chat_format import ChatFormat
+from paceline.text.codec import TextCodec
+from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
+from paceline.text.pool import TextPool
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
+from paceline.types.messages import Finish
+from paceline.types.requests import Model, Quota, Request
+from paceline.types.workers import VerifierInfo
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class PreparationContext:
+    """The parts of a router that preparing a request needs."""
+
+    config: RouterConfig
+    workers: Workers
+    codecs: Callable[[str], TextCodec | None]  # by fingerprint
+    texts: TextPool
+    routes: RouteTable | None
+    affinity: AffinityIndex | None
+    models: Callable[[str, Quota], Iterable[Model]]  # that a tenant may use
+    rng: random.Random
+    clock: Callable[[], float]
+
+
+@dataclass(frozen=True, slots=True)
+class CheckedPrompt:
+    """One prompt on one model, before it is tokenised."""
+
+    model: VerifierInfo
+    codec: TextCodec | None
+    turn: ChatTurn
+    texts: RequestTexts
+    max_work: Work
+    audit_cache: dict[str, Any]  # see ``RequestFact.prompt_cache``
+
+
+def chat_format_of(codec: TextCodec | None, config: RouterConfig) -> ChatFormat:
+    """Return the detected format, with the configured overrides."""
+    if codec is None:
+        return ChatFormat()
+    overrides = {"tool_format": config.tool_format, "reasoning_parser": config.reasoning_parser}
+    given: dict[str, Any] = {name: value for name, value in overrides.items() if value}
+    return replace(codec.chat_format, **given) if given else codec.chat_format
+
+
+class Preparation:
+    """The work that the choices of one client request share. The first to need a step does it, and the others wait."""
+
+    def __init__(self, context: PreparationContext) -> None:
+        self._context = context
+        self._running: dict[Hashable, asyncio.Event] = {}
+        self._results: dict[Hashable, object] = {}
+
+    async def once(self, key: Hashable, step: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of the step with this key, or raise its error."""
+        while key in self._running:  # all wake together, so a full queue refuses a request before any choice starts
+            await self._running[key].wait()
+        if key not in self._results:
+            self._running[key] = asyncio.Event()
+            try:
+                self._results[key] = await step()
+            except PacelineError as error:
+                self._results[key] = error
+            finally:
+                self._running.pop(key).set()
+        if isinstance(result := self._results[key], PacelineError):
+            raise result
+        return cast(T, result)
+
+    async def route(self, request: Request) -> Routing | None:
+        if (routes := self._context.routes) is None:
+            return None
+        return await self.once(("route", request.prompt_index), partial(routes.choose, request))
+
+    def model(self, request: Request) -> VerifierInfo:
+        usable = partial(self._context.models, request.tenant, request.quota)
+        return resolve_model(request, self._context.workers, usable)
+
+    async def check(self, request: Request) -> CheckedPrompt:
+        """Run the checks that need no tokens, and plan the tool calls."""
+        return await self.once(("check", request.prompt_index, request.model), partial(self._check, request))
+
+    async def resolve(self, request: Request, deadline: float) -> tuple[SessionSpec, Finish | None]:
+        """Return the choice's session, and the finish reason if it resumes an output that had already ended."""
+        key = "resolve", request.prompt_index, request.model
+        spec, finish = await self.once(key, partial(self._resolve, request, deadline))
+        if spec.choice != request.choice:
+            spec = replace(spec, choice=request.choice, session_id=new_session_id(self._context.rng))
+        return spec, finish
+
+    async def sizes(self, requests: Sequence[Request], deadline: float) -> list[PromptSize]:
+        """Resolve the prompts of all choices, so that an invalid one fails the request before any has output."""
+        num_choices = Counter(request.prompt_index for request in requests)
+        sizes: dict[int, PromptSize] = {}
+        for request in requests:
+            if request.prompt_index not in sizes:
+                specs = await self._possible_sessions(request, deadline)
+                sizes[request.prompt_index] = PromptSize(
+                    max(len(spec.prompt) for spec in specs),
+                    max(max(spec.sampling.max_tokens, len(spec.committed)) for spec in specs),
+                    num_choices[request.prompt_index],
+                )
+                await asyncio.sleep(0)  # short prompts are tokenised inline
+        return list(sizes.values())
+
+    async def _possible_sessions(self, request: Request, deadline: float) -> list[SessionSpec]:
+        """A model that fails here keeps its error, so none that a reservation left out can answer later."""
+        routing = await self.route(request)
+        specs: list[SessionSpec] = []
+        errors: list[PacelineError] = []
+        for index, attempt in enumerate([request] if routing is None else possible_attempts(request, routing)):
+            try:
+                specs.append((await self.resolve(attempt, deadline))[0])
+            except PacelineError as error:
+                if not index and isinstance(error, InvalidRequest) and self._context.workers.serves(attempt.model, ()):
+                    raise
+                errors.append(error)
+            if specs and not request.quota.budgets:  # only a reservation needs the fallbacks' sizes
+                break
+        if not specs:
+            raise errors[0]
+        return specs
+
+    async def _check(self, request: Request) -> CheckedPrompt:
+        context, config = self._context, self._context.config
+        model = self.model(request)
+        codec = context.codecs(model.codec_fingerprint)
+        if options := engine_options(request, codec, config):
+            model = context.workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
+        if codec is not None and request.text is not None:
+            require_text_fits(codec, request.text, model.context_length)
+        plan = partial(ChatTurn, request, chat_format_of(codec, config), config.reasoning_format)
+        turn = await offload(request.tenant, plan, num_bytes=_planned_bytes(request))
+        texts = texts_to_encode(turn, codec)
+        max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
+        return CheckedPrompt(model, codec, turn, texts, max_work, {})
+
+    async def _resolve(self, request: Request, deadline: float) -> tuple[SessionSpec, Finish | None]:
+        context, prompt = self._context, await self.check(request)
+        model, codec, turn = prompt.model, prompt.codec, prompt.turn
+        try:
+            encoded = await self._encode(request, prompt, deadline)
+            spec, finish = resolve(
+                turn.request, encoded, model, codec, config=context.config, workers=context.workers, rng=context.rng
+            )
+            if codec is not None:
+                make_reader = partial(codec.detokenizer, special=True)
+                spec = replace(spec, sampling=turn.read_prompt(spec, make_reader, model.eos_token_ids))
+        except InvalidRequest as error:
+            raise turn.name_field(error) from None
+        if context.affinity is not None and len(context.workers.verifiers) > 1:
+            spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.tenant, spec.prompt))
+        return spec, finish
+
+    async def _encode(self, request: Request, prompt: CheckedPrompt, deadline: float) -> EncodedTexts:
+        codec, texts, context_length = prompt.codec, prompt.texts, prompt.model.context_length
+        if codec is None or texts == NO_TEXTS:
+            return EncodedTexts()
+        # A fallback often has the same tokenizer.
+        truncates = bool(texts.prediction) and texts.truncate_prediction
+        key = "encode", request.prompt_index, prompt.model.codec_fingerprint, context_length, truncates
+        encode = partial(self._context.texts.encode, codec, texts, context_length, request.tenant)
+        try:
+            async with asyncio.timeout(deadline - self._context.clock()):
+                return await self.once(key, encode)
+        except TimeoutError:
+            raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
+
+
+def _planned_bytes(request: Request) -> int:
+    """Return the size of the JSON that ``ChatTurn`` parses."""
+    tools, grammar = request.tools, request.sampling.grammar
+    schema_bytes = len(tools.functions) + (len(grammar.source) if grammar else 0) if tools else 0
+    return schema_bytes + len(request.template_kwargs)

@@ -1,0 +1,101 @@
+"""The running sessions of a router: starts their rounds and queues their events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
+from paceline.router.affinity_index import AffinityIndex
+from paceline.router.event_queue import EventQueue, already_finished
+from paceline.router.monitors import Monitors
+from paceline.text.codec import TextCodec
+from paceline.types.errors import NotFound, PacelineError, StaleLease
+from paceline.types.facts import RequestFact
+from paceline.types.messages import Finish
+from paceline.types.requests import Event
+from paceline.types.workers import VerifierInfo
+
+
+class Sessions:
+    """``flush`` sends what ``rounds`` has decided to the workers."""
+
+    def __init__(
+        self,
+        rounds: Rounds,
+        monitors: Monitors,
+        affinity: AffinityIndex | None,
+        *,
+        flush: Callable[[], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._rounds = rounds
+        self._monitors = monitors
+        self._affinity = affinity
+        self._flush = flush
+        self._clock = clock
+        self._queues: dict[str, EventQueue] = {}
+        self._facts: dict[str, RequestFact] = {}
+
+    def bind(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
+        """Bind the request to its session id. Another tenant must not take over a running session and its records."""
+        fact.prompt_tokens = len(spec.prompt)
+        previous = self._facts.get(spec.session_id)
+        if previous is not None and previous.request.tenant != spec.tenant:
+            raise NotFound(f"session {spec.session_id} is not known")
+        fact.session_id = spec.session_id
+        fact.prompt = spec.prompt
+        fact.sampling = spec.sampling
+        self._monitors.session_started(fact, codec)
+        self._facts[spec.session_id] = fact
+
+    def submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> EventQueue:
+        """Start the session's rounds, unless it had already finished, and return its event queue."""
+        session_id, now = spec.session_id, self._clock()
+        previous = self._rounds.sessions.get(session_id)
+        if previous is not None:  # the client resumed before the loss of its old stream was detected
+            spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
+            self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
+            self._rounds.cancel(session_id, now)
+        if finish is not None:
+            return already_finished(spec, model, finish)
+        queue = self._queues[session_id] = EventQueue(partial(self._set_backpressure, session_id))
+        self._rounds.submit(spec, model, now)
+        session = self._rounds.sessions.get(session_id)
+        if self._affinity is not None and session is not None and session.verifier is not None:
+            self._affinity.record(spec.tenant, spec.prompt, session.verifier.worker)
+        self._flush()
+        return queue
+
+    def deliver(self, session_id: str, event: Event | PacelineError) -> None:
+        if (queue := self._queues.get(session_id)) is not None:
+            if isinstance(event, PacelineError):
+                queue.fail(event)
+            else:
+                queue.put(event)
+
+    def end(self, fact: RequestFact, queue: EventQueue | None) -> None:
+        """Release the session on both workers if it is still running and was not resumed on another stream."""
+        session_id = fact.session_id
+        if queue is not None and self._queues.get(session_id) is queue:
+            del self._queues[session_id]
+            self._rounds.cancel(session_id, self._clock())
+            self._flush()
+        if self._facts.get(session_id) is fact:
+            del self._facts[session_id]
+
+    def fail_all(self, error: PacelineError) -> None:
+        """End every session. Its end is recorded now, because a slow client may read on after the log is closed."""
+        for session_id, queue in list(self._queues.items()):
+            queue.fail(error)
+            self._rounds.cancel(session_id, self._clock())
+        for fact in self._facts.values():
+            fact.outcome = fact.outcome or error
+            self._monitors.record_end(fact)
+
+    def _set_backpressure(self, session_id: str, paused: bool) -> None:
+        self._rounds.set_backpressure(session_id, self._clock(), paused)
+        if not paused:
+            self._flush()

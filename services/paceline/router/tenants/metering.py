@@ -1,0 +1,206 @@
+"""Connects a router's open meters to its slots, budgets and receipts: reserves on admission and settles at the end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from paceline.rounds.session import SessionSpec
+from paceline.router.tenants.admission import Admission, Ticket, Work
+from paceline.router.tenants.budgets.ledger import CLOSE_TIMEOUT_S, FLUSH_INTERVAL_S, BudgetLedger
+from paceline.router.tenants.meter import ChoiceMeter, Meter
+from paceline.router.tenants.receipt_stores import ReceiptStore
+from paceline.router.tenants.receipts import Receipt
+from paceline.router.tenants.reservations import Demand, Reservation, Reservations
+from paceline.types.errors import PacelineError, StaleLease
+from paceline.types.requests import Request
+
+
+class PromptSize(NamedTuple):
+    """Upper bounds over all models that may answer."""
+
+    prompt_tokens: int
+    max_tokens: int
+    num_choices: int
+
+
+@dataclass(slots=True, eq=False)
+class Bill:
+    """What has been reserved, charged and saved for one meter."""
+
+    meter: Meter
+    reservation: Reservation | None = None
+    receipt: Receipt | None = None
+    charged: Counter[str] = field(default_factory=Counter)
+    saving: asyncio.Task[None] | None = None  # the latest write to the stores
+
+    async def saved(self) -> None:
+        """Wait until other routers can see a closed meter's charge, since its client may turn to them next."""
+        if self.meter.closed and self.saving is not None and not self.saving.done():
+            await asyncio.wait([self.saving])
+
+
+class Metering:
+    """Belongs to one event loop. Requests without a budget or a limit on tokens per minute touch no store."""
+
+    def __init__(self, admission: Admission, ledger: BudgetLedger, receipts: ReceiptStore, max_waiting: int) -> None:
+        self._admission = admission
+        self._ledger = ledger
+        self._reservations = Reservations(ledger)
+        self._receipts = receipts
+        self._max_waiting = max_waiting
+        self._bills: set[Bill] = set()
+        self._by_receipt: dict[str, Bill] = {}  # until the receipt is final and saved
+        self._saves: set[asyncio.Task[None]] = set()
+        self._ticker: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._ticker = asyncio.create_task(self._charge_periodically())
+
+    def open(self, meter: Meter) -> Bill:
+        bill = Bill(meter)
+        self._bills.add(bill)
+        meter.when_closed(partial(self._settle, bill))
+        return bill
+
+    def refuse_if_spent(self, request: Request) -> None:
+        """Raise BudgetExceeded before any work is done for the request. A resume may have spent the budget itself."""
+        if request.resume is None:
+            self._ledger.raise_if_spent(request.tenant, request.quota.budgets)
+
+    def issue_receipt(self, bill: Bill, choice: ChoiceMeter, spec: SessionSpec) -> Bill | None:
+        """Give a stream its receipt. Return the bill of the response's previous stream, if that is still here."""
+        bill.meter.raise_if_interrupted()
+        self._forget_receipt(bill)  # of the attempt before a fallback
+        receipt = bill.receipt = Receipt(self._receipts, choice.fact.model, spec)
+        choice.output = receipt.output
+        previous = self._by_receipt.get(receipt.key)
+        self._by_receipt[receipt.key] = bill
+        return previous
+
+    async def redeem(self, bill: Bill, choice: ChoiceMeter, spec: SessionSpec) -> None:
+        """Credit a resume with what its response has paid, and issue its own receipt."""
+        if (previous := self.issue_receipt(bill, choice, spec)) is not None:
+            previous.meter.interrupt(StaleLease(f"session {spec.session_id} was resumed on another stream"))
+            await previous.saved()
+        assert bill.receipt is not None
+        choice.paid_until = await bill.receipt.redeem()
+        self._save([bill])
+
+    async def reserve(self, bill: Bill, choice: ChoiceMeter, sizes: Sequence[PromptSize], timeout_s: float) -> None:
+        """Reserve for all choices of the request that ``choice`` belongs to. Raises Overloaded or BudgetExceeded."""
+        request, quota = choice.fact.request, choice.fact.request.quota
+        reservation = await self._reservations.reserve(
+            request.tenant,
+            quota.budgets,
+            _demand(sizes, choice.paid_until),
+            timeout_s=timeout_s,
+            max_waiting=self._max_waiting if quota.max_waiting is None else min(self._max_waiting, quota.max_waiting),
+        )
+        if bill.meter.closed:  # it was interrupted meanwhile
+            self._reservations.release(reservation)
+        else:
+            bill.reservation = reservation
+
+    async def admit(self, choice: ChoiceMeter, max_work: Work, timeout_s: float) -> None:
+        """Wait for a slot, unless an earlier attempt got one. Raises Overloaded or DeadlineExceeded."""
+        if choice.ticket is None:
+            request = choice.fact.request
+            ticket = Ticket(request.tenant, request.quota, max_work, has_begun=bool(choice.meter.billed_prompts))
+            await self._admission.acquire(ticket, timeout_s)
+            choice.ticket = ticket
+
+    def complete(self, bill: Bill, choice: ChoiceMeter) -> None:
+        """Close the meter after its last choice. After any other, free what the choice did not use."""
+        meter = bill.meter
+        if meter.num_completed >= len(meter.requests):
+            meter.close()
+        elif bill.reservation is not None and not meter.closed:
+            self._reservations.shrink(bill.reservation, {"tokens": choice.unused_tokens})
+
+    def end(self, choice: ChoiceMeter) -> None:
+        """Free the slot of a choice, however it ended."""
+        if choice.ticket is not None:
+            choice.meter.rate.charge(choice.output_tokens)
+            self._admission.release(choice.ticket, choice.work)
+        if not choice.meter.requests:
+            choice.meter.close()
+
+    def interrupt_all(self, error: PacelineError) -> None:
+        self._reservations.close(error)
+        for bill in list(self._bills):
+            bill.meter.interrupt(error)
+
+    async def close(self) -> None:
+        if self._saves:
+            await asyncio.wait(self._saves, timeout=CLOSE_TIMEOUT_S)
+        tasks = [*self._saves, *filter(None, [self._ticker])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _settle(self, bill: Bill) -> None:
+        self._bills.remove(bill)
+        self._charge(bill)
+        if bill.reservation is not None:
+            self._reservations.release(bill.reservation)
+        if (saving := self._save([bill])) is not None:
+            saving.add_done_callback(lambda _: self._forget_receipt(bill))
+
+    def _charge(self, bill: Bill) -> None:
+        if bill.reservation is not None:
+            due = Counter(bill.meter.due())
+            self._reservations.spend(bill.reservation, due - bill.charged)
+            bill.charged = due
+
+    def _forget_receipt(self, bill: Bill) -> None:
+        if bill.receipt is not None and self._by_receipt.get(bill.receipt.key) is bill:
+            del self._by_receipt[bill.receipt.key]
+
+    def _save(self, bills: Collection[Bill]) -> asyncio.Task[None] | None:
+        """Write charges and receipts in a task, which outlives a cancelled request."""
+        bills = [bill for bill in bills if bill.reservation or bill.receipt]
+        if not bills:
+            return None
+        receipts = {}
+        for bill in bills:
+            receipt, meter = bill.receipt, bill.meter
+            if receipt and (data := receipt.snapshot(ended=meter.closed, completed=meter.num_completed > 0)):
+                receipts[receipt.key] = data
+        tenants = {bill.reservation.tenant for bill in bills if bill.reservation}
+        earlier = {bill.saving for bill in bills if bill.saving and not bill.saving.done()}
+
+        async def write() -> None:
+            if earlier and receipts:  # an older receipt must not overwrite a newer one
+                await asyncio.wait(earlier)
+            await asyncio.gather(
+                *map(self._ledger.sync, tenants), *([self._receipts.put(receipts)] if receipts else ())
+            )
+
+        saving = asyncio.create_task(write())
+        self._saves.add(saving)
+        saving.add_done_callback(self._saves.discard)
+        for bill in bills:
+            bill.saving = saving
+        return saving
+
+    async def _charge_periodically(self) -> None:
+        """Bound what a crash loses, and keep the reservations from lapsing."""
+        while True:
+            await asyncio.sleep(FLUSH_INTERVAL_S)
+            for bill in self._bills:
+                self._charge(bill)
+            if (saving := self._save(self._bills)) is not None:
+                await asyncio.wait([saving])
+
+
+def _demand(sizes: Sequence[PromptSize], paid_until: int | None) -> Demand:
+    largest = {"tokens": max(size.prompt_tokens + size.max_tokens for size in sizes), "responses": 1}
+    if paid_until is not None:
+        return Demand({"tokens": max(0, sizes[0].max_tokens - paid_until), "responses": 0}, largest, continues=True)
+    tokens = sum(size.prompt_tokens + size.num_choices * size.max_tokens for size in sizes)
+    return Demand({"tokens": tokens, "responses": sum(size.num_choices for size in sizes)}, largest)

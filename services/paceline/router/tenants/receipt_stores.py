@@ -1,0 +1,153 @@
+"""Where routers keep receipts until they expire: Redis if there is one, and otherwise a local SQLite file.
+
+A store that fails finds nothing, so the resume is charged as a new request.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol, TypeVar
+from urllib.parse import quote
+
+from paceline.audit.resumes import RESUME_WINDOW_S
+from paceline.redis_client.client import RedisClient
+from paceline.runtime.bounded_thread import BoundedThread
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_CLAIM_RETENTION_S = 86_400  # a stream that was resumed elsewhere may go on renewing its receipt
+_RETRY_S = 0.05
+_SCHEMA = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+CREATE TABLE IF NOT EXISTS receipts (key TEXT PRIMARY KEY, value BLOB, expires_at REAL);
+CREATE INDEX IF NOT EXISTS by_expiry ON receipts (expires_at);
+"""
+
+
+class ReceiptStore(Protocol):
+    async def put(self, receipts: Mapping[str, bytes]) -> None: ...
+
+    async def get(self, key: str) -> bytes:
+        """Return the receipt, or no bytes."""
+
+    async def claim(self, key: str) -> bool:
+        """Return True to only one caller, over all routers."""
+
+    async def close(self) -> None: ...
+
+
+class RedisReceipts:
+    """Keys are digests of random session ids, so clusters that share a server need no namespaces."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        self._client = RedisClient(url, budget_s=timeout_s, purpose="receipts")
+
+    async def put(self, receipts: Mapping[str, bytes]) -> None:
+        await self._client.start()
+        await self._client.execute([("SET", _key(key), data, "EX", RESUME_WINDOW_S) for key, data in receipts.items()])
+
+    async def get(self, key: str) -> bytes:
+        await self._client.start()
+        (reply,) = await self._client.execute([("GET", _key(key))])
+        return reply if isinstance(reply, bytes) else b""
+
+    async def claim(self, key: str) -> bool:
+        await self._client.start()
+        (reply,) = await self._client.execute([("SET", _key(key), 1, "NX", "EX", _CLAIM_RETENTION_S)])
+        return bool(reply)
+
+    async def close(self) -> None:
+        await self._client.close()
+
+
+def _key(key: str) -> bytes:
+    return f"paceline-receipts-v1:{key}".encode()
+
+
+class SqliteReceipts:
+    """``host`` gives this machine a file of its own in a network folder. ``clock`` returns Unix time."""
+
+    def __init__(self, folder: Path, timeout_s: float, host: str = "", clock: Callable[[], float] = time.time) -> None:
+        self._path = folder / ".".join(filter(None, ("receipts-v1", quote(host, safe=""), "sqlite")))
+        self._timeout_s = timeout_s
+        self._clock = clock
+        self._thread = BoundedThread("receipts")
+        self._warn = RateLimitedLogger(log)
+        self._closed = False
+        self._database: sqlite3.Connection | None = None  # this and the inode are used only by the thread
+        self._inode = 0
+
+    async def put(self, receipts: Mapping[str, bytes]) -> None:
+        now = self._clock()
+
+        def write(database: sqlite3.Connection) -> None:
+            database.execute("DELETE FROM receipts WHERE expires_at < ?", (now,))
+            rows = [(*item, now + RESUME_WINDOW_S) for item in receipts.items()]
+            database.executemany("REPLACE INTO receipts VALUES (?, ?, ?)", rows)
+
+        await self._run(write)
+
+    async def get(self, key: str) -> bytes:
+        query = "SELECT value FROM receipts WHERE key = ? AND expires_at >= ?"
+        row = await self._run(lambda database: database.execute(query, (key, self._clock())).fetchone())
+        return row[0] if row and isinstance(row[0], bytes) else b""
+
+    async def claim(self, key: str) -> bool:
+        query, row = "INSERT OR IGNORE INTO receipts VALUES (?, NULL, ?)", (key, self._clock() + _CLAIM_RETENTION_S)
+        return bool(await self._run(lambda database: database.execute(query, row).rowcount))
+
+    async def close(self) -> None:
+        if self._database is not None and not self._closed:
+            with suppress(TimeoutError):
+                await self._thread.run(self._disconnect, self._timeout_s)
+        self._closed = True
+        self._thread.close()
+
+    async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T | None:
+        def with_retry() -> T:
+            with suppress(sqlite3.Error):  # the file was corrupt, or another router was creating it
+                return self._transact(work)
+            time.sleep(_RETRY_S)
+            return self._transact(work)
+
+        try:
+            return None if self._closed else await self._thread.run(with_retry, self._timeout_s)
+        except (OSError, ValueError, sqlite3.Error) as error:
+            self._warn("cannot use %s, so resumes are charged as new requests: %r", self._path, error)
+            return None
+
+    def _transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            with self._connect() as database:
+                return work(database)
+        except sqlite3.Error as error:
+            self._disconnect()
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                for suffix in ("-shm", "-wal", ""):  # receipts are too short-lived to be worth recovering
+                    Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+            raise
+
+    def _connect(self) -> sqlite3.Connection:
+        with suppress(FileNotFoundError):
+            if self._database is not None and self._path.stat().st_ino == self._inode:
+                return self._database
+        self._disconnect()
+        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        database = self._database = sqlite3.connect(self._path, self._timeout_s)
+        database.executescript(_SCHEMA)
+        self._inode = self._path.stat().st_ino
+        return database
+
+    def _disconnect(self) -> None:
+        if self._database is not None:
+            self._database.close()
+            self._database = None
