@@ -182,6 +182,8 @@ class Router:
                 while self._generations or self._slots.num_running:
                     self._request_ended.clear()
                     await self._request_ended.wait()
+        if self._closed:
+            return
         self._closed = True
         error = Leaving(_SHUTTING_DOWN)
         self._metering.interrupt_all(error)

@@ -16,7 +16,7 @@ from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.receipt_stores import ReceiptStore
 from paceline.router.tenants.receipts import Receipt
 from paceline.router.tenants.reservations import Demand, Reservation, Reservations
-from paceline.types.errors import PacelineError, StaleLease
+from paceline.types.errors import PacelineError, StaleLease, Unavailable
 from paceline.types.requests import Request
 
 
@@ -94,13 +94,15 @@ class Metering:
     async def reserve(self, bill: Bill, choice: ChoiceMeter, sizes: Sequence[PromptSize], timeout_s: float) -> None:
         """Reserve for all choices of the request that ``choice`` belongs to. Raises Overloaded or BudgetExceeded."""
         request, quota = choice.fact.request, choice.fact.request.quota
-        reservation = await self._reservations.reserve(
-            request.tenant,
-            quota.budgets,
-            _demand(sizes, choice.paid_until),
-            timeout_s=timeout_s,
-            max_waiting=self._max_waiting if quota.max_waiting is None else min(self._max_waiting, quota.max_waiting),
-        )
+        demand = _demand(sizes, choice.paid_until)
+        max_waiting = self._max_waiting if quota.max_waiting is None else min(self._max_waiting, quota.max_waiting)
+        try:
+            reservation = await self._reservations.reserve(
+                request.tenant, quota.budgets, demand, timeout_s=timeout_s, max_waiting=max_waiting
+            )
+        except Unavailable:  # retries during an outage of the store must not use up the rate limit
+            bill.meter.rate.charge(-1, "requests")
+            raise
         if bill.meter.closed:  # it was interrupted meanwhile
             self._reservations.release(reservation)
         else:

@@ -105,7 +105,7 @@ class Reservations:
         state = self._tenants[tenant]
         if not self._fits(tenant, budgets, demand, state.counters):
             return None
-        reservation, granted = Reservation(tenant, dict(demand.total)), False
+        reservation = Reservation(tenant, dict(demand.total))
         state.reservations[reservation] = None
         self._publish(tenant, "reserved", demand.total)
         try:
@@ -114,10 +114,14 @@ class Reservations:
             earlier = list(itertools.takewhile(lambda other: other is not reservation, state.reservations))
             own = {f"reserved_{unit}": sum(other.held[unit] for other in earlier) for unit in demand.total}
             granted = self._fits(tenant, budgets, demand, own)
-        finally:
-            if not granted:
-                self.release(reservation)
+        except BaseException as error:
+            self.release(reservation)
+            if isinstance(error, BudgetExceeded):
+                await self._ledger.sync(tenant)
+            raise
         if not granted:
+            self.release(reservation)
+            await self._ledger.sync(tenant)  # or it would hold up the other routers until the next flush
             return None
         for budget in budgets:
             if self._unreserved(tenant, budget, own) <= demand.total[budget.unit]:
