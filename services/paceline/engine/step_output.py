@@ -14,7 +14,7 @@ from paceline.engine.interface import Scores, Slice, StepPlan, StepResult
 from paceline.runtime.failure_isolation import isolate_failures
 from paceline.sampling import batch_sampler
 from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.logprobs import compute_logprobs
+from paceline.sampling.logprobs import batch_logprobs
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
 
 T = TypeVar("T")
@@ -126,13 +126,11 @@ def _all_scores(plan: StepPlan, samples: Sequence[Sequence[int]], logits: Tensor
 def _scores(piece: Slice, tokens: Sequence[int], logits: Tensor) -> Scores:
     """Compute a slice's logprobs from the logits of its ``logit_rows``."""
     count = len(piece.scored)
-    prompt = tuple(compute_logprobs(logits[i], token, piece.prompt_logprobs) for i, token in enumerate(piece.scored))
+    prompt = batch_logprobs(logits[:count], piece.scored, piece.prompt_logprobs)
     if any(math.isnan(entry.logprob) for entry in prompt):
         raise FloatingPointError("logits: expected no NaN in a row of the prompt")
     if piece.logprobs is None:
         return Scores(prompt)
     # A row without a token is never committed, so any placeholder will do.
     drawn = [0 if token == NO_TOKEN else token for token in tokens]
-    return Scores(
-        prompt, tuple(compute_logprobs(logits[count + i], token, piece.logprobs) for i, token in enumerate(drawn))
-    )
+    return Scores(prompt, batch_logprobs(logits[count:], drawn, piece.logprobs))

@@ -284,7 +284,11 @@ class FakeEngine:
 
     def _read(self, pages: Sequence[int], start: int, end: int) -> tuple[int, ...]:
         """Return the tokens at positions [start, end) of a page table. All must have been written."""
-        tokens = tuple(self._slots[pages[position // PAGE] * PAGE + position % PAGE] for position in range(start, end))
+        slots: list[int] = []
+        for page in pages[start // PAGE : (end + PAGE - 1) // PAGE]:
+            slots += self._slots[page * PAGE : (page + 1) * PAGE]
+        tokens = tuple(slots[start % PAGE : start % PAGE + end - start])
+        assert len(tokens) == end - start, (pages, start, end)
         assert _UNWRITTEN not in tokens, (pages, start, end, tokens)
         return tokens
 
