@@ -34,6 +34,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     "Serving": {
         "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "rounds": Run("bench.serving.rounds", "Router CPU time per round"),
+        "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
         "metrics": Run("bench.serving.metrics", "CPU overhead of Prometheus metrics"),
