@@ -5,6 +5,7 @@ import json
 import sys
 from collections import Counter
 from contextlib import aclosing
+from dataclasses import replace
 
 import pytest
 from paceline.audit.chain import list_log_files, read_log_lines
@@ -17,7 +18,7 @@ from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import Overloaded
 from paceline.types.requests import Quota
 
-from tests.unit.metering.kit import AMPLE, budgeted, charged, read, reported
+from tests.unit.metering.kit import AMPLE, break_off, budgeted, charged, read, reported
 from tests.unit.router.router_kit import ask, collect
 from tests.unit.routing.kit import WITH_FALLBACK, complete, key_of, router, verifiers
 from tests.waiting import until
@@ -160,3 +161,15 @@ def test_a_shared_input_is_repeated_in_a_new_file_and_beyond_the_readers_window(
             record = packer.pack({SHARED: shared})
             assert unpacker.unpack(record)
             assert record["text"] == shared.fields["text"]
+
+
+async def test_a_full_queue_does_not_reject_the_rest_of_a_request_that_has_output(tmp_path):
+    request, meter = ask(2, model="big", quota=Quota(max_sessions=1, max_waiting=0)), Meter()
+    meter.expect([request, replace(request, choice=1)], buffered=True)
+    async with verifiers() as workers, router(tmp_path, workers) as served:
+        await break_off(served.router, request, 2, meter)
+        async with aclosing(served.router.generate(request)) as other:
+            await read(other, 1)
+            rest = asyncio.create_task(break_off(served.router, meter.requests[1], 2, meter))
+            await until(lambda: rest.done() or served.router.stats()["waiting"])
+        assert len((await rest)[1]) == 2

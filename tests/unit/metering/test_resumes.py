@@ -13,7 +13,7 @@ from paceline.router.tenants.receipt_stores import SqliteReceipts
 from paceline.types.errors import BudgetExceeded, DeadlineExceeded, Leaving, Overloaded, StaleLease
 from paceline.types.requests import Resume
 
-from tests.redis_servers import redis_server
+from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.metering.kit import break_off, budgeted, charged, read, reported, resuming
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 from tests.unit.router.router_workers import plain
@@ -21,17 +21,22 @@ from tests.unit.routing.kit import router, verifiers
 from tests.waiting import PATIENCE_S
 
 
-@pytest.mark.parametrize("shared_by", ["folder", "redis"])
+@pytest.mark.parametrize("shared_by", ["folder", "redis", "folder after Redis is emptied"])
 async def test_a_drain_loses_no_response_although_they_have_crossed_the_budget(tmp_path, shared_by):
     short, long = budgeted(6, limit=10), budgeted(30, limit=10)
     async with verifiers() as workers, AsyncExitStack() as stack:
-        url = (await stack.enter_async_context(redis_server())).url if shared_by == "redis" else ""
+        url = (await stack.enter_async_context(redis_server())).url if shared_by != "folder" else ""
+        old_folder = str(tmp_path / ("another machine" if shared_by == "redis" else "budgets"))
         old, new = [
-            (await stack.enter_async_context(router(tmp_path, workers, affinity_redis=url))).router for _ in "ab"
+            (await stack.enter_async_context(router(tmp_path, workers, affinity_redis=url, **settings))).router
+            for settings in ({"budget_state_folder": old_folder}, {})
         ]
         streams = old.generate(short), old.generate(long)
         resumes = resuming(short, *await read(streams[0], 2)), resuming(long, *await read(streams[1], 20))
         await old.close()
+        if "emptied" in shared_by:
+            async with redis_client(url) as client:
+                await run_command(client, "FLUSHALL", "SYNC")
         for stream in streams:
             with pytest.raises(Leaving):
                 await anext(stream)

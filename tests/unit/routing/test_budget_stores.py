@@ -162,7 +162,7 @@ async def test_status_says_if_budgets_cannot_be_kept(pod, tmp_path, *, file_syst
 
 
 async def test_an_operator_can_refuse_tenants_with_budgets_while_redis_is_down(tmp_path):
-    tenants = {"acme": {"responses_per_month": 2}, "free": {}}
+    tenants = {"acme": {"responses_per_month": 2, "requests_per_minute": 3}, "free": {}}
     async with (
         redis_server() as redis,
         verifiers() as workers,
@@ -177,6 +177,7 @@ async def test_an_operator_can_refuse_tenants_with_budgets_while_redis_is_down(t
         await redis.ended()
         refused = await complete(served, "acme", model="big")
         assert (refused.status_code, refused.headers["retry-after"]) == (503, "1")
+        assert int(refused.headers["x-ratelimit-remaining-requests"]) >= 2
         assert "REFUSED" in status(served.router)
         assert await is_served("free")
         await asyncio.to_thread(Path(redis.url.removeprefix("unix://")).parent.mkdir, exist_ok=True)

@@ -1,10 +1,11 @@
-"""Where routers keep receipts until they expire: Redis if there is one, and otherwise a local SQLite file.
+"""Where routers keep receipts until they expire: a local SQLite file and, if there is one, Redis.
 
-A store that fails finds nothing, so the resume is charged as a new request.
+If no store has its receipt, a resume is charged as a new request.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
 import time
@@ -39,10 +40,30 @@ class ReceiptStore(Protocol):
     async def get(self, key: str) -> bytes:
         """Return the receipt, or no bytes."""
 
-    async def claim(self, key: str) -> bool:
-        """Return True to only one caller, over all routers."""
+    async def claim(self, key: str) -> bool | None:
+        """Return True to only one caller, over all routers, and None if the store is unavailable."""
 
     async def close(self) -> None: ...
+
+
+class ReplicatedReceipts:
+    """Writes to all stores and reads from the first that has a receipt, since Redis may restart with the routers."""
+
+    def __init__(self, *stores: ReceiptStore) -> None:
+        self._stores = stores
+
+    async def put(self, receipts: Mapping[str, bytes]) -> None:
+        await asyncio.gather(*(store.put(receipts) for store in self._stores))
+
+    async def get(self, key: str) -> bytes:
+        return next(filter(None, await asyncio.gather(*(store.get(key) for store in self._stores))), b"")
+
+    async def claim(self, key: str) -> bool | None:
+        answers = set(await asyncio.gather(*(store.claim(key) for store in self._stores))) - {None}
+        return all(answers) if answers else None
+
+    async def close(self) -> None:
+        await asyncio.gather(*(store.close() for store in self._stores))
 
 
 class RedisReceipts:
@@ -60,10 +81,10 @@ class RedisReceipts:
         (reply,) = await self._client.execute([("GET", _key(key))])
         return reply if isinstance(reply, bytes) else b""
 
-    async def claim(self, key: str) -> bool:
+    async def claim(self, key: str) -> bool | None:
         await self._client.start()
-        (reply,) = await self._client.execute([("SET", _key(key), 1, "NX", "EX", _CLAIM_RETENTION_S)])
-        return bool(reply)
+        count, _ = await self._client.execute([("INCR", _key(key)), ("EXPIRE", _key(key), _CLAIM_RETENTION_S)])
+        return None if count is None else bool(count == 1)
 
     async def close(self) -> None:
         await self._client.close()
@@ -101,9 +122,9 @@ class SqliteReceipts:
         row = await self._run(lambda database: database.execute(query, (key, self._clock())).fetchone())
         return row[0] if row and isinstance(row[0], bytes) else b""
 
-    async def claim(self, key: str) -> bool:
+    async def claim(self, key: str) -> bool | None:
         query, row = "INSERT OR IGNORE INTO receipts VALUES (?, NULL, ?)", (key, self._clock() + _CLAIM_RETENTION_S)
-        return bool(await self._run(lambda database: database.execute(query, row).rowcount))
+        return await self._run(lambda database: database.execute(query, row).rowcount == 1)
 
     async def close(self) -> None:
         if self._database is not None and not self._closed:
@@ -122,7 +143,7 @@ class SqliteReceipts:
         try:
             return None if self._closed else await self._thread.run(with_retry, self._timeout_s)
         except (OSError, ValueError, sqlite3.Error) as error:
-            self._warn("cannot use %s, so resumes are charged as new requests: %r", self._path, error)
+            self._warn("cannot use %s, so resumes may be charged as new requests: %r", self._path, error)
             return None
 
     def _transact(self, work: Callable[[sqlite3.Connection], T]) -> T:

@@ -14,7 +14,7 @@ from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import redis_stores
 from paceline.router.tenants.budgets.stores import CounterStore
-from paceline.router.tenants.receipt_stores import ReceiptStore, RedisReceipts, SqliteReceipts
+from paceline.router.tenants.receipt_stores import ReceiptStore, RedisReceipts, ReplicatedReceipts, SqliteReceipts
 from paceline.router.tenants.shared_rates import SharedRates
 from paceline.runtime.mounts import MOUNT_TABLE, mount_of
 from paceline.types.workers import CacheTier
@@ -46,8 +46,9 @@ class TenantStorage:
         host = "" if mount_of(folder, mount_table).is_local else socket.gethostname()
         self._keys = keys
         self._file = SqliteCounters(folder, config.budget_timeout_s, host)
-        url, timeout_s = redis_url(config), config.budget_timeout_s
-        self.receipts: ReceiptStore = RedisReceipts(url, timeout_s) if url else SqliteReceipts(folder, timeout_s, host)
+        self.receipts: ReceiptStore = SqliteReceipts(folder, config.budget_timeout_s, host)
+        if url := redis_url(config):
+            self.receipts = ReplicatedReceipts(RedisReceipts(url, config.budget_timeout_s), self.receipts)
         self._warning = durability_warning(config, mount_table)
         self._rates = SharedRates(config) if config.shared_rate_limits else None
         stores: list[CounterStore] = [self._file, *(redis_stores(config) if redis_url(config) else ())]
