@@ -73,7 +73,8 @@ async def send_large_request(client: httpx.AsyncClient, channel: grpc.aio.Channe
     headers = {"authorization": f"Bearer {HEAVY_KEY}"}
     try:
         if request.path == GENERATE_RPC:
-            async for _ in channel.unary_stream(request.path)(request.content, metadata=tuple(headers.items())):
+            generate: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(request.path)
+            async for _ in generate(request.content, metadata=tuple(headers.items())):
                 pass
             return ""
         headers |= {"content-type": "application/json", "content-encoding": request.encoding}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -46,6 +48,7 @@ class Generation:
         self._preparation = Preparation(context.preparation)
         self._clock = context.preparation.clock
         self._refused_models: set[str] = set()
+        self._openings = asyncio.Semaphore()
 
     async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[Event, None]:
         """Route a choice, and return the generator of its events."""
@@ -73,10 +76,12 @@ class Generation:
         try:
             await self._admit(choice, attempt, deadline)
             fact.admitted_s = self._clock() - arrived_at
-            queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
-            attempt.on_submitted()
+            async with self._turn_to_open():
+                queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
+                attempt.on_submitted()
+                first: Event | None = await queue.get()
             while not choice.completed:
-                event = turn.parse(await queue.get())
+                event, first = turn.parse(first or await queue.get()), None
                 if auditor is not None:
                     event = await auditor.wait_recorded(fact.session_id, event, deadline - self._clock())
                 if prediction is not None:
@@ -101,6 +106,17 @@ class Generation:
             context.sessions.end(fact, queue)
             self._report_end(fact)
             context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
+
+    @asynccontextmanager
+    async def _turn_to_open(self) -> AsyncIterator[None]:
+        """Let one choice at a time open its session. A burst would stall the router's and the workers' event loops."""
+        async with self._openings:
+            try:
+                yield
+            except BaseException:
+                for _ in self._meter.requests:  # the others must not wait for a stalled verifier one after another
+                    self._openings.release()
+                raise
 
     async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: float) -> None:
         request, metering = attempt.request, self._context.metering

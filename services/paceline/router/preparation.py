@@ -24,13 +24,15 @@ from paceline.runtime.offload import offload
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
-from paceline.text.pool import TextPool
+from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.messages import Finish
 from paceline.types.requests import Model, Quota, Request
 from paceline.types.workers import VerifierInfo
 
 T = TypeVar("T")
+
+MAX_INLINE_CHARACTERS = 8 * INLINE_CHARACTERS  # over all prompts of a batch
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,7 @@ class Preparation:
         self._context = context
         self._running: dict[Hashable, asyncio.Event] = {}
         self._results: dict[Hashable, object] = {}
+        self._num_characters = 0
 
     async def once(self, key: Hashable, step: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the step with this key, or raise its error."""
@@ -185,7 +188,9 @@ class Preparation:
         # A fallback often has the same tokenizer.
         truncates = bool(texts.prediction) and texts.truncate_prediction
         key = "encode", request.prompt_index, prompt.model.codec_fingerprint, context_length, truncates
-        encode = partial(self._context.texts.encode, codec, texts, context_length, request.tenant)
+        self._num_characters += texts.characters
+        inline = self._num_characters <= MAX_INLINE_CHARACTERS
+        encode = partial(self._context.texts.encode, codec, texts, context_length, request.tenant, inline=inline)
         try:
             async with asyncio.timeout(deadline - self._context.clock()):
                 return await self.once(key, encode)

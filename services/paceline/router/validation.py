@@ -21,7 +21,7 @@ MAX_ITEMS = {
 }
 DEFAULT_MAX_ITEMS = 1024  # such as the fields of an object or the parts of a message
 DEFAULT_CONTEXT_LENGTH = 2**17  # assumed until a verifier is connected
-MAX_RESPONSE_LOGPROBS = 2**17  # serialising this many blocks the event loop for half a second
+MAX_RESPONSE_LOGPROBS = 2**17  # building a response with this many takes about a second
 MAX_NESTING_DEPTH = 32  # for JSON values that are passed on uninterpreted
 UNKNOWN_PARAMETER = "unknown_parameter"  # OpenAI's error code
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}

@@ -150,6 +150,8 @@ class Detokenizer:
 
     def read(self, token: int) -> str:
         """Return a token's text at this position without appending it: its own, a character it completes, or ""."""
+        if (known := self._token_bytes.known_texts.get(token)) is not None:
+            return known
         if not self._token_bytes.is_text(token):
             return self._token_bytes.special.get(token, "")
         added, _ = self._token_bytes.added(token, self._context)

@@ -52,16 +52,16 @@ class TextPool:
         self._encode = lru_cache(INLINE_CACHE_SIZE)(_encode_at_second)  # a request's choices encode the same texts
 
     async def encode(
-        self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str = ""
+        self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str = "", *, inline: bool = True
     ) -> EncodedTexts:
-        """Run ``encoding.encode``, inline for short texts. A tenant's concurrent identical calls share one job.
+        """Run ``encoding.encode``, ``inline`` for short texts. A tenant's concurrent identical calls share one job.
 
         Raises:
             Overloaded: The tenant has used its share of the queue.
             DeadlineExceeded: The job timed out.
             Unavailable: The pool is closed or the worker process failed.
         """
-        if texts.characters <= INLINE_CHARACTERS:
+        if inline and texts.characters <= INLINE_CHARACTERS:
             return self._encode(int(self._clock()), codec, texts, context_length)
         lengths, tokens = await self._encode_in_process(codec, texts, context_length, tenant)
         bounds = pairwise(accumulate(lengths, initial=0))

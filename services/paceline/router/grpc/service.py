@@ -18,6 +18,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.validation import longest_context
 from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates
+from paceline.runtime.offload import offload
 from paceline.runtime.server import WorkerServer
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.requests import Committed, Event, Request
@@ -80,9 +81,10 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         max_tokens = longest_context(self._backend.models())
         trace = parse_trace_context(headers)
         try:
-            request = from_generate(
-                message, caller=caller, timeout_s=timeout_s, trace=trace, max_input_tokens=max_tokens
+            parse = partial(
+                from_generate, message, caller=caller, timeout_s=timeout_s, trace=trace, max_input_tokens=max_tokens
             )
+            request = await offload(caller.tenant, parse, num_bytes=message.ByteSize())
         except InvalidRequest as error:
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
             self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)

@@ -189,6 +189,7 @@ class _Api:
             meter,
             endpoint.error_response,
             endpoint.request_id_headers,
+            echoes_request=endpoint is RESPONSES or parsed.echo or parsed.return_token_ids,
         )
 
     async def use_tokenizer(self, api: Endpoint, route: TokenizerRoute, request: HttpRequest) -> ASGIApp:

@@ -40,6 +40,8 @@ class _Choice:
     pending_logprob_tokens: list[int] = field(default_factory=list)  # parallel to ``pending_logprobs``
     prompt_logprobs: tuple[TokenLogprobs, ...] = ()
     logprob_cursor: TokenCursor | None = None  # at the first pending token
+    prompt_cursor: TokenCursor | None = None  # only if the prompt's log probabilities are returned
+    echo_reader: TokenReader | None = None
     provenance_reader: TokenReader | None = None
     opened: bool = False  # whether its first chunk was sent
     completed: Completed | None = None
@@ -108,8 +110,8 @@ class CompletionBuilder:
         body = self._envelope(choices[0].started, entries, streaming=False) | self._totals(choices)
         for choice, parent in zip(choices, [body] if self._is_chat else entries, strict=False):
             prompt = choice.started.prompt_tokens
-            if self._request.return_prompt_logprobs:
-                parent["prompt_logprobs"] = prompt_logprobs(prompt, choice.prompt_logprobs, self._cursor(choice, ()))
+            if choice.prompt_cursor is not None:
+                parent["prompt_logprobs"] = prompt_logprobs(prompt, choice.prompt_logprobs, choice.prompt_cursor)
             if self._request.return_token_ids:
                 parent["prompt_token_ids"] = prompt
         return body
@@ -144,6 +146,13 @@ class CompletionBuilder:
         check_logprob_count("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
         check_logprob_count("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
         choice = self._choices[index] = _Choice(index, started)
+        # Making a reader consults the router, so it must be done now, on the event loop.
+        if request.sampling.logprobs is not None:
+            choice.logprob_cursor = self._cursor(choice, () if request.echo else started.prompt_tokens)
+        if request.return_prompt_logprobs:
+            choice.prompt_cursor = self._cursor(choice, ())
+        if request.echo:
+            choice.echo_reader = self._make_reader(started.model, ())
         if request.include_provenance:
             choice.provenance_reader = self._make_reader(started.model, started.prompt_tokens)
 
@@ -190,16 +199,14 @@ class CompletionBuilder:
         if isinstance(prompt, str):
             return prompt
         if index not in self._decoded_prompts:
-            reader = self._make_reader(choice.started.model, ())
+            reader = choice.echo_reader
             self._decoded_prompts[index] = "" if reader is None else "".join(map(reader.feed, prompt))
         return self._decoded_prompts[index]
 
     def _entry(self, choice: _Choice, content: dict[str, Any], finish_reason: str | None) -> dict[str, Any]:
         """Build an element of ``choices``, consuming the pending log probabilities and token ids."""
         logprobs = None
-        if choice.pending_logprobs:
-            context = () if self._request.echo else choice.started.prompt_tokens
-            choice.logprob_cursor = choice.logprob_cursor or self._cursor(choice, context)
+        if choice.pending_logprobs and choice.logprob_cursor is not None:
             format_logprobs = chat_logprobs if self._is_chat else completion_logprobs
             logprobs = format_logprobs(choice.pending_logprob_tokens, choice.pending_logprobs, choice.logprob_cursor)
             choice.pending_logprob_tokens = []

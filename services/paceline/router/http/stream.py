@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 from starlette.responses import Response
@@ -17,7 +18,9 @@ from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.errors import Json, dump
-from paceline.types.requests import Event, Request, Started
+from paceline.runtime.http.large_json import LargeJson, dump_pieces
+from paceline.runtime.offload import offload
+from paceline.types.requests import Committed, Event, Request, Started
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +36,10 @@ ErrorResponse = Callable[[Exception, Mapping[str, str]], Response]  # takes the 
 
 
 class OutputBuilder(Protocol):
-    """Converts the router's events into the response format of one endpoint."""
+    """Converts the router's events into the response format of one endpoint.
+
+    Calls never overlap, but any may run in another thread, except for adding ``Started``.
+    """
 
     named_events: bool
     """If true, each server-sent event is named after its ``type``. Otherwise the stream ends with ``[DONE]``."""
@@ -69,6 +75,7 @@ class GenerationResponse:
     meter: Meter
     error_response: ErrorResponse
     request_id_headers: Sequence[str]
+    echoes_request: bool  # the response repeats parts of the request, which may be large
     _unaudited: bool = field(default=False, init=False)
     _route_headers: dict[str, str] = field(default_factory=dict, init=False)
 
@@ -97,16 +104,16 @@ class GenerationResponse:
             try:
                 first = await anext(events)
                 self._add_event(*first)
-                body = None if self.parsed.stream else await self._collect(events)
+                response = None if self.parsed.stream else await self._collect(events)
             except Exception as error:  # noqa: BLE001 - error_response reports it, and logs unexpected ones
                 await events.aclose()
                 self.meter.close(failed=True)
                 await self.error_response(self.parsed.client_error(error), self._headers())(scope, receive, send)
                 return
-            if body is None:
+            if response is None:
                 await self._send_stream(first, events, send)
                 return
-        await Json(self._marked(body), headers=self._headers())(scope, receive, send)
+        await response(scope, receive, send)
 
     def _add_event(self, index: int, event: Event) -> None:
         self.builder.add_event(index, event)
@@ -117,11 +124,21 @@ class GenerationResponse:
             if route.failed:
                 self._route_headers[FALLBACK_HEADER] = route.failed[0].reason
 
-    async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> dict[str, Any]:
-        async for index, event in events:  # exhaust it: closing it early would count as a cancellation
+    async def _add_echoing_event(self, index: int, event: Event) -> None:
+        if self.parsed.echo and isinstance(event, Committed) and event.index == 0:  # this decodes the prompt
+            await offload(self.requests[0].tenant, partial(self._add_event, index, event))
+        else:
             self._add_event(index, event)
+
+    async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> Response:
+        async for index, event in events:  # exhaust it: closing it early would count as a cancellation
+            await self._add_echoing_event(index, event)
         assert self.builder.finished, "the router's events ended without Completed"
-        return self.builder.body()
+        has_logprobs = self.parsed.sampling.logprobs is not None or self.parsed.return_prompt_logprobs
+        if not (self.echoes_request or has_logprobs or len(self.requests) > 1):
+            return Json(self._marked(self.builder.body()), headers=self._headers())
+        pieces = await offload(self.requests[0].tenant, lambda: dump_pieces(self._marked(self.builder.body())))
+        return LargeJson(pieces, self._headers())
 
     async def _send_stream(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent], send: Send) -> None:
         headers = _SSE_HEADERS | self._headers()
@@ -129,27 +146,52 @@ class GenerationResponse:
         await send({"type": "http.response.start", "status": 200, "headers": raw_headers})
         async with aclosing(self._frames(first, events)) as frames:
             async for frame in frames:
-                await send({"type": "http.response.body", "body": frame + b"\n\n", "more_body": True})
+                await send({"type": "http.response.body", "body": frame, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
     async def _frames(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent]) -> AsyncGenerator[bytes, None]:
         """Yield server-sent events. A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
         try:
-            for chunk in self.builder.chunks(*first):
-                yield self._frame(chunk)
+            async for piece in self._edge_frames(*first):
+                yield piece
             async for index, event in events:
+                if self.echoes_request and not (isinstance(event, Committed) and event.index):
+                    await self._add_echoing_event(index, event)
+                    async for piece in self._edge_frames(index, event):
+                        yield piece
+                    continue
                 self._add_event(index, event)
                 for chunk in self.builder.chunks(index, event):
                     yield self._frame(chunk)
             assert self.builder.finished, "the router's events ended without Completed"
             if not self.builder.named_events:
-                yield b"data: [DONE]"
+                yield b"data: [DONE]\n\n"
         except Exception as error:  # noqa: BLE001 - error_chunk reports it, and logs unexpected ones
             yield self._frame(self.builder.error_chunk(self.parsed.client_error(error)))
 
+    async def _edge_frames(self, index: int, event: Event) -> AsyncIterator[bytes]:
+        """Yield the frames of a choice's start, first round or end, which are those that may echo the request."""
+        if not self.echoes_request:
+            for chunk in self.builder.chunks(index, event):
+                yield self._frame(chunk)
+            return
+        for piece in await offload(self.requests[0].tenant, partial(self._frame_pieces, index, event)):
+            yield piece
+            await asyncio.sleep(0)
+
+    def _frame_pieces(self, index: int, event: Event) -> list[bytes]:
+        pieces = []
+        for chunk in self.builder.chunks(index, event):
+            first, *rest = dump_pieces(self._marked(chunk))
+            pieces += [self._frame_start(chunk) + first, *rest]
+            pieces[-1] += b"\n\n"
+        return pieces
+
     def _frame(self, chunk: Mapping[str, Any]) -> bytes:
-        name = f"event: {chunk['type']}\n".encode() if self.builder.named_events else b""
-        return name + b"data: " + dump(self._marked(chunk))
+        return self._frame_start(chunk) + dump(self._marked(chunk)) + b"\n\n"
+
+    def _frame_start(self, chunk: Mapping[str, Any]) -> bytes:
+        return f"event: {chunk['type']}\ndata: ".encode() if self.builder.named_events else b"data: "
 
     def _marked(self, content: Mapping[str, Any]) -> Mapping[str, Any]:
         """Mark every chunk from the first unaudited token on, because a client may stop reading at any of them."""
