@@ -115,7 +115,9 @@ async def measure_kinds(cluster: RunningCluster, kinds: Sequence[str], phase_s: 
         await stream_light_request(client, Observed())  # warm-up
         alone = await observe_light_tenant(client, asyncio.sleep(phase_s))
         print(f"alone: {alone.summary()}")
-        met = stats.bars({"alone, no request failed": not alone.failures})
+        if alone.failures:
+            raise RuntimeError(f"a request failed on an idle cluster: {alone.failures[0]}")
+        met = True
         for kind in kinds:
             requests, heavy = [KINDS[kind]() for _ in range(NUM_VARIANTS)], Observed()
             light = await observe_light_tenant(client, send_repeatedly(requests, heavy))

@@ -29,6 +29,7 @@ BODY_CHARS = MAX_BODY_BYTES - 1024  # leaves room for the other fields
 GENERATE_RPC = "/paceline.v1.GenerationService/Generate"
 _MESSAGE_TOKENS = 12  # the mean for a message of one character, rounded up
 _TOOL_PROPERTIES = 4  # with more, the largest number of tools does not fit in the context
+_LETTERS = (string.ascii_lowercase * 10)[:256].encode()  # one for each byte
 _rng = random.Random(0)  # noqa: S311
 
 
@@ -40,7 +41,7 @@ class LargeRequest:
 
 
 def _text(length: int) -> str:
-    return "".join(_rng.choices(string.ascii_lowercase, k=length))
+    return _rng.randbytes(length).translate(_LETTERS).decode()
 
 
 def _ids(length: int) -> list[int]:

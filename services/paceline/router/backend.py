@@ -42,6 +42,9 @@ class Backend(Protocol):
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         """Add a request that a frontend rejected as invalid to the audit log."""
 
+    def num_requests(self, tenant: str) -> int:
+        """Return the number of the tenant's running and waiting requests."""
+
     def refusal(self) -> str:
         """Return why every new request is refused although a verifier may be up, or an empty string."""
 
@@ -115,6 +118,9 @@ class LazyBackend:
 
     def refusal(self) -> str:
         return self._router.refusal() if self._router else ""
+
+    def num_requests(self, tenant: str) -> int:
+        return self._router.num_requests(tenant) if self._router else 0
 
     def _connected(self) -> Backend:
         if self._router is None:

@@ -268,6 +268,9 @@ class Router:
             request = replace(request, content=content_policy(self.config, request))
             self._monitors.auditor.request_ended(RequestFact(request=request, outcome=error))
 
+    def num_requests(self, tenant: str) -> int:
+        return self._slots.num_requests(tenant)
+
     def refusal(self) -> str:
         return "" if self._monitors.auditor is None else self._monitors.auditor.refusal
 

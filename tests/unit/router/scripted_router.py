@@ -124,6 +124,9 @@ class ScriptedRouter:
     def record_rejection(self, request: Request, error: Exception) -> None:
         pass
 
+    def num_requests(self, tenant: str) -> int:
+        return 0
+
     def refusal(self) -> str:
         return ""
 

@@ -113,3 +113,9 @@ def test_text_on_both_sides_of_a_call_stays_apart() -> None:
 def test_the_cut_off_rest_of_a_list_of_calls_is_not_content(rest: str) -> None:
     content, calls = read("json", ['[{"name": "get_weather", "arguments": {}}' + rest])
     assert (content, len(calls)) == ("", 1)
+
+
+@pytest.mark.parametrize(("number", "num_calls"), [("1e308", 1), ("1e999", 0), ("9" * 400, 0)], ids=range(3))
+def test_a_number_that_overflows_is_not_an_argument(number: str, num_calls: int) -> None:
+    _, calls = read("llama", [f"<|python_tag|>{min(filter(str.isidentifier, NAMES))}(x={number})"])
+    assert len(calls) == num_calls

@@ -261,8 +261,10 @@ class _Api:
         return Json({"version": metadata.version("paceline")})
 
     async def load(self, request: HttpRequest) -> ASGIApp:
-        """Report the number of running and waiting requests on this replica."""
-        self._authenticate(request)
+        """Report the number of running and waiting requests on this replica. Only admins see other tenants'."""
+        caller = self._authenticate(request)
+        if not caller.admin:
+            return Json({"server_load": self._backend.num_requests(caller.tenant)})
         stats = self._backend.stats()
         return Json({"server_load": stats.get("under_way", 0) + stats.get("waiting", 0)})
 

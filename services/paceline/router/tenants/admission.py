@@ -161,6 +161,10 @@ class ConcurrencySlots:
             self._set_state(ticket, TicketState.FINISHED)
         return self._fill_slots(now)
 
+    def num_requests(self, name: str) -> int:
+        tenant = self._active.get(name)
+        return 0 if tenant is None else tenant.num_running + len(tenant.waiting)
+
     def busiest_tenants(self, count: int) -> tuple[TenantState, ...]:
         busiest = heapq.nlargest(count, self._active.items(), lambda item: item[1].num_running + len(item[1].waiting))
         return tuple(
