@@ -19,6 +19,7 @@ from bench.lib.small_cluster import small_cluster
 PACKAGE = Path(paceline.__file__).parent
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
 MODEL_SPECIFIC = ("engine/", "sampling/", "drafters/")  # not traced
+PERIODIC = ("router/tenants/budgets/ledger.py", "router/tenants/metering.py")  # their timers may fire in any round
 WARMUP_ROUNDS, TRACED_ROUNDS = 4, 4
 
 CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
@@ -41,7 +42,7 @@ def tracing(calls: CallsByFile) -> Iterator[None]:
         file = Path(frame.f_code.co_filename)
         if event == "call" and PACKAGE in file.parents:
             name = file.relative_to(PACKAGE).as_posix()
-            if not name.startswith(MODEL_SPECIFIC):
+            if not name.startswith(MODEL_SPECIFIC + PERIODIC):
                 calls.setdefault(name, set()).add(frame.f_code.co_qualname)
 
     threading.setprofile(record)
