@@ -85,6 +85,8 @@ def main() -> int:
         "--repeats", type=int, default=SampleSize(12, quick=stats.MIN_REPEATS), help="samples (default: %(default)s)"
     )
     with benchmark_run(options) as arguments, ExitStack() as stack:
+        if arguments.repeats < (minimum := stats.MIN_REPEATS if arguments.against else 1):
+            options.error(f"--repeats: expected at least {minimum}, got {arguments.repeats}")
         keys = stack.enter_context(tempfile.NamedTemporaryFile("w", suffix=".yaml"))
         print(KEYS_FILE, file=keys, flush=True)
         up_options = (f"--model={MODEL}", f"--set=router.api_keys_file={keys.name}")
