@@ -8,6 +8,7 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
+from typing import Any
 
 from paceline.local.cluster import ClusterSpec
 
@@ -49,13 +50,26 @@ async def measure(arguments: Namespace) -> bool:
                 pair = {}
                 for side, speculation in alternating(len(pairs), SIDES.items()):
                     requests = (client.complete(prompt, speculation, arguments.max_tokens) for prompt in batch)
+                    before = _work((await client.status())["stats"])
                     pair[side] = await asyncio.gather(*requests)
-                    log_progress(f"{num_streams} streams, {side}: {_duration_s(pair[side]):.2f} s")
+                    after = _work((await client.status())["stats"])
+                    work = ", ".join(f"{after[name] - before[name]} {name}" for name in after)
+                    log_progress(f"{num_streams} streams, {side}: {_duration_s(pair[side]):.2f} s, {work}")
                 pairs.append(pair)
             met.append(judge_speed(pairs[-num_pairs:]))
         counters = (await client.status())["stats"]["rounds"]
     print(f"draft tokens accepted: {counters['accepted_tokens']}; draft deadlines missed: {counters['missed_drafts']}")
     return all([*met, judge_tokens(pairs)])
+
+
+def _work(status: Mapping[str, Any]) -> dict[str, int]:
+    """Return totals that, unlike durations, do not drift with the machine's speed."""
+    rounds, links = status["rounds"], {worker["side"]: worker["link"] for worker in status["workers"]}
+    return {
+        "verdict messages": links["verifier"]["messages_received"],
+        "decode rows": rounds["rounds"] + rounds["verified_tokens"],
+        "draft messages": links["draft"]["messages_sent"],
+    }
 
 
 def judge_speed(pairs: Sequence[BurstPair]) -> bool:
