@@ -17,9 +17,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.cache.blocks import CorruptRecordError, Record, seal, unseal
-from paceline.cache.disk_store import DiskStore
-from paceline.cache.segment_folder import SegmentFolder
+from paceline.prefix_cache.blocks import CorruptRecordError, Record, seal, unseal
+from paceline.prefix_cache.disk_store import DiskStore
+from paceline.prefix_cache.segment_folder import SegmentFolder
 
 from bench.lib.progress import track
 

@@ -15,14 +15,14 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.cache.blocks import Buffer, Record
-from paceline.cache.disk_store import DiskStore
-from paceline.cache.memory import MemoryTier
-from paceline.cache.redis_store import RedisStore
-from paceline.cache.segment_folder import SegmentFolder
-from paceline.cache.store import Store
-from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
+from paceline.prefix_cache.blocks import Buffer, Record
+from paceline.prefix_cache.disk_store import DiskStore
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.prefix_cache.store import Store
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec

@@ -33,10 +33,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, islice
 from pathlib import Path
 
-from paceline.cache.eviction import EvictionPolicy
 from paceline.files.json_records import json_records
 from paceline.files.text import open_text
 from paceline.local.spec import ClusterSpec
+from paceline.prefix_cache.eviction import EvictionPolicy
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
 from paceline.types.requests import Committed, Request, SamplingRequest

@@ -22,9 +22,9 @@ import time
 from collections.abc import Awaitable, Callable
 from itertools import product
 
-from paceline.cache.blocks import seal, unseal
-from paceline.cache.redis_store import RedisIndex, RedisStore
-from paceline.cache.store import RecordLocation
+from paceline.prefix_cache.blocks import seal, unseal
+from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import BlockingConnectionPool, Redis

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 import numpy as np
-from paceline.routing.classifier import LinearClassifier
-from paceline.routing.schema import Route, RouteRule
-from paceline.routing.selection import applicable_rules, classifier_text, select
-from paceline.routing.training import Example, train
+from paceline.router.routes.classifier import LinearClassifier
+from paceline.router.routes.schema import Route, RouteRule
+from paceline.router.routes.selection import applicable_rules, classifier_text, select
+from paceline.router.routes.training import Example, train
 from paceline.types.requests import Request
 
 EASY, HARD = "easy", "hard"

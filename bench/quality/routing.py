@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 from paceline.engine.loader.footprint import footprint
 from paceline.local.preflight import locate_models
-from paceline.routing.training import Example
+from paceline.router.routes.training import Example
 
 from bench.lib.stats import Interval
 from bench.quality.bootstrap import Column, bootstrap, mean

@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paceline.rounds.actions import RoundObserver
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
 from paceline.router.grpc.wire import to_response
+from paceline.router.rounds.actions import RoundObserver
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
 from paceline.types import wire
 from paceline.types.messages import (
     DraftResult,

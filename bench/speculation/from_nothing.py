@@ -23,7 +23,7 @@ from pathlib import Path
 from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.rounds.figures import AcceptanceStats, ObservedRound
+from paceline.speculation.figures import AcceptanceStats, ObservedRound
 from paceline.training.quick import QuickSettings, prepare_cache
 from paceline_client import AsyncClient, Speculation
 

@@ -30,7 +30,7 @@ from paceline.drafters.selection import LOOKUPS
 from paceline.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.rounds.figures import AcceptanceStats, mean
+from paceline.speculation.figures import AcceptanceStats, mean
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import machine, stats

@@ -26,9 +26,9 @@ from typing import Any, NamedTuple
 
 import httpx
 from opentelemetry.trace import NoOpTracer
+from paceline.discovery.kube import connected
 from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.redis_client.local_server import LocalRedisServer
-from paceline.registry.kube import connected
 from paceline.runtime.process import ReadyLine
 from paceline.scaling.autoscaler.scraping import Scrapes
 from paceline.scaling.autoscaler.service import Autoscaler

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from paceline.guardrails.guardrails import Guardrails
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, read_rules
-from paceline.rounds.steering import Scope
+from paceline.speculation.steering import Scope
 
 SHIPPED_RULES = Path(__file__).parents[2] / "deploy" / "guardrails.yaml"
 SCOPE = Scope("drafter", "target", "default", "")

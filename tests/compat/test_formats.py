@@ -15,13 +15,13 @@ from paceline.audit.chain import list_log_files, read_log_lines
 from paceline.audit.reading import find_responses
 from paceline.audit.records import hash_tokens
 from paceline.audit.verification import verify
-from paceline.cache.blocks import unseal
-from paceline.cache.segment_folder import SegmentFolder
 from paceline.datasets import TargetCache
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.loader import resolver
 from paceline.guardrails.rules import read_rules
+from paceline.prefix_cache.blocks import unseal
+from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.tenants.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock
 
 import grpc
 import pytest
-from paceline.registry.links import Codecs, DraftAdapter, VerifierAdapter
+from paceline.discovery.links import Codecs, DraftAdapter, VerifierAdapter
 from paceline.router.router import Router
 from paceline.types.errors import Unavailable, Unsupported
 from paceline.types.messages import SAMPLER_VERSION

@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from paceline.cache.blocks import KEY_BYTES, seal
-from paceline.cache.segment_folder import METADATA_FILE
-from paceline.cache.store import Store
 from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
+from paceline.prefix_cache.blocks import KEY_BYTES, seal
+from paceline.prefix_cache.segment_folder import METADATA_FILE
+from paceline.prefix_cache.store import Store
 from paceline.verifier.assembly import build_cache_tiers
 
 from bench.lib.small_cluster import small_cluster

@@ -8,7 +8,7 @@ from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
-from paceline.rounds.pricing import FREE, Prices
+from paceline.speculation.pricing import FREE, Prices
 from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.congruence.engine_tiny import GREEDY, VOCAB, configs, random_tokens, tiny_model

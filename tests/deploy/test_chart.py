@@ -22,10 +22,10 @@ import yaml
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
+from paceline.discovery import rollout
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.guardrails.rules import RuleBook, read_rules
-from paceline.registry import rollout
-from paceline.routing.loading import read_book
+from paceline.router.routes.loading import read_book
 from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
 from paceline.types.errors import InvalidRequest

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from paceline.rounds.actions import Open
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
+from paceline.router.rounds.actions import Open
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
 from paceline.types.capabilities import VLLM, Capabilities
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (

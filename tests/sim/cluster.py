@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.rounds.actions import Open
-from paceline.rounds.membership import MembershipChange
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
+from paceline.router.rounds.actions import Open
+from paceline.router.rounds.membership import MembershipChange
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.params import SamplingParams

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.errors import Overloaded, PacelineError, Unavailable
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event

@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import Side

@@ -14,7 +14,7 @@ from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
 

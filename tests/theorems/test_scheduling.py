@@ -9,8 +9,8 @@ from fractions import Fraction
 from itertools import product
 
 import pytest
-from paceline.rounds.cost import CostCurve
-from paceline.verifier.draft_scheduler import DraftOffer, admit
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer, admit
 
 from tests.theorems.rejection import rejection_rule
 from tests.theorems.test_rejection import DRAFTERS, TARGET

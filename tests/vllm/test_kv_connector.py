@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from paceline.cache.blocks import HEADER_BYTES, KEY_BYTES, seal
 from paceline.config.verifier import CacheConfig
+from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES, seal
 from paceline.redis_client.keyspace import RECORD_PREFIX
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

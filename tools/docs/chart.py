@@ -16,7 +16,7 @@ from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
-from paceline.routing.schema import RouteBook
+from paceline.router.routes.schema import RouteBook
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel

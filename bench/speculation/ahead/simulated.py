@@ -7,8 +7,8 @@ from argparse import Namespace
 from contextlib import AsyncExitStack
 
 from paceline.config.router import RouterConfig
-from paceline.rounds.ahead import AheadMode
 from paceline.router.router import Router
+from paceline.speculation.ahead import AheadMode
 from paceline.types.requests import Request, SamplingRequest
 
 from bench.speculation.ahead.comparison import (

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
-from paceline.rounds.cost import CostCurve
 from paceline.runtime.resources import available_cpus
+from paceline.speculation.cost import CostCurve
 from paceline.types.params import SamplingParams
 
 from bench.speculation.pair import workload

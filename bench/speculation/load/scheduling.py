@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import cycle, islice
 
-from paceline.rounds.cost import CostCurve
-from paceline.verifier.draft_scheduler import DraftOffer, DraftScheduler
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer, DraftScheduler
 
 from bench.lib import stats
 from bench.speculation.replay.engine import Curve

@@ -14,7 +14,7 @@ from string import ascii_lowercase
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.rounds.cost import CostCurve
+from paceline.speculation.cost import CostCurve
 from paceline.types.capabilities import Capabilities
 from paceline.types.messages import SparseDistribution
 

@@ -8,9 +8,9 @@ from itertools import count
 from paceline.advisor.simulation.cluster import VirtualCluster
 from paceline.advisor.simulation.events import StepClock
 from paceline.advisor.step_times import Overheads
-from paceline.rounds.ahead import AheadMode
-from paceline.rounds.counters import RoundCounters
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.counters import RoundCounters
+from paceline.router.rounds.session import SessionSpec
+from paceline.speculation.ahead import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 

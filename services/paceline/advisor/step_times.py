@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from paceline.rounds.cost import CostCurve
+from paceline.speculation.cost import CostCurve
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,6 @@ import click
 import grpc
 from paceline_client import AsyncClient, Speculation
 
-from paceline.cache import maintenance
-from paceline.cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
-from paceline.cache.segment_file import Frame
-from paceline.cache.store import RecordLocation
 from paceline.cli.drain import load_trust, require_address, tls_option, token_option, worker_failure
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.ingress_tls import IngressTls, tls_options
@@ -33,6 +29,10 @@ from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
+from paceline.prefix_cache import maintenance
+from paceline.prefix_cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
+from paceline.prefix_cache.segment_file import Frame
+from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.prompt_options import prompt_format_options

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from paceline_client import AsyncClient, FinishReason, Speculation
 
 from paceline.files.prompts import Prompt
-from paceline.rounds.figures import AcceptanceStats, ObservedRound
+from paceline.speculation.figures import AcceptanceStats, ObservedRound
 from paceline.types.errors import Unavailable
 
 

@@ -11,10 +11,10 @@ from paceline.cli.errors import BadInput, handle_cli_errors
 from paceline.cli.terminal.table import printable, table
 from paceline.datasets.folder import write_atomically
 from paceline.files.prompts import PromptFormat, load_prompts
-from paceline.routing import training
-from paceline.routing.classifier import read_classifier
-from paceline.routing.loading import load_routes, read_book
-from paceline.routing.schema import RouteRule
+from paceline.router.routes import training
+from paceline.router.routes.classifier import read_classifier
+from paceline.router.routes.loading import load_routes, read_book
+from paceline.router.routes.schema import RouteRule
 from paceline.runtime.prompt_options import prompt_format_options
 from paceline.types.errors import InvalidRequest
 

@@ -7,13 +7,13 @@ from contextlib import closing
 from functools import partial
 
 from paceline.config.draft import DraftConfig
+from paceline.discovery.heartbeats import announce
 from paceline.draft.assembly import assemble, background_tasks_of, compilers_of, describe, redis_state_of
 from paceline.draft.grammars import DraftGrammars
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.ports import Reservation

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.rounds.pricing import Prices
+from paceline.speculation.pricing import Prices
 from paceline.types.messages import (
     Candidate,
     Candidates,

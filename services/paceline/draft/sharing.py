@@ -18,8 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.cache.blocks import CorruptRecordError, seal, unseal
-from paceline.cache.continuations import Continuation, ContinuationScope
+from paceline.prefix_cache.blocks import CorruptRecordError, seal, unseal
+from paceline.prefix_cache.continuations import Continuation, ContinuationScope
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
 from paceline.runtime.rate_limited_log import RateLimitedLogger

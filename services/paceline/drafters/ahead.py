@@ -22,11 +22,11 @@ from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest,
 from paceline.drafters.length import DraftedToken
 from paceline.drafters.model_drafts import ModelDraft, ModelSession, engine_step, fast_step
 from paceline.drafters.outcomes import outcomes
-from paceline.drafters.step_budget import StepBudget
 from paceline.engine import isolation
 from paceline.engine.interface import DraftStepper, ForkingEngine, Slice, StepPlan
-from paceline.rounds.cost import Ema
+from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import EMPTY_PROPOSAL, Candidate, Candidates, Proposal
+from paceline.types.moving_average import Ema
 
 MIN_BRANCHES = 2  # per session; with time for fewer, predicting its outcomes does not pay
 MIN_PROBABILITY = 0.004  # of an outcome that gets a branch, however cheap its rows are

@@ -32,7 +32,7 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
     PrefillReport,
 )
-from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paceline.cache.continuations import Continuation
+from paceline.prefix_cache.continuations import Continuation
 
 NGRAM_SIZE = 3  # the shortest match that a search finds
 MAX_MATCH_TOKENS = 32  # longer matches are no stronger evidence

@@ -24,16 +24,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
-from paceline.cache.continuations import (
+from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
+from paceline.drafters.extended_text import ExtendedText
+from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
+from paceline.prefix_cache.continuations import (
     TAIL_TOKENS,
     Continuation,
     ContinuationScope,
     make_context_digests,
     pack_noise_id,
 )
-from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
-from paceline.drafters.extended_text import ExtendedText
-from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams
 

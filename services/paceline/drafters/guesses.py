@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from paceline.drafters.interface import DraftRequest, Guess
-from paceline.rounds.tree import expected_gain
+from paceline.speculation.tree import expected_gain
 from paceline.types.messages import Proposal
 
 

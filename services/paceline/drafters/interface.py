@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
-from paceline.rounds.pricing import FREE, Prices
+from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution, VerifierLoad
 from paceline.types.params import SamplingParams
 

@@ -15,8 +15,8 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.rounds import tree
-from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.speculation import tree
+from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.messages import Leaf, Proposal
 
 _EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence

@@ -32,10 +32,10 @@ from paceline.drafters.length import DraftedToken, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
 from paceline.drafters.prefill_policy import PrefillPolicy
-from paceline.drafters.step_budget import StepBudget
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, Engine, ForkingEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
-from paceline.rounds.prediction import Alignment
+from paceline.speculation.prediction import Alignment
 from paceline.types.messages import PREDICTION, Proposal
 
 CATCH_UP_TOKENS = 128  # aligned per round; any before them are skipped

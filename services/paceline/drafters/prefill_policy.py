@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.rounds.cost import MAX_SLOWDOWN, Ema
+from paceline.speculation.cost import MAX_SLOWDOWN
 from paceline.types.messages import VerifierLoad
+from paceline.types.moving_average import Ema
 
 PRIOR_ACCEPTANCE = 0.7
 PRIOR_WEIGHT = 4.0  # draft tokens

@@ -17,7 +17,7 @@ from paceline.guardrails.drift import DriftDetector
 from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Rule
 from paceline.guardrails.state import Evidence
-from paceline.rounds.calibration import ece
+from paceline.speculation.calibration import ece
 
 
 class Detector(Protocol):

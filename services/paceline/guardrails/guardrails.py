@@ -33,8 +33,7 @@ from paceline.guardrails.state import (
     rule_key,
 )
 from paceline.guardrails.trial import Trial
-from paceline.rounds.counters import CanaryStatus, FiredRule
-from paceline.rounds.steering import ANY, Restriction, Scope, Steering
+from paceline.speculation.steering import ANY, CanaryStatus, FiredRule, Restriction, Scope, Steering
 
 _DRAFT_SIGNALS = frozenset({"acceptance", "drift", "calibration"})
 _VERIFIER_SIGNALS = frozenset({"error_rate", "latency"})  # A verifier alone can violate these.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paceline.rounds.steering import Scope
+from paceline.speculation.steering import Scope
 from paceline.types.static_frozen import static_frozen_dataclass
 
 

@@ -10,7 +10,7 @@ from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig, VersionedConfig
 from paceline.config.loading import expand_env, load, parse, read_config
-from paceline.rounds.steering import ANY
+from paceline.speculation.steering import ANY
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Canary, Rule
 from paceline.guardrails.state import Arm, Outcome, Sample, TrialState
-from paceline.rounds.steering import CanarySplit
+from paceline.speculation.steering import CanarySplit
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions

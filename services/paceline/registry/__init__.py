@@ -1,1 +1,1 @@
-"""Finds workers (by a static list, heartbeats in Redis or Kubernetes EndpointSlices) and keeps links to them."""
+"""Entry point of the rollout check, which lives in ``paceline.discovery``."""

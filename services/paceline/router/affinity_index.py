@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import PLACEMENT_PREFIX, Keyspace
-from paceline.rounds.affinity import HASH_BLOCK_TOKENS, prefix_hashes
+from paceline.router.rounds.affinity import HASH_BLOCK_TOKENS, prefix_hashes
 from paceline.types.workers import CacheTier
 
 BUDGET_S = 0.05

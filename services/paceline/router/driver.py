@@ -13,18 +13,18 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.registry.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
-from paceline.registry.sources import members
-from paceline.rounds.actions import Actions, Open, Release
-from paceline.rounds.counters import WorkerState
-from paceline.rounds.membership import MembershipChange, WorkerKey
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.workers import KnownDraftWorker, KnownVerifier
+from paceline.discovery.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
+from paceline.discovery.sources import members
+from paceline.router.rounds.actions import Actions, Open
+from paceline.router.rounds.counters import WorkerState
+from paceline.router.rounds.membership import MembershipChange, WorkerKey
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.runtime.trust import Trust
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.requests import Event
-from paceline.types.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
+from paceline.types.workers import CacheTier, Release, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 

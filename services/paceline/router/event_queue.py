@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.messages import Finish
 from paceline.types.requests import Completed, Event, Started
 from paceline.types.workers import VerifierInfo

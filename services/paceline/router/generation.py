@@ -8,17 +8,17 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paceline.rounds.prediction import PredictionUsage
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.event_queue import EventQueue
-from paceline.router.fallback import Attempt, generate_with_fallbacks
 from paceline.router.monitors import Monitors
 from paceline.router.prediction import count_usage, start_usage
 from paceline.router.preparation import Preparation, PreparationContext
+from paceline.router.routes.fallback import Attempt, generate_with_fallbacks
 from paceline.router.sessions import Sessions
 from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.metering import Metering
+from paceline.speculation.prediction import PredictionUsage
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Committed, Completed, Event, Request, Started

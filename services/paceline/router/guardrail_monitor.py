@@ -16,13 +16,13 @@ from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, describe_refusal, read_rules, read_webhook
 from paceline.guardrails.state import SavedRules, state_keys
-from paceline.rounds.counters import GuardrailStatus
-from paceline.rounds.steering import Scope, Steering
+from paceline.router.rounds.counters import GuardrailStatus
 from paceline.router.shared_state import local_folder, redis_url
 from paceline.router.state_stores import FolderStore, Store, redis_stores
 from paceline.router.webhook import post_alert, webhook_client
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.speculation.steering import Scope, Steering
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import RequestFact, RoundFact
 

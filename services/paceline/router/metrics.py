@@ -13,7 +13,7 @@ from functools import cache, partial
 from importlib import metadata
 
 from paceline.config.router import VllmNames
-from paceline.rounds.counters import WorkerState
+from paceline.router.rounds.counters import WorkerState
 from paceline.router.router import Router
 from paceline.runtime.breaker import BreakerState
 from paceline.runtime.status import status_of

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.rounds.counters import GuardrailStatus, OversightCounters
-from paceline.rounds.steering import Steering
 from paceline.router.audit import Auditor, config_hash, file_header
 from paceline.router.guardrail_monitor import GuardrailMonitor
+from paceline.router.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.router.spans import RouterSpans
+from paceline.speculation.steering import Steering
 from paceline.text.codec import TextCodec
 from paceline.types.facts import RequestFact
 

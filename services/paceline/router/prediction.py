@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from paceline.rounds.prediction import PredictionUsage
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
+from paceline.speculation.prediction import PredictionUsage
 from paceline.types.requests import Committed, Completed, Event
 
 _REPLAY_BATCH_TOKENS = 32  # of a resumed output, between yields to the event loop

@@ -11,13 +11,13 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from paceline.config.router import RouterConfig
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.chat.turn import ChatTurn
-from paceline.router.fallback import possible_attempts
 from paceline.router.resolve import engine_options, new_session_id, resolve, resolve_model, texts_to_encode
-from paceline.router.route_table import RouteTable, Routing
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
+from paceline.router.routes.fallback import possible_attempts
+from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.tenants.admission import Work, estimate_max_work
 from paceline.router.tenants.metering import PromptSize
 from paceline.runtime.offload import offload

@@ -8,9 +8,9 @@ from dataclasses import fields, replace
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
 from paceline.router.chat.turn import ChatTurn
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
 from paceline.text.output_processor import resume as replay_output

@@ -14,12 +14,6 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.rounds.actions import RoundObserver
-from paceline.rounds.counters import RouterStats
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.steering import Steering
-from paceline.rounds.workers import Workers
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
 from paceline.router.driver import Driver
@@ -27,7 +21,12 @@ from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
 from paceline.router.preparation import PreparationContext, chat_format_of
-from paceline.router.route_table import RouteTable
+from paceline.router.rounds.actions import RoundObserver
+from paceline.router.rounds.counters import RouterStats
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.workers import Workers
+from paceline.router.routes.table import RouteTable
 from paceline.router.sessions import Sessions
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.router.tenants.admission import Admission, ConcurrencySlots
@@ -36,6 +35,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
 from paceline.runtime.trust import Trust
+from paceline.speculation.steering import Steering
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.session import SessionSpec
 from paceline.text.codec import TextCodec
 from paceline.types.errors import NotFound, PacelineError, StaleLease
 from paceline.types.facts import RequestFact

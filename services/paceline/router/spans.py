@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from paceline.rounds.actions import RoundObserver
+from paceline.router.rounds.actions import RoundObserver
 from paceline.types.messages import Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Completed, Request

@@ -9,6 +9,7 @@ from paceline.types.capabilities import Capabilities
 from paceline.types.vocabulary import VocabularyDigest
 
 AUTO = "auto"  # the drafter that combines lookups and a model
+MAX_MEMBERS = 4096  # per registry update; further entries are ignored
 
 
 class Side(Enum):
@@ -161,3 +162,27 @@ class DraftInfo:
 
     def _sampler_differs(self, verifier: VerifierInfo) -> bool:
         return len({self.sampler_version, verifier.sampler_version} - {""}) > 1
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """Release a session on a worker. This is best effort: workers also expire idle sessions."""
+
+    side: Side
+    address: str
+    session_id: str
+    lease_epoch: int
+    appended: tuple[int, ...] = ()  # draft workers only: tokens committed since the last draft request
+    append_from: int = 0
+
+
+@dataclass(slots=True)
+class LinkCounters:
+    messages_sent: int = 0
+    messages_received: int = 0
+    sessions_sent: int = 0  # tasks in the messages sent
+    sessions_received: int = 0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    connects: int = 0
+    losses: int = 0

@@ -9,12 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from paceline.cache.disk_store import DiskStore
-from paceline.cache.memory import MemoryTier
-from paceline.cache.redis_store import RedisIndex, RedisStore
-from paceline.cache.segment_folder import SegmentFolder
-from paceline.cache.store import Store
-from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
@@ -26,6 +20,12 @@ from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.engine.round_engine import EngineFailed, RoundEngine
+from paceline.prefix_cache.disk_store import DiskStore
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.prefix_cache.store import Store
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
 from paceline.runtime.server import MAX_MESSAGE_BYTES

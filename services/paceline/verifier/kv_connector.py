@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from paceline.cache.tiers import ChainedKey, PrefixMatch, TieredCache
+from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache
 from paceline.types.messages import SessionOpen
 
 log = logging.getLogger(__name__)

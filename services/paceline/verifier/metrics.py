@@ -6,7 +6,7 @@ from functools import cache, partial
 from importlib import metadata
 from typing import Any
 
-from paceline.cache.tiers import TieredCache
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry

@@ -10,10 +10,10 @@ from typing import Any, cast
 
 import grpc
 
-from paceline.cache.tiers import TieredCache
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import RoundEngine
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger

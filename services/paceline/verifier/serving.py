@@ -6,8 +6,8 @@ import uuid
 from functools import partial
 
 from paceline.config.verifier import VerifierConfig
+from paceline.discovery.heartbeats import announce
 from paceline.engine.assembly import LoadedEngine
-from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.ports import Reservation

@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 
 from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.rounds.tree import RankedTree, rank
 from paceline.sampling.acceptance import agree
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.speculation.tree import RankedTree, rank
 from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
 from paceline.types.facts import StepPart
@@ -31,7 +32,6 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.verifier.draft_scheduler import DraftOffer
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 RETRY_FULL_S = 1.0  # a running request has to finish first

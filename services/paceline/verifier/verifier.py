@@ -19,9 +19,10 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.rounds.cost import CostCurve
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftScheduler
 from paceline.text.output_processor import Detokenizer
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
@@ -34,7 +35,6 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.verifier.draft_scheduler import DraftScheduler
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.sessions import (
     PendingRound,

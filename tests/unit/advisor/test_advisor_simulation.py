@@ -23,7 +23,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed
 

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 from google.protobuf import descriptor_pool
-from paceline.rounds import rounds
 from paceline.router import __main__ as router_main
+from paceline.router.rounds import rounds
 from paceline.runtime import calls, command
 from paceline.runtime.http.errors import dump, error_body
 from paceline.runtime.rate_limited_log import RateLimitedLogger

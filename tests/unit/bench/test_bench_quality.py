@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paceline.routing.training import Example
+from paceline.router.routes.training import Example
 from paceline.types.errors import InvalidRequest
 
 from bench.lib.stats import Interval

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from paceline.cache.eviction import EvictionPolicy
+from paceline.prefix_cache.eviction import EvictionPolicy
 
 from bench.cache import trace
 

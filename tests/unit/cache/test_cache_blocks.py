@@ -8,7 +8,7 @@ import sys
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.cache.blocks import (
+from paceline.prefix_cache.blocks import (
     HEADER_BYTES,
     CorruptRecordError,
     make_key,
@@ -17,14 +17,14 @@ from paceline.cache.blocks import (
     seal,
     unseal,
 )
-from paceline.cache.store import RecordLocation
+from paceline.prefix_cache.store import RecordLocation
 
 from tests.waiting import PATIENCE_S
 
 LAYOUT = make_layout_digest("bfloat16", (3, 64), 4)
 KEY = make_key(b"c" * 32, LAYOUT)
 KEY_OF_A_PROMPT = """
-from paceline.cache.blocks import make_key, make_layout_digest
+from paceline.prefix_cache.blocks import make_key, make_layout_digest
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 
 *_, chain = hash_pages(make_salt("class", "tenant", page=16), range(64), page=16)

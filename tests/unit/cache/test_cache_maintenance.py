@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from paceline.cache import maintenance
-from paceline.cache.blocks import make_key, seal
-from paceline.cache.segment_folder import SUFFIX, SegmentFolder
+from paceline.prefix_cache import maintenance
+from paceline.prefix_cache.blocks import make_key, seal
+from paceline.prefix_cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.types.errors import InvalidRequest
 
 BUDGET = 1 << 20

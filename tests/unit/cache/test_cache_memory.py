@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.cache.memory import MemoryTier
+from paceline.prefix_cache.memory import MemoryTier
 
 BUDGET, QUOTA = 60, 35
 STEPS = st.lists(

@@ -6,7 +6,7 @@ import ctypes
 
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.cache.pool import PAGE_BYTES, BufferPool
+from paceline.prefix_cache.pool import PAGE_BYTES, BufferPool
 
 SIZE = 3 * PAGE_BYTES
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from paceline.cache.blocks import Buffer, Record, make_key, make_layout_digest, seal
-from paceline.cache.memory import MemoryTier
-from paceline.cache.tiers import RETRY_S, ChainedKey, LatencyModel, PrefixMatch, TieredCache, WritePolicy
+from paceline.prefix_cache.blocks import Buffer, Record, make_key, make_layout_digest, seal
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.tiers import RETRY_S, ChainedKey, LatencyModel, PrefixMatch, TieredCache, WritePolicy
 from paceline.types.workers import CacheTier
 
 from tests.waiting import FOREVER_S, until

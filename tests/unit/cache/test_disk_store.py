@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from paceline.cache.blocks import CorruptRecordError, make_key, seal, unseal
-from paceline.cache.disk_store import BACKOFF_S, SCAN_INTERVAL_S, DiskStore
-from paceline.cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
-from paceline.cache.store import Index, RecordLocation, Store
+from paceline.prefix_cache.blocks import CorruptRecordError, make_key, seal, unseal
+from paceline.prefix_cache.disk_store import BACKOFF_S, SCAN_INTERVAL_S, DiskStore
+from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
+from paceline.prefix_cache.store import Index, RecordLocation, Store
 
 from tests.waiting import PATIENCE_S, bounded, until
 

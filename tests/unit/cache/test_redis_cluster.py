@@ -8,11 +8,11 @@ import random
 from contextlib import suppress
 
 import pytest
-from paceline.cache.blocks import seal, unseal
-from paceline.cache.redis_store import RedisStore
+from paceline.discovery.heartbeats import HeartbeatRegistry
+from paceline.prefix_cache.blocks import seal, unseal
+from paceline.prefix_cache.redis_store import RedisStore
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
 from paceline.redis_client.shared_hash import RedisHash
-from paceline.registry.heartbeats import HeartbeatRegistry
 from paceline.runtime.trust import OPEN
 from paceline.types.workers import Member, Side
 from redis.crc import key_slot

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from paceline.cache.blocks import seal
-from paceline.cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.blocks import seal
+from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
 from paceline.redis_client.address import Address, ServerRejectedError
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.discovery import check_version, discover, warnings

@@ -11,13 +11,13 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from paceline.cache.continuations import Continuation, ContinuationScope, make_context_digests
-from paceline.cache.redis_store import RedisStore
 from paceline.config.common import RedisRegistry
+from paceline.discovery.heartbeats import members, open_registry
+from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
+from paceline.prefix_cache.redis_store import RedisStore
 from paceline.redis_client.address import Address
 from paceline.redis_client.locator import Location
 from paceline.redis_client.shared_hash import RedisHash
-from paceline.registry.heartbeats import members, open_registry
 from paceline.router.affinity_index import AffinityIndex
 from paceline.runtime.trust import OPEN
 from paceline.types.workers import Member, Side

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 import psutil
 import pytest
-from paceline.cache.blocks import Buffer, CorruptRecordError, Record, seal, unseal
-from paceline.cache.redis_store import RedisIndex, RedisStore
-from paceline.cache.store import RecordLocation
+from paceline.prefix_cache.blocks import Buffer, CorruptRecordError, Record, seal, unseal
+from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pytest
-from paceline.cache.redis_store import RedisStore
 from paceline.config.base import StrictConfig
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
+from paceline.prefix_cache.redis_store import RedisStore
 from paceline.redis_client.address import Address
 from paceline.redis_client.url import parse_redis_url
 from paceline.router.audit import redacted_config

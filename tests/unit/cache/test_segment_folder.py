@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.cache.blocks import Record
-from paceline.cache.pool import PAGE_BYTES
-from paceline.cache.segment_file import Frame
-from paceline.cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
-from paceline.cache.store import RecordLocation
+from paceline.prefix_cache.blocks import Record
+from paceline.prefix_cache.pool import PAGE_BYTES
+from paceline.prefix_cache.segment_file import Frame
+from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
+from paceline.prefix_cache.store import RecordLocation
 
 BUDGET = 32 * 8 * PAGE_BYTES  # so a segment has eight pages
 RECORD = b"r" * 100
@@ -26,7 +26,7 @@ RECORD = b"r" * 100
 WRITER = """
 import sys
 from pathlib import Path
-from paceline.cache.segment_folder import SegmentFolder
+from paceline.prefix_cache.segment_folder import SegmentFolder
 folder = SegmentFolder(Path(sys.argv[1]), budget_bytes=int(sys.argv[2]))
 for number in range(3):
     folder.append(bytes([number]) * 32, (b"of another process",))

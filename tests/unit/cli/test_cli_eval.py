@@ -16,7 +16,7 @@ from paceline.cli.evaluation.report import PLAIN, Case, Evaluation
 from paceline.cli.main import paceline
 from paceline.cli.prompts import ConversationResult, PromptOptions
 from paceline.files.prompts import Prompt
-from paceline.rounds.figures import ObservedRound
+from paceline.speculation.figures import ObservedRound
 from paceline.v1 import generation_pb2
 from paceline_client import Model
 

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cache.segment_folder import SegmentFolder
 from paceline.cli.main import paceline
 from paceline.cli.status import STATUS_PATH, audit_lines
-from paceline.rounds.counters import OversightCounters
+from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
 
 from tests.unit.cli.cli_scripted import Scripted

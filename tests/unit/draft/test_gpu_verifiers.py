@@ -8,7 +8,7 @@ from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model import ModelDrafter
-from paceline.rounds.pricing import Prices
+from paceline.speculation.pricing import Prices
 from paceline.types.features import FeatureChunk
 from paceline.types.params import SamplingParams
 

@@ -11,8 +11,8 @@ from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.steering import Steering
+from paceline.router.rounds.session import SessionSpec
+from paceline.speculation.steering import Steering
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed
 

@@ -12,7 +12,7 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
 from paceline.drafters.length import LengthPolicy
 from paceline.drafters.ngram import NgramDrafter
-from paceline.rounds.pricing import Prices
+from paceline.speculation.pricing import Prices
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams, VerificationMode
 

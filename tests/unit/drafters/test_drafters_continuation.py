@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from paceline.cache.continuations import Continuation, ContinuationScope, make_context_digests
 from paceline.drafters.completion_index import CompletionIndex
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession
+from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
 from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening

@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.step_budget import StepBudget
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
-from paceline.rounds.pricing import Prices
+from paceline.speculation.pricing import Prices
+from paceline.speculation.step_budget import StepBudget
 from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session

@@ -6,7 +6,7 @@ from paceline.advisor.simulation.replay import ReplayDraftModel
 from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.config.router import RouterConfig
 from paceline.drafters.model import ModelDrafter
-from paceline.rounds.steering import Restriction, Scope
+from paceline.speculation.steering import Restriction, Scope
 from paceline.types.params import SpeculationMode, SpeculationParams
 
 from tests.unit.drafters.edit_kit import FLAT_STEPS, serve

@@ -17,8 +17,8 @@ from paceline.audit.reading import read_responses
 from paceline.guardrails.guardrails import Guardrails
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook
-from paceline.rounds.steering import Restriction, Scope
 from paceline.router.metrics import RouterMetrics
+from paceline.speculation.steering import Restriction, Scope
 from paceline.telemetry import names
 from paceline.telemetry.registry import MetricRegistry
 from paceline_client import Generation, Speculation

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from paceline.registry import endpoint_slices, rollout
+from paceline.discovery import endpoint_slices, rollout
 
 from tests.kube_api import KubeApi, Object, kube_api
 from tests.waiting import FOREVER_S, bounded, until

@@ -8,8 +8,8 @@ import pytest
 from paceline.config.common import RedisRegistry
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterRegistry
+from paceline.discovery.heartbeats import HeartbeatRegistry, announce
 from paceline.drafters.ngram import NgramDrafter
-from paceline.registry.heartbeats import HeartbeatRegistry, announce
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.trust import OPEN, Trust
 from paceline.telemetry.registry import MetricRegistry

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from paceline.registry import kube
+from paceline.discovery import kube
 
 from tests.kube_api import kubeconfig
 from tests.socket_servers import listening, self_signed

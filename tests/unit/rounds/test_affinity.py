@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from paceline.rounds import affinity
-from paceline.rounds.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
-from paceline.rounds.workers import PREFILL_TOKENS_PER_SESSION
+from paceline.router.rounds import affinity
+from paceline.router.rounds.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
+from paceline.router.rounds.workers import PREFILL_TOKENS_PER_SESSION
 
 from tests.unit.rounds.test_workers import registry, target
 

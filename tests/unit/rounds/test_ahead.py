@@ -3,9 +3,9 @@
 import random
 
 import pytest
-from paceline.rounds.ahead import ExpectedCandidates, may_draft_ahead
-from paceline.rounds.calibration import MIN_TOKENS, RunningCalibration
 from paceline.runtime.resources import available_cpus, local_resources
+from paceline.speculation.ahead import ExpectedCandidates, may_draft_ahead
+from paceline.speculation.calibration import MIN_TOKENS, RunningCalibration
 from paceline.types import wire
 from paceline.types.facts import AheadOutcome
 from paceline.types.messages import Candidate, Candidates, Fence, Proposal

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController, StepCosts
+from paceline.speculation.controller import DraftedRound, DrafterStats, SpeculationController, StepCosts
 from paceline.types.capabilities import RELAXED_ACCEPTANCE
 from paceline.types.errors import Unsupported
 from paceline.types.messages import Proposal

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from paceline.rounds.cohorts import Cohorts
-from paceline.rounds.cost import CostCurve, Ema
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.speculation.cost import CostCurve
+from paceline.types.moving_average import Ema
 
 DEADLINE = 0.1
 FLAT = ((1, 0.025), (64, 0.025))

@@ -7,8 +7,8 @@ from itertools import count
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.rounds.cohorts import Cohorts
-from paceline.rounds.controller import (
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.speculation.controller import (
     DECAY,
     MAX_PRIOR,
     STALL_INTERVAL,
@@ -19,8 +19,8 @@ from paceline.rounds.controller import (
     SpeculationController,
     StepCosts,
 )
-from paceline.rounds.cost import CostCurve
-from paceline.rounds.pricing import FREE, Prices
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import Proposal
 
 

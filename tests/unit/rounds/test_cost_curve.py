@@ -6,7 +6,7 @@ import math
 import random
 
 import pytest
-from paceline.rounds.cost import CostCurve
+from paceline.speculation.cost import CostCurve
 
 
 def test_a_curve_measured_while_the_machine_was_busy_never_falls() -> None:

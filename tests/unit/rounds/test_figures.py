@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 
 import pytest
-from paceline.rounds.calibration import BINS, ece, fit_temperatures, scaled, survival_ece, survivals
-from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
+from paceline.speculation.calibration import BINS, ece, fit_temperatures, scaled, survival_ece, survivals
+from paceline.speculation.figures import AcceptanceStats, ObservedRound, mean
 
 
 def seen(accepted: int, verified: int = 4, *, confidence: tuple[float, ...] = ()) -> ObservedRound:

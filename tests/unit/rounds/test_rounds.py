@@ -7,11 +7,11 @@ import logging
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.registry.links import from_draft_results, from_verify_results
-from paceline.rounds import rounds
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import round_trace
-from paceline.rounds.session import Phase
+from paceline.discovery.links import from_draft_results, from_verify_results
+from paceline.router.rounds import rounds
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import round_trace
+from paceline.router.rounds.session import Phase
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
 from paceline.types.facts import RoundFact

@@ -6,8 +6,8 @@ from operator import mul
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.rounds.pricing import FREE, Prices
-from paceline.rounds.tree import expected_gain, rank, trim
+from paceline.speculation.pricing import FREE, Prices
+from paceline.speculation.tree import expected_gain, rank, trim
 from paceline.types.messages import Candidate, Candidates, Leaf, Proposal
 
 TREE = Proposal((1, 2, 3), confidence=(0.6, 0.9, 0.2), leaves=(Leaf(2, 30, 0.1), Leaf(0, 10, 0.3), Leaf(1, 20, 0.05)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from paceline.rounds.workers import Workers
+from paceline.router.rounds.workers import Workers
 from paceline.types.errors import NotFound
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 

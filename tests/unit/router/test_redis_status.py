@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from paceline.config.draft import ContinuationConfig, DraftConfig
 from paceline.config.router import RouterRegistry
+from paceline.discovery.heartbeats import HeartbeatRegistry
 from paceline.draft import assembly
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.registry.heartbeats import HeartbeatRegistry
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import OPEN
 from paceline.types.workers import Member, Side

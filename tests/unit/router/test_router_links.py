@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.registry.links import Info, Link, Task
+from paceline.discovery.links import Info, Link, Task
 from paceline.runtime.trust import OPEN
 from paceline.types import wire
 from paceline.types.workers import DraftInfo, Side

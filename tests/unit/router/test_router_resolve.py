@@ -11,8 +11,8 @@ import pytest
 from paceline.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.rounds.workers import Workers
 from paceline.router.resolve import resolve
+from paceline.router.rounds.workers import Workers
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts
 from paceline.types.errors import InvalidRequest

@@ -4,11 +4,11 @@ import json
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.route_archive import RouteArchive
+from paceline.router.routes.archive import RouteArchive
+from paceline.router.routes.classifier import LinearClassifier
+from paceline.router.routes.loading import Routes
+from paceline.router.routes.schema import RouteBook
 from paceline.router.serve.assembly import check_config
-from paceline.routing.classifier import LinearClassifier
-from paceline.routing.loading import Routes
-from paceline.routing.schema import RouteBook
 from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server, run_command

@@ -4,10 +4,10 @@ import json
 import random
 
 import pytest
-from paceline.routing.classifier import read_classifier
-from paceline.routing.loading import load_routes, read_book
-from paceline.routing.schema import Route
-from paceline.routing.selection import applicable_rules, select
+from paceline.router.routes.classifier import read_classifier
+from paceline.router.routes.loading import load_routes, read_book
+from paceline.router.routes.schema import Route
+from paceline.router.routes.selection import applicable_rules, select
 from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Quota, Request, Toolbox, ToolResult
 

@@ -14,7 +14,7 @@ import yaml
 from click.testing import CliRunner
 from opentelemetry.trace import NoOpTracer
 from paceline.cli.main import paceline
-from paceline.registry.kube import Kube, KubeError, connected
+from paceline.discovery.kube import Kube, KubeError, connected
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer

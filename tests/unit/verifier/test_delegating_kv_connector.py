@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import pytest
-from paceline.cache.memory import MemoryTier
-from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import OPEN
 from paceline.verifier.delegating.executor import DelegatingExecutor

@@ -8,12 +8,12 @@ from operator import mul
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.rounds.cost import CostCurve
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer, DraftScheduler, admit
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
-from paceline.verifier.draft_scheduler import DraftOffer, DraftScheduler, admit
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 

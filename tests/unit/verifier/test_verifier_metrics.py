@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paceline.cache.memory import MemoryTier
-from paceline.cache.tiers import TieredCache
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.types.facts import StepRun
 from paceline.types.messages import StepReport
 from paceline.verifier.metrics import VerifierMetrics

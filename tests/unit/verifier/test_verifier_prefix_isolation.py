@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from paceline.cache.memory import MemoryTier
-from paceline.cache.redis_store import RedisStore
-from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeOptions
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.keyspace import RECORD_PREFIX
 
 from tests.redis_servers import redis_client, redis_server, run_command

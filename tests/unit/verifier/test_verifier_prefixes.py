@@ -10,14 +10,14 @@ from functools import partial
 
 import pytest
 import torch
-from paceline.cache.blocks import Buffer
-from paceline.cache.memory import MemoryTier
-from paceline.cache.tiers import ChainedKey, TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
+from paceline.prefix_cache.blocks import Buffer
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.tiers import ChainedKey, TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict

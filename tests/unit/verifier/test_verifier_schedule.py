@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.rounds.cost import CostCurve
+from paceline.speculation.cost import CostCurve
 from paceline.verifier.native.schedule import (
     MAX_ITL_SLOWDOWN,
     MIN_PREFILL_CHUNK,

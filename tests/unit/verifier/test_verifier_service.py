@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.cache.memory import MemoryTier
-from paceline.cache.tiers import ChainedKey, TieredCache
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.kv_cache.blocks import Blocks
+from paceline.prefix_cache.memory import MemoryTier
+from paceline.prefix_cache.tiers import ChainedKey, TieredCache
 from paceline.runtime.worker import DRAIN_SESSION_TTL_S
 from paceline.types import wire
 from paceline.types.facts import StepRun

@@ -24,7 +24,7 @@ from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Completed, Event
 

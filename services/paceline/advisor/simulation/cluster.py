@@ -17,17 +17,16 @@ from paceline.advisor.step_times import Overheads
 from paceline.config.router import RouterConfig
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.rounds.actions import Release
-from paceline.rounds.ahead import AheadMode
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.workers import Workers
+from paceline.speculation.ahead import AheadMode
 from paceline.types import wire
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.types.requests import Event
-from paceline.types.workers import ComputeResources, Side
+from paceline.types.workers import ComputeResources, Release, Side
 
 ROUTER, VERIFIER, DRAFT = "router", "verifier", "draft"
 _NEVER_S = 1e9

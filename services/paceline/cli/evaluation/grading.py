@@ -15,10 +15,10 @@ from paceline.files.answers import read_answers
 from paceline.files.json_document import read_json_object
 from paceline.files.prompts import Prompt, PromptFormat, load_prompts
 from paceline.files.text import display_name
-from paceline.rounds.figures import mean
 from paceline.scoring.custom import load_scorer
 from paceline.scoring.numbers import final_number, is_ambiguous
 from paceline.scoring.scorers import Scorer, exact, final_answer, numeric
+from paceline.speculation.figures import mean
 from paceline.types.errors import InvalidRequest, quoted
 
 _COMPARING = {"exact": exact, "numeric": numeric}  # these can score only the turns that have a reference

@@ -9,7 +9,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from paceline.cli.evaluation.report import Evaluation
-from paceline.rounds.figures import AcceptanceStats
+from paceline.speculation.figures import AcceptanceStats
 
 Curve = Callable[[AcceptanceStats], Sequence[float | None]]
 PLOTS: dict[str, tuple[str, Curve]] = {

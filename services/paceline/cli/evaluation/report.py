@@ -13,9 +13,9 @@ from paceline_client import Model
 
 from paceline.cli.prompts import ConversationResult, PromptOptions
 from paceline.files.prompts import Prompt
-from paceline.rounds.calibration import fit_temperatures, survival_ece
-from paceline.rounds.cost import CostCurve
-from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
+from paceline.speculation.calibration import fit_temperatures, survival_ece
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.figures import AcceptanceStats, ObservedRound, mean
 from paceline.types.capabilities import UP_TO_ROUNDING
 
 PLAIN = "plain"  # the variant without speculation

@@ -16,7 +16,7 @@ from paceline.cli.terminal.table import table
 from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, read_rules
-from paceline.rounds.steering import Scope
+from paceline.speculation.steering import Scope
 
 _COLUMNS = ("name", "signal", "limit", "drafter", "tenant", "domain", "action")
 

@@ -25,10 +25,10 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
-from paceline.drafters.step_budget import StepBudget
 from paceline.engine.transfer import upload
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
+from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
 
 _RESERVE_STEP_TOKENS = 64

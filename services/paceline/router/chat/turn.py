@@ -8,8 +8,8 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from paceline.rounds.session import SessionSpec
 from paceline.router.chat.tool_plan import plan_tools
+from paceline.router.rounds.session import SessionSpec
 from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.output_processor import TokenReader

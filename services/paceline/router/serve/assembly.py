@@ -13,8 +13,8 @@ from paceline.config.router import RouterConfig
 from paceline.redis_client.address import Address
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.metrics import RouterMetrics
-from paceline.router.route_table import check_routes
 from paceline.router.router import Router
+from paceline.router.routes.table import check_routes
 from paceline.router.serve.replica import Replica
 from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys

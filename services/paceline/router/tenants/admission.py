@@ -29,10 +29,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from paceline.rounds.cost import Ema
-from paceline.rounds.counters import TenantState
+from paceline.router.rounds.counters import TenantState
 from paceline.text.encoding import RequestTexts
 from paceline.types.errors import DeadlineExceeded, Overloaded
+from paceline.types.moving_average import Ema
 from paceline.types.requests import Quota, Request
 
 CHARACTERS_PER_TOKEN = 4  # typical of English; the final charge uses the true count

@@ -16,7 +16,7 @@ from functools import partial
 
 from paceline.audit.records import hash_tokens, sampling_options
 from paceline.audit.resumes import ResumeHistory
-from paceline.rounds.session import SessionSpec
+from paceline.router.rounds.session import SessionSpec
 from paceline.router.tenants.receipt_stores import ReceiptStore
 from paceline.runtime.offload import offload
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from http import HTTPStatus
 
-from paceline.registry.kube import Kube, KubeError, Object
+from paceline.discovery.kube import Kube, KubeError, Object
 
 LEASE_DURATION_S = 30
 RENEW_INTERVAL_S = 5.0

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from paceline.config.loading import load
-from paceline.registry.kube import KubeError, connected
+from paceline.discovery.kube import KubeError, connected
 from paceline.runtime import command
 from paceline.runtime.http.application import Metrics, application, bearer
 from paceline.runtime.http.errors import Json

@@ -17,7 +17,7 @@ from http import HTTPStatus
 
 from opentelemetry.trace import Tracer
 
-from paceline.registry.kube import Kube, KubeError, Object
+from paceline.discovery.kube import Kube, KubeError, Object
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.autoscaler.leader import read_saved_state
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scrapes

@@ -9,8 +9,8 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, PositiveFloat, PositiveInt, model_validator
 
 from paceline.config.base import StrictConfig
-from paceline.rounds.cost import CostCurve
 from paceline.scaling.planning.confidence import scheduled_survival
+from paceline.speculation.cost import CostCurve
 from paceline.types.workers import Side
 
 AHEAD_OUTCOMES = 8  # branches per session that drafting ahead needs for its hit rate

@@ -6,10 +6,10 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
-from paceline.rounds.cost import Ema
 from paceline.scaling.planning.arrivals import ArrivalForecast, Interval
 from paceline.scaling.planning.settings import Goals, PerfModel, Profile
 from paceline.scaling.planning.state import PlannerState
+from paceline.types.moving_average import Ema
 from paceline.types.workers import Side
 
 TOTALS_DECAY = 1 / 12  # per interval at the provisioned rate, of the totals that give the mean request

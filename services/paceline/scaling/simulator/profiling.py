@@ -18,8 +18,8 @@ import numpy as np
 from paceline_client import AsyncClient, Speculation, SpeculationMetrics
 
 from paceline.files.prompts import Prompt
-from paceline.rounds.cost import CostCurve
 from paceline.scaling.planning.settings import Profile
+from paceline.speculation.cost import CostCurve
 from paceline.types.errors import InvalidRequest
 
 CONCURRENCY_LEVELS = (1, 4, 10)

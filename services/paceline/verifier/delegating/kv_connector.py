@@ -18,12 +18,12 @@ from typing import TypeVar
 
 import numpy as np
 
-from paceline.cache.blocks import make_key, make_layout_digest, seal
-from paceline.cache.tiers import ChainedKey, PrefixMatch, TieredCache, WritePolicy
 from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache, CachedPrefix
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundBatch
+from paceline.prefix_cache.blocks import make_key, make_layout_digest, seal
+from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import Unavailable

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from paceline.cache.tiers import TieredCache
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
 from paceline.verifier.executor import Executor

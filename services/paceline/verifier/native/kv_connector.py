@@ -18,11 +18,11 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 
-from paceline.cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
-from paceline.cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv_cache.pages import PendingPrefix
+from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
+from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase

@@ -18,8 +18,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paceline.rounds.cost import CostCurve, Ema
-from paceline.verifier.draft_scheduler import DraftOffer, admit
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer, admit
+from paceline.types.moving_average import Ema
 from paceline.verifier.sessions import MIN_TOKEN_BUDGET
 
 MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off

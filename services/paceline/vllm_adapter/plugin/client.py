@@ -11,8 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from paceline.rounds.cost import MAX_SLOWDOWN, Ema
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.speculation.cost import MAX_SLOWDOWN
+from paceline.types.moving_average import Ema
 from paceline.types.workers import Side, VerifierInfo
 from paceline.vllm_adapter.plugin import discovery
 from paceline.vllm_adapter.plugin.options import PluginOptions

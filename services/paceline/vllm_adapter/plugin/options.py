@@ -11,9 +11,9 @@ from pydantic import Field, field_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import ClusterTls
 from paceline.config.loading import parse
-from paceline.rounds.ahead import AheadMode
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import VARIABLE, Trust
+from paceline.speculation.ahead import AheadMode
 from paceline.types.errors import InvalidRequest
 
 _ADDRESS = re.compile(r"(?:[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):(\d{1,5})", re.ASCII)

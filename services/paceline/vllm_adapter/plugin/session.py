@@ -5,11 +5,10 @@ from __future__ import annotations
 import uuid
 from collections.abc import Sequence
 
-from paceline.rounds.actions import Release
-from paceline.rounds.ahead import ExpectedCandidates
+from paceline.speculation.ahead import ExpectedCandidates
 from paceline.types.messages import Candidate, DraftTask, Fence, PrefixDigest, SessionOpen
 from paceline.types.params import SamplingParams
-from paceline.types.workers import Side
+from paceline.types.workers import Release, Side
 
 # vLLM verifies K rows whatever the length of a draft, and the deadline bounds the drafting time, so both are priced as
 # practically free. A price of 0 would mean a fixed K, for which a worker makes the round wait for the prompt's prefill.

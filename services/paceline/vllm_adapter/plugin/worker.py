@@ -12,15 +12,14 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-from paceline.registry.links import DraftAdapter, Info, Link, Task
-from paceline.rounds.actions import Release
-from paceline.rounds.ahead import MAX_AHEAD_BATCH, may_draft_ahead
+from paceline.discovery.links import DraftAdapter, Info, Link, Task
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect
+from paceline.speculation.ahead import MAX_AHEAD_BATCH, may_draft_ahead
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import Candidates, DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
-from paceline.types.workers import DraftInfo, Side, VerifierInfo
+from paceline.types.workers import DraftInfo, Release, Side, VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import Session
 

@@ -1,0 +1,485 @@
+"""A router's connection to one worker: a long-lived ``Rounds`` stream that reconnects with backoff.
+
+Tasks queued in one event-loop iteration are sent as one message. Each connection has its own router id, so a worker
+that cleans up after the old stream does not touch the sessions of the new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from importlib import metadata
+from typing import Any, Generic, Protocol, TypeVar
+
+import grpc
+from paceline_client._grpc_messages import describe_grpc_error
+
+from paceline.runtime.calls import readable
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.status import RETRY_AFTER_KEY, error_from
+from paceline.runtime.trust import Connect
+from paceline.text.codec import TextCodec, codec_fingerprint
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
+from paceline.types.messages import (
+    EMPTY_PROPOSAL,
+    PROTOCOL_VERSION,
+    SAMPLER_VERSION,
+    DraftResult,
+    DraftTask,
+    Fence,
+    Resync,
+    ResyncReason,
+    SessionOpen,
+    StepReport,
+    VerifyResult,
+    VerifyTask,
+)
+from paceline.types.workers import CacheTier, DraftInfo, LinkCounters, Release, Side, VerifierInfo
+from paceline.v1 import common_pb2 as common
+from paceline.v1 import draft_pb2 as draft
+from paceline.v1 import draft_pb2_grpc as draft_grpc
+from paceline.v1 import verifier_pb2 as verifier
+from paceline.v1 import verifier_pb2_grpc as verifier_grpc
+
+log = logging.getLogger(__name__)
+
+INITIAL_BACKOFF_S = 0.05
+STARTUP_BACKOFF_FRACTION = 0.05  # a worker may be loading its model: back off by this fraction of the wait so far
+STABLE_CONNECTION_S = 5.0  # a connection that lasts this long resets the backoff
+DESCRIBE_TIMEOUT_S = 5.0
+WRITE_TIMEOUT_S = 10.0
+RELEASE_TIMEOUT_S = 5.0
+MAX_QUEUED_TASKS = 8192  # a longer queue means that the worker has stopped reading
+MAX_BATCH_BYTES = MAX_MESSAGE_BYTES // 4
+
+
+# grpc.aio raises InvalidStateError for a write after the call has ended, before the reader has noticed.
+_CONNECTION_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
+
+Info = VerifierInfo | DraftInfo
+Task = DraftTask | VerifyTask
+TaskT = TypeVar("TaskT", bound=Task)
+TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
+
+
+class WorkerAdapter(Protocol[TaskT_contra]):
+    """The RPCs and message encoding of one kind of worker."""
+
+    @property
+    def side(self) -> Side: ...
+
+    def stub(self, channel: grpc.aio.Channel) -> Any: ...
+
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
+        """Fetch everything that the router needs before it can use the worker. Raises PacelineError."""
+        ...
+
+    def encode(self, router_id: str, tasks: Sequence[TaskT_contra]) -> Any: ...
+
+    def receive(self, address: str, message: Any, start: float) -> int:
+        """Handle a result message and return the number of sessions in it."""
+        ...
+
+
+class Listener(Protocol):
+    def up(self, side: Side, address: str, info: Info, router_id: str) -> None: ...
+
+    def draining(self, side: Side, address: str) -> None:
+        """The worker is draining. The link stays up until the worker exits."""
+        ...
+
+    def down(self, side: Side, address: str) -> None: ...
+
+    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
+        """Record the router time spent encoding these tasks since ``start``, on the ``perf`` clock."""
+        ...
+
+
+class Link(Generic[TaskT]):
+    """Keeps one worker connected from ``start`` to ``close``.
+
+    Args:
+        connect: creates the gRPC channel.
+        retry_max_s: maximum backoff between connection attempts.
+        rng: jitters the backoff, so that routers do not reconnect together.
+        perf: clock that measures router overhead, in seconds.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        adapter: WorkerAdapter[TaskT],
+        listener: Listener,
+        *,
+        connect: Connect,
+        router_id: str,
+        retry_max_s: float,
+        rng: random.Random,
+        perf: Callable[[], float],
+    ) -> None:
+        self.address = address
+        self.counters = LinkCounters()
+        self.last_error = "not connected yet"
+        self._adapter = adapter
+        self._listener = listener
+        self._connect = connect
+        self._base_id = router_id
+        self._retry_max_s = retry_max_s
+        self._rng = rng
+        self._perf = perf
+        self._router_id = router_id
+        self._stub: Any = None
+        self._outbox: list[TaskT] = []
+        self._wake = asyncio.Event()
+        self._lost = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._log = RateLimitedLogger(log, level=logging.INFO)
+
+    def start(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._keep_connected())
+
+    def cancel(self) -> None:
+        """Stop the link for good, without waiting for it to close."""
+        if self._task is not None and not self._task.cancelling():
+            self._task.cancel()
+
+    async def close(self) -> None:
+        self.cancel()
+        if self._task is not None:
+            await asyncio.gather(self._task, return_exceptions=True)
+
+    def put(self, tasks: Sequence[TaskT]) -> None:
+        """Queue tasks for the next message. They are dropped while the link is down, as their sessions migrate."""
+        if self._stub is None:
+            return
+        if len(self._outbox) + len(tasks) > MAX_QUEUED_TASKS:
+            self.reset()
+            return
+        self._outbox.extend(tasks)
+        self._wake.set()
+
+    def reset(self) -> None:
+        """Drop the current connection and reconnect."""
+        self._lost.set()
+
+    async def open(self, opening: SessionOpen, timeout_s: float) -> str:
+        """Open a session and return the worker's incarnation. Raises a PacelineError that clients may see."""
+        try:
+            request = wire.to_open(opening)
+        except (TypeError, ValueError) as error:  # invalid Unicode, or numbers out of range
+            expected = "prompt and options that can be sent to a worker"
+            raise InvalidRequest("request", expected=expected, got=str(error)) from error
+        response = await self._call("Open", request, timeout_s)
+        if not response.incarnation:
+            raise Unavailable(f"a {self._adapter.side.value} worker did not report its incarnation")
+        return str(response.incarnation)
+
+    async def release(self, call: Release) -> None:
+        """Release a session. Raises PacelineError."""
+        request = common.ReleaseRequest(
+            session_id=call.session_id,
+            lease_epoch=call.lease_epoch,
+            appended=call.appended,
+            append_from=call.append_from,
+        )
+        await self._call("Release", request, RELEASE_TIMEOUT_S)
+
+    async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
+        if self._stub is None:
+            raise Unavailable(f"a {self._adapter.side.value} worker is disconnected")
+        try:
+            return await getattr(self._stub, method)(request, timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            converted = error_of(error)
+            if isinstance(converted, Unavailable):  # gRPC's message would reveal the worker's address
+                log.debug("%s of %s: %s", method, self.address, converted)
+                converted = Unavailable(f"a {self._adapter.side.value} worker did not respond")
+            raise converted from error
+
+    async def _keep_connected(self) -> None:
+        backoff_s = INITIAL_BACKOFF_S
+        loop = asyncio.get_running_loop()
+        first = loop.time()
+        while True:
+            attempt_start, kind = loop.time(), "lost"
+            try:
+                async with self._connect(self.address) as channel:
+                    await self._serve(channel)
+            except grpc.aio.AioRpcError as error:
+                kind, self.last_error = error.code().name, describe_grpc_error(error.details() or "no details")
+            except Exception as error:  # noqa: BLE001  # if this loop ended, the link would stay down
+                kind, self.last_error = type(error).__name__, str(error) or repr(error)
+                if not isinstance(error, (PacelineError, *_CONNECTION_ERRORS)):
+                    self._log("%s worker %s: internal error", self._adapter.side.value, self.address, cause=error)
+            # The log is rate-limited by format string, which holds the kind because the details vary.
+            self._log(f"%s worker %s: {kind}: %s", self._adapter.side.value, self.address, self.last_error)
+            if not self.counters.connects:
+                backoff_s = min(self._retry_max_s, INITIAL_BACKOFF_S + STARTUP_BACKOFF_FRACTION * (loop.time() - first))
+            else:
+                backoff_s = (
+                    INITIAL_BACKOFF_S
+                    if loop.time() - attempt_start >= STABLE_CONNECTION_S
+                    else min(self._retry_max_s, backoff_s * 2)
+                )
+            await asyncio.sleep(backoff_s * (0.5 + self._rng.random() / 2))
+
+    async def _serve(self, channel: grpc.aio.Channel) -> None:
+        """Connect and serve until the connection is lost, then raise the cause."""
+        stub = self._adapter.stub(readable(channel))
+        info = await self._adapter.handshake(stub, DESCRIBE_TIMEOUT_S)
+        self.counters.connects += 1
+        self._router_id = f"{self._base_id}.{self.counters.connects}"
+        self._lost.clear()
+        call = stub.Rounds()
+        self._stub = stub
+        self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
+        self._listener.up(self._adapter.side, self.address, info, self._router_id)
+        spawn = asyncio.get_running_loop().create_task
+        tasks = [spawn(self._write(call)), spawn(self._read(call)), spawn(self._lost.wait())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            self.last_error = "connection reset by the router"
+            for task in done:
+                if not task.cancelled():  # grpc cancels a reader when the writer aborts the call
+                    task.result()
+        finally:
+            self._stub = None
+            self._outbox.clear()
+            self.counters.losses += 1
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            call.cancel()
+            self._listener.down(self._adapter.side, self.address)
+
+    async def _write(self, call: Any) -> None:
+        if self._adapter.side is Side.VERIFIER:
+            # Older verifiers send heartbeats only once a batch has identified the router, so start with an empty one.
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
+                await call.write(self._adapter.encode(self._router_id, ()))
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            tasks, self._outbox = self._outbox, []
+            start = self._perf()
+            messages = list(self._messages(tasks))
+            self._listener.record_encode_time(tasks, start)
+            for message in messages:
+                async with asyncio.timeout(WRITE_TIMEOUT_S):
+                    await call.write(message)
+
+    def _messages(self, tasks: Sequence[TaskT]) -> Iterator[Any]:
+        """Encode tasks as one message, or as several if it would exceed the size limit."""
+        if not tasks:
+            return
+        message = self._adapter.encode(self._router_id, tasks)
+        size = message.ByteSize()
+        if size > MAX_BATCH_BYTES and len(tasks) > 1:
+            half = len(tasks) // 2
+            yield from self._messages(tasks[:half])
+            yield from self._messages(tasks[half:])
+            return
+        self.counters.messages_sent += 1
+        self.counters.sessions_sent += len(tasks)
+        self.counters.bytes_sent += size
+        yield message
+
+    async def _read(self, call: Any) -> None:
+        while True:
+            message = await call.read()
+            if message is grpc.aio.EOF:
+                raise Unavailable("the worker ended the stream")
+            start = self._perf()
+            if message.leaving:
+                self._listener.draining(self._adapter.side, self.address)
+            sessions = self._adapter.receive(self.address, message, start)
+            self.counters.messages_received += sessions > 0  # heartbeats do not count
+            self.counters.bytes_received += message.ByteSize()
+            self.counters.sessions_received += sessions
+
+
+def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
+    """Convert a worker's RPC status to the error that the worker raised."""
+    converted = error_from(error.code(), error.details() or "")
+    if isinstance(converted, Overloaded):
+        for key, value in error.trailing_metadata() or ():
+            if key == RETRY_AFTER_KEY and str(value).isdigit():
+                converted.retry_after_s = int(value) / 1000
+    return converted
+
+
+T = TypeVar("T")
+
+MAX_TOKENIZER_BYTES = 64 * 1024 * 1024
+MAX_CODECS = 64
+# Drafts are only used by a verifier with the same sampler, and the verifiers with these are refused (TargetService).
+OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
+
+OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
+OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
+OnHeartbeat = Callable[[str, Collection[str], int], None]
+OnCache = Callable[[str, tuple[CacheTier, ...]], None]
+
+
+class Codecs:
+    """The verifiers' tokenizers and chat templates by fingerprint. Beyond MAX_CODECS, the oldest is evicted."""
+
+    def __init__(self) -> None:
+        self._by_fingerprint: dict[str, TextCodec] = {}
+
+    def get(self, fingerprint: str) -> TextCodec | None:
+        return self._by_fingerprint.get(fingerprint)
+
+    async def fetch(self, stub: Any, info: VerifierInfo, timeout_s: float) -> None:
+        """Fetch a verifier's tokenizer, unless it is cached or the verifier offers none (empty fingerprint).
+
+        Raises:
+            InvalidRequest: the tokenizer is too large or does not match its fingerprint.
+        """
+        fingerprint = info.codec_fingerprint
+        if not fingerprint or fingerprint in self._by_fingerprint:
+            return
+        files: dict[str, bytearray] = {}
+        size = 0
+        async for chunk in stub.FetchTokenizer(verifier.FetchTokenizerRequest(), timeout=timeout_s):
+            size += len(chunk.data)
+            if size > MAX_TOKENIZER_BYTES:
+                raise InvalidRequest("tokenizer", expected=f"at most {MAX_TOKENIZER_BYTES} bytes", got=size)
+            files.setdefault(chunk.name, bytearray()).extend(chunk.data)
+        contents = {name: bytes(data) for name, data in files.items()}
+        if codec_fingerprint(contents) != fingerprint:
+            raise InvalidRequest("tokenizer", expected=f"fingerprint {fingerprint}", got=codec_fingerprint(contents))
+        while len(self._by_fingerprint) >= MAX_CODECS:
+            del self._by_fingerprint[next(iter(self._by_fingerprint))]
+        self._by_fingerprint[fingerprint] = TextCodec(contents)
+
+
+def _outdated(worker: str, description: Any, old_service: str, service: str) -> Unavailable:
+    """Build the error that refuses a worker of release 6cae906, naming both versions."""
+    return Unavailable(
+        f"incompatible {worker}: it serves {old_service} (paceline 0.1.0, protocol {description.protocol_version}, "
+        f"sampler version {description.sampler_version}), but this router needs {service} "
+        f"(paceline {metadata.version('paceline')}, protocol {PROTOCOL_VERSION}, "
+        f"sampler version {SAMPLER_VERSION}); upgrade the {worker}"
+    )
+
+
+class DraftAdapter:
+    side = Side.DRAFT
+
+    def __init__(self, on_drafts: OnDrafts, on_redis: Callable[[str, CacheTier], None] | None = None) -> None:
+        self._on_redis = on_redis
+        self._on_drafts = on_drafts
+        self._warn = RateLimitedLogger(log)
+
+    def stub(self, channel: grpc.aio.Channel) -> Any:
+        return draft_grpc.DraftServiceStub(channel)  # type: ignore[no-untyped-call]
+
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
+        try:
+            description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            raise error_of(error) from error
+        if description.sampler_version in OUTDATED_SAMPLER_VERSIONS:
+            raise _outdated("draft worker", description, "DraftService", "DraftService")
+        return wire.from_draft_description(description)
+
+    def encode(self, router_id: str, tasks: Sequence[DraftTask]) -> Any:
+        return wire.to_draft_batch(router_id, tasks)
+
+    def receive(self, address: str, message: Any, start: float) -> int:
+        if self._on_redis is not None and message.HasField("redis"):
+            self._on_redis(address, CacheTier("continuations", message.redis.place, message.redis.trouble))
+            return 0
+        results = from_draft_results(message, self._warn)
+        self._on_drafts(address, results, start)
+        return len(results)
+
+
+class _VerifierStub(verifier_grpc.VerifierServiceStub):
+    """Also recognises the verifiers of release 6cae906, which serve TargetService."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        super().__init__(channel)  # type: ignore[no-untyped-call]
+        self._describe_target = channel.unary_unary(
+            "/paceline.v1.TargetService/Describe",
+            request_serializer=common.DescribeRequest.SerializeToString,
+            response_deserializer=verifier.VerifierDescription.FromString,  # the field numbers are the same
+        )
+
+    async def refuse_if_outdated(self, timeout_s: float) -> None:
+        """Raise Unavailable, naming both versions, if the worker serves TargetService."""
+        with suppress(grpc.aio.AioRpcError):
+            old = await self._describe_target(common.DescribeRequest(), timeout=timeout_s)
+            raise _outdated("verifier", old, "TargetService", "VerifierService")
+
+
+class VerifierAdapter:
+    side = Side.VERIFIER
+
+    def __init__(self, on_verdicts: OnVerdicts, on_heartbeat: OnHeartbeat, on_cache: OnCache, codecs: Codecs) -> None:
+        self._on_verdicts = on_verdicts
+        self._on_heartbeat = on_heartbeat
+        self._on_cache = on_cache
+        self._codecs = codecs
+        self._warn = RateLimitedLogger(log)
+
+    def stub(self, channel: grpc.aio.Channel) -> Any:
+        return _VerifierStub(channel)
+
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
+        try:
+            description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
+            info = wire.from_verifier_description(description)
+            await self._codecs.fetch(stub, info, timeout_s)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                await stub.refuse_if_outdated(timeout_s)
+            raise error_of(error) from error
+        return info
+
+    def encode(self, router_id: str, tasks: Sequence[VerifyTask]) -> Any:
+        return wire.to_verify_batch(router_id, tasks)
+
+    def receive(self, address: str, message: Any, start: float) -> int:
+        if message.HasField("heartbeat"):
+            self._on_heartbeat(address, message.heartbeat.session_ids, message.heartbeat.kv_held)
+            return 0
+        if message.cache:
+            self._on_cache(address, wire.from_cache(message))
+            return 0
+        results, step = from_verify_results(message, self._warn)
+        self._on_verdicts(address, results, step, start)
+        return len(results)
+
+
+def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:
+    """Decode draft results. A malformed one becomes an empty proposal, or is dropped if its fence is invalid too."""
+    fallback = partial(DraftResult, outcome=EMPTY_PROPOSAL)
+    return list(_decode_results(message.results, wire.from_draft_result, fallback, warn))
+
+
+def from_verify_results(
+    message: verifier.VerifyBatchResult, warn: RateLimitedLogger
+) -> tuple[list[VerifyResult], StepReport]:
+    """Decode verify results. A malformed one reopens its session, or is dropped if its fence is invalid too."""
+    fallback = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
+    return list(_decode_results(message.results, wire.from_verify_result, fallback, warn)), wire.from_step(message.step)
+
+
+def _decode_results(
+    results: Iterable[Any], read: Callable[[Any], T], fallback: Callable[[Fence], T], warn: RateLimitedLogger
+) -> Iterator[T]:
+    for result in results:
+        try:
+            yield read(result)
+        except Exception as error:  # noqa: BLE001  # one malformed result must not fail the batch
+            warn("a worker sent a malformed %s: %r", type(result).__name__, error)
+            with suppress(InvalidRequest):
+                yield fallback(wire.from_fence(result.fence))

@@ -1,0 +1,289 @@
+"""The disk tier of the prefix cache: an asynchronous ``Store`` over one or more segment folders.
+
+All file I/O runs in threads: each folder has one that writes and scans, and a few that read. Their queues are bounded
+in bytes and time. After a failure, reads and writes back off separately, so a full disk still serves reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
+from paceline.prefix_cache.pool import PAGE_BYTES
+from paceline.prefix_cache.segment_folder import SegmentFolder
+from paceline.prefix_cache.store import Index, RecordLocation
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.workers import CacheTier
+
+log = logging.getLogger(__name__)
+
+NUM_READ_THREADS = 4  # per folder; a fast disk needs several reads in flight
+MAX_QUEUED_READ_BYTES = 2 << 30  # per folder
+BACKOFF_S = 10.0
+SCAN_INTERVAL_S = 10.0
+
+T = TypeVar("T")
+_IndexUpdates = Mapping[bytes, RecordLocation | None]
+
+
+@dataclass(slots=True)
+class DiskCounts:
+    hits: int = 0
+    misses: int = 0
+    stored: int = 0
+    rejected: int = 0  # the queue was full, every folder was backing off, or the record exceeds a segment
+    timed_out: int = 0  # reads and writes
+    failed: int = 0  # reads and writes
+
+
+class DiskStore:
+    """A ``Store`` that spreads new records over its folders in proportion to their budgets.
+
+    Args:
+        index: Shares record locations between processes that use the same folder. Without one, their records appear
+            after the next scan, which runs every SCAN_INTERVAL_S while the store is in use.
+        timeout_s: The longest that a call waits for the disks.
+        max_queued_write_bytes: Limit per folder.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        folders: Sequence[SegmentFolder],
+        *,
+        index: Index | None = None,
+        timeout_s: float = 5.0,
+        max_queued_write_bytes: int = 64 << 20,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.counts = DiskCounts()
+        self._disks = [_Disk(folder, max_queued_write_bytes) for folder in folders]
+        self._index = index
+        self._timeout_s = timeout_s
+        self._clock = clock
+        self._warn = RateLimitedLogger(log)
+        self._next_scan_at = clock()
+        self._scan_task: asyncio.Task[None] | None = None
+
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+        self._scan_if_due()
+        count = next((i for i, key in enumerate(keys) if self._local_location(key) is None), len(keys))
+        if self._index is not None and count < len(keys):
+            hints = await self._index.find(keys[count:])
+            for key, hint in zip(keys[count:], hints, strict=True):
+                if self._local_location(key) is None and self._readable_disk(hint) is None:
+                    break
+                count += 1
+        return count
+
+    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
+        self._scan_if_due()
+        found = await self._read({key: self._local_location(key) for key in keys})
+        missing = [key for key in keys if key not in found]
+        if self._index is not None and missing:
+            hints = dict(zip(missing, await self._index.find(missing), strict=True))
+            found |= await self._read(hints)
+            if stale := [key for key, hint in hints.items() if self._readable_disk(hint) and key not in found]:
+                await self._index.retract(stale)
+        records = [found.get(key) for key in keys]
+        self.counts.misses += records.count(None)
+        self.counts.hits += len(records) - records.count(None)
+        return records
+
+    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+        """``parent`` is unused: parents are written before their children, and folders preserve that order.
+
+        After a timeout the caller may reuse buffers that are still being written. Readers detect that as corruption.
+        """
+        self._scan_if_due()
+        if self._local_location(key) is not None:
+            return True
+        num_bytes = record_nbytes(record)
+        disk = min((disk for disk in self._disks if self._available(disk.writer)), key=_Disk.load, default=None)
+        job = disk and disk.submit_update(num_bytes, partial(disk.folder.append, key, record))
+        if not disk or not job:
+            self.counts.rejected += 1
+            return False
+        await self._wait([job])
+        result = self._result(disk.writer, job)
+        if result is None:
+            return False
+        stored, updates = result
+        if stored:
+            disk.written_bytes += num_bytes
+            self.counts.stored += 1
+        else:
+            self.counts.rejected += 1
+            self._warn("cache: the budget of %s is too small for records of %d bytes", disk.folder.path, num_bytes)
+        await self._publish(updates)
+        return stored
+
+    async def delete(self, keys: Sequence[bytes]) -> None:
+        locations = {key: self._local_location(key) for key in keys}
+        jobs = [self._submit_drop(key, location) for key, location in locations.items() if location is not None]
+        await self._wait([job for job in jobs if job is not None])
+        if self._index is not None:
+            await self._index.retract(keys)
+
+    async def scan(self) -> None:
+        """Index the records of other processes and earlier runs. Records are served as soon as they are found."""
+        self._next_scan_at = self._clock() + SCAN_INTERVAL_S
+        for disk in self._disks:
+            has_more = True
+            while has_more and self._available(disk.writer):
+                job = disk.submit_update(0, disk.folder.scan)
+                if job is None:
+                    break
+                await self._wait([job])
+                has_more, updates = self._result(disk.writer, job) or (False, {})
+                await self._publish(updates)
+
+    def state(self) -> CacheTier:
+        if self._scan_task is None:
+            self._scan_if_due()
+        paths = ", ".join(str(disk.folder.path) for disk in self._disks)
+        errors = (pool.last_error for disk in self._disks for pool in (disk.writer, disk.readers))
+        return CacheTier("folder", paths, next(filter(None, errors), ""))
+
+    async def close(self) -> None:
+        if self._scan_task is not None:
+            self._scan_task.cancel()
+            await asyncio.wait([self._scan_task])
+        jobs = [disk.writer.submit(0, disk.folder.close) for disk in self._disks]
+        await self._wait([job for job in jobs if job is not None])
+        for disk in self._disks:
+            disk.writer.close()
+            disk.readers.close()
+
+    def _available(self, pool: _IOPool) -> bool:
+        return self._clock() >= pool.retry_at
+
+    def _local_location(self, key: bytes) -> RecordLocation | None:
+        """Look up a key without the shared index."""
+        packed = (disk.folder.locations.get(key) for disk in self._disks if self._available(disk.readers))
+        return next((RecordLocation.unpack(location) for location in packed if location is not None), None)
+
+    def _readable_disk(self, location: RecordLocation | None) -> _Disk | None:
+        """Return None if the location is in another machine's folder, or its reads are backing off."""
+        available = (disk for disk in self._disks if self._available(disk.readers))
+        return next((disk for disk in available if location is not None and disk.folder.id == location.folder), None)
+
+    async def _read(self, locations: Mapping[bytes, RecordLocation | None]) -> dict[bytes, Buffer]:
+        jobs: dict[bytes, tuple[_Disk, RecordLocation, asyncio.Future[Buffer | None]]] = {}
+        for key, location in locations.items():
+            disk = self._readable_disk(location)
+            if disk is not None and location is not None:
+                job = disk.readers.submit(location.length, partial(disk.folder.read, key, location))
+                if job is not None:
+                    jobs[key] = disk, location, job
+        await self._wait([job for _, _, job in jobs.values()])
+        found: dict[bytes, Buffer] = {}
+        for key, (disk, location, job) in jobs.items():
+            record = self._result(disk.readers, job)
+            if record is not None:
+                found[key] = record
+            elif not job.cancelled():  # the record is gone, or that part of the disk is unreadable
+                self._submit_drop(key, location)
+        return found
+
+    def _submit_drop(self, key: bytes, location: RecordLocation) -> asyncio.Future[None] | None:
+        disk = next(disk for disk in self._disks if disk.folder.id == location.folder)
+        job = disk.writer.submit(PAGE_BYTES, partial(disk.folder.drop, key, location))
+        if job is not None:
+            job.add_done_callback(partial(self._result, disk.writer))
+        return job
+
+    async def _wait(self, jobs: Sequence[asyncio.Future[T]]) -> None:
+        """Wait for the jobs, and cancel those that exceed the timeout."""
+        try:
+            if jobs:
+                await asyncio.wait(jobs, timeout=self._timeout_s)
+        finally:
+            for job in jobs:
+                job.cancel()
+
+    def _result(self, pool: _IOPool, job: asyncio.Future[T]) -> T | None:
+        """Return a finished job's result. If it failed or timed out, back off and return None."""
+        if job.cancelled():
+            self.counts.timed_out += 1
+            pool.last_error = f"timed out after {self._timeout_s:g} s"
+        elif (error := job.exception()) is not None:
+            self.counts.failed += 1
+            pool.last_error = str(error)
+        else:
+            pool.last_error = ""
+            return job.result()
+        pool.retry_at = self._clock() + BACKOFF_S
+        self._warn("cache: %s is paused for %g s: %s", pool.activity, BACKOFF_S, pool.last_error)
+        return None
+
+    def _scan_if_due(self) -> None:
+        if self._clock() >= self._next_scan_at and (self._scan_task is None or self._scan_task.done()):
+            self._scan_task = asyncio.create_task(self.scan())
+
+    async def _publish(self, updates: _IndexUpdates) -> None:
+        if self._index is None:
+            return
+        if added := {key: location for key, location in updates.items() if location is not None}:
+            await self._index.publish(added)
+        if removed := [key for key, location in updates.items() if location is None]:
+            await self._index.retract(removed)
+
+
+class _IOPool:
+    """A thread pool whose queue is bounded in bytes. An empty queue accepts a job of any size."""
+
+    def __init__(self, activity: str, num_threads: int, max_queued_bytes: int) -> None:
+        self.activity = activity  # for log messages
+        self.retry_at = -math.inf  # on the store's clock
+        self.last_error = ""  # cleared by the next success
+        self._executor = ThreadPoolExecutor(num_threads, thread_name_prefix="segments")
+        self._max_queued_bytes = max_queued_bytes
+        self._queued_bytes = 0
+        self._lock = threading.Lock()
+
+    def submit(self, num_bytes: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
+        """Return None if the queue is full or the pool is closed."""
+        with self._lock:
+            if self._queued_bytes and num_bytes and self._queued_bytes + num_bytes > self._max_queued_bytes:
+                return None
+            self._queued_bytes += num_bytes
+        try:
+            job = self._executor.submit(work)
+        except RuntimeError:  # closed
+            return None
+        job.add_done_callback(partial(self._on_done, num_bytes))
+        return asyncio.wrap_future(job)
+
+    def close(self) -> None:
+        self._executor.shutdown(wait=False, cancel_futures=True)
+
+    def _on_done(self, num_bytes: int, _: Future[T]) -> None:
+        with self._lock:
+            self._queued_bytes -= num_bytes
+
+
+class _Disk:
+    def __init__(self, folder: SegmentFolder, max_queued_write_bytes: int) -> None:
+        self.folder = folder
+        self.writer = _IOPool(f"writing to {folder.path}", 1, max_queued_write_bytes)
+        self.readers = _IOPool(f"reading from {folder.path}", NUM_READ_THREADS, MAX_QUEUED_READ_BYTES)
+        self.written_bytes = 0
+
+    def load(self) -> float:
+        return self.written_bytes / self.folder.budget_bytes
+
+    def submit_update(
+        self, num_bytes: int, work: Callable[[], bool]
+    ) -> asyncio.Future[tuple[bool, _IndexUpdates]] | None:
+        """Run ``work`` in the writer thread, and collect the resulting index updates there too."""
+        return self.writer.submit(num_bytes, lambda: (work(), self.folder.take_index_updates()))

@@ -1,0 +1,256 @@
+"""Batching for one verifier: which sessions are verified together, and when each batch is dispatched.
+
+With draft time d and verify time v(N), one cohort alternates drafting and verifying, so a cycle takes d + v(N). With
+two cohorts, one is verified while the other drafts, and a cycle takes max(2·v(N/2), 2·d, d + v(N/2)): each worker
+serves both cohorts in turn, and d is assumed independent of N. Two cohorts win when verify time grows with the tokens
+and drafting takes about as long. One wins when drafts are nearly free (n-gram) or verify time is flat.
+
+A batch is dispatched when all its members are ready, or at the draft deadline; late members join the next batch. The
+first round of a verifier lease is a prefill, so it is dispatched separately and delays no cohort. The session joins
+the smaller cohort in its second round.
+
+A batch that waits for a draft model's prefill has later deadlines, and holds back new prefills (see ``draft_prefill``).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from paceline.speculation.controller import StepCosts
+from paceline.speculation.cost import CostCurve
+from paceline.types.moving_average import Ema
+
+MIN_SWITCH_GAIN = 0.1  # predicted relative gain required to change the number of cohorts
+SWITCH_AFTER_BATCHES = 8  # consecutive batches that must predict that gain
+STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones would merge into one step
+REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill
+DEADLINE_STEPS = 3.0  # verify steps that a round waits for drafts; later drafts would rarely pay off
+DEADLINE_SLACK_S = 0.05  # added for scheduling delays, which do not shrink with the model
+
+
+@dataclass(slots=True)
+class _Cohort:
+    """Sessions by the phase of their round. Each is in exactly one of the three collections."""
+
+    drafting: dict[str, float] = field(default_factory=dict)  # session -> its draft deadline
+    ready: dict[str, float] = field(default_factory=dict)  # session -> time it became ready
+    verifying: set[str] = field(default_factory=set)
+    gathering_since: float | None = None  # when the first member of the next batch began its round
+    dispatched_at: float = float("-inf")
+    prefill_wait_s: float = 0.0  # extends the draft deadlines of the next batch
+
+    @property
+    def size(self) -> int:
+        return len(self.drafting) + len(self.ready) + len(self.verifying)
+
+    def discard(self, session_id: str) -> None:
+        self.drafting.pop(session_id, None)
+        self.ready.pop(session_id, None)
+        self.verifying.discard(session_id)
+        if not self.drafting and not self.ready:
+            self.gathering_since = None
+            self.prefill_wait_s = 0.0
+
+
+class Cohorts:
+    """Batches the sessions of one verifier.
+
+    Args:
+        draft_deadline_s: the longest a batch waits; None derives it from measured step times.
+        fixed_count: 1 or 2 cohorts, or 0 to choose from measured times.
+        curve: step time as a function of rows.
+    """
+
+    def __init__(self, *, draft_deadline_s: float | None, fixed_count: int = 0, curve: CostCurve | None = None) -> None:
+        self.num_cohorts = fixed_count or 1
+        self.curve = curve or CostCurve()
+        self.draft_s = Ema()  # draft request latency; batches that waited for none count as 0
+        self.network_s = Ema()  # round trip to the verifier, excluding the time spent there
+        self._count_is_fixed = bool(fixed_count)
+        self._draft_deadline_s = draft_deadline_s
+        self._rows_per_session = Ema()
+        self._step_deviation = Ema(0.1, 0.0)  # mean relative distance of steps from the estimate
+        self._cohorts = (_Cohort(), _Cohort())
+        self._prefills = _Cohort()
+        self._cohort_of: dict[str, _Cohort] = {}
+        self._switch_streak = 0
+        # Sessions without KV pages after each of the last two steps, since one step may not admit them yet.
+        self._num_waiting = 0, 0
+        self._costs: StepCosts | None = None  # cached until a step ends or the membership changes
+
+    def __len__(self) -> int:
+        return len(self._cohort_of)
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        return self._cohorts[0].size, self._cohorts[1].size
+
+    # Members ----------------------------------------------------------------------------------------------------
+
+    def begin_round(self, session_id: str, now: float, draft_deadline: float | None, *, is_prefill: bool) -> None:
+        """Add a session's new round. It waits for drafts until ``draft_deadline``, or is ready now if that is None."""
+        previous = self._cohort_of.get(session_id)
+        if previous is not None:
+            previous.discard(session_id)
+        cohort = self._prefills if is_prefill else self._choose(previous)
+        if cohort is not previous:
+            self._cohort_of[session_id] = cohort
+            self._costs = None
+        if cohort.gathering_since is None:
+            cohort.gathering_since = now
+        if draft_deadline is None:
+            cohort.ready[session_id] = now
+        else:
+            cohort.drafting[session_id] = draft_deadline
+
+    def wait_for_draft_prefill(self, session_id: str, wait_s: float) -> None:
+        """Extend the deadlines of a session's whole batch, since its drafts arrive together."""
+        cohort = self._cohort_of[session_id]
+        cohort.prefill_wait_s = max(cohort.prefill_wait_s, wait_s)
+
+    def has_other_prefills(self, session_id: str) -> bool:
+        return self._num_prefilling > (self._cohort_of.get(session_id) is self._prefills)
+
+    @property
+    def _num_prefilling(self) -> int:
+        """The sessions that will soon join a batch: none while the KV cache has no room for any of them."""
+        return self._prefills.size if self._prefills.size > min(self._num_waiting) else 0
+
+    def mark_ready(self, session_id: str, now: float) -> None:
+        cohort = self._cohort_of.get(session_id)
+        if cohort is not None and cohort.drafting.pop(session_id, None) is not None:
+            cohort.ready[session_id] = now
+
+    def remove(self, session_id: str) -> None:
+        cohort = self._cohort_of.pop(session_id, None)
+        self._costs = None
+        if cohort is not None:
+            cohort.discard(session_id)
+
+    def _choose(self, previous: _Cohort | None) -> _Cohort:
+        first, second = self._cohorts
+        if self.num_cohorts == 1:
+            return first
+        smaller, larger = (first, second) if first.size <= second.size else (second, first)
+        # ``previous`` no longer counts this session: at sizes 8 and 8 it stays, at 16 and 0 it moves.
+        stays = previous is smaller or (previous is larger and larger.size == smaller.size)
+        return previous if stays and previous is not None else smaller
+
+    # Batches ----------------------------------------------------------------------------------------------------
+
+    def expired(self, now: float) -> list[str]:
+        cohorts = (*self._cohorts, self._prefills)
+        return [
+            session_id
+            for cohort in cohorts
+            for session_id, deadline in cohort.drafting.items()
+            if now >= deadline + cohort.prefill_wait_s
+        ]
+
+    def pop_due_batches(self, now: float) -> list[list[str]]:
+        """Return the batches to dispatch now, and mark their members as verifying."""
+        batches = []
+        for cohort in (self._prefills, *self._cohorts):
+            at = self._dispatch_time(cohort)
+            if at is None or now < at:
+                continue
+            batch = list(cohort.ready)
+            cohort.verifying.update(batch)
+            cohort.ready.clear()
+            cohort.dispatched_at = now
+            cohort.gathering_since = now if cohort.drafting else None
+            if not cohort.drafting:
+                cohort.prefill_wait_s = 0.0
+            batches.append(batch)
+            if cohort is not self._prefills:
+                self._update_num_cohorts()
+        return batches
+
+    def next_deadline(self) -> float | None:
+        times = [
+            deadline + cohort.prefill_wait_s
+            for cohort in (*self._cohorts, self._prefills)
+            for deadline in cohort.drafting.values()
+        ]
+        times += [at for cohort in (*self._cohorts, self._prefills) if (at := self._dispatch_time(cohort)) is not None]
+        return min(times, default=None)
+
+    def _dispatch_time(self, cohort: _Cohort) -> float | None:
+        if not cohort.ready or cohort.gathering_since is None:
+            return None
+        if cohort is self._prefills:
+            return cohort.gathering_since + max(
+                other.prefill_wait_s if other.drafting else 0.0 for other in self._cohorts
+            )
+        latest = cohort.gathering_since + self.draft_deadline_s + cohort.prefill_wait_s
+        if cohort.drafting:
+            return latest
+        at = max(cohort.ready.values())
+        if cohort.verifying:  # wait for the rest of the last batch, to keep the cohort together
+            return min(latest, at + REGROUP_STEPS * self.verify_s(cohort.size))
+        other = self._cohorts[1] if cohort is self._cohorts[0] else self._cohorts[0]
+        if self.num_cohorts == 2 and other.verifying:
+            at = max(at, other.dispatched_at + STAGGER_STEPS * self.verify_s(other.size))
+        return min(latest, at)
+
+    # Measured times ---------------------------------------------------------------------------------------------
+
+    def step_s(self, num_sessions: float) -> float:
+        """Estimate the duration of a batch's step."""
+        return self.curve.seconds(num_sessions * self._rows_per_session.get(1.0))
+
+    def short_step_s(self, num_sessions: float) -> float:
+        """Estimate a duration that most steps of a batch exceed."""
+        return self.step_s(num_sessions) * max(0.5, 1 - self._step_deviation.get(0.0))
+
+    def verify_s(self, num_sessions: float) -> float:
+        """Estimate the time from dispatching a batch to receiving its verdicts."""
+        return self.step_s(num_sessions) + self.network_s.get(0.0)
+
+    @property
+    def costs(self) -> StepCosts:
+        """The costs at the imminent load, which includes the sessions that are prefilling."""
+        if self._costs is None:
+            network_s = self.network_s.get(0.0)
+            batch_size = max(1.0, (sum(self.sizes) + self._num_prefilling) / self.num_cohorts)
+            self._costs = StepCosts(lambda rows: self.curve.seconds(rows) + network_s, batch_size)
+        return self._costs
+
+    @property
+    def draft_deadline_s(self) -> float:
+        if self._draft_deadline_s is not None:
+            return self._draft_deadline_s
+        return DEADLINE_STEPS * self.costs.plain.token_s * self.costs.batch_size + DEADLINE_SLACK_S
+
+    def observe_step(self, num_sessions: int, num_rows: int, duration_s: float, num_waiting: int = 0) -> None:
+        self._num_waiting = self._num_waiting[1], num_waiting
+        self._costs = None
+        if num_sessions <= 0 or num_rows <= 0:
+            return
+        expected_s = self.step_s(num_sessions)
+        is_decode = num_rows <= 16 * num_sessions  # a prefill's rows have other costs
+        if is_decode or not expected_s:
+            self.curve.observe(num_rows, duration_s)
+        if is_decode:
+            self._step_deviation.add(min(1.0, abs(duration_s / expected_s - 1)) if expected_s else 0.0)
+            self._rows_per_session.add(num_rows / num_sessions)
+
+    def cycle_times_s(self) -> tuple[float, float]:
+        """Predict the time for every session to complete one round, with one cohort and with two."""
+        num_sessions = self._cohorts[0].size + self._cohorts[1].size
+        draft_s, half_verify_s = self.draft_s.get(0.0), self.verify_s(num_sessions / 2)
+        return draft_s + self.verify_s(num_sessions), max(2 * half_verify_s, 2 * draft_s, draft_s + half_verify_s)
+
+    def _update_num_cohorts(self) -> None:
+        num_sessions = self._cohorts[0].size + self._cohorts[1].size
+        if self._count_is_fixed:
+            return
+        one_cohort_s, two_cohorts_s = self.cycle_times_s()
+        current_s, alternative_s = (
+            (one_cohort_s, two_cohorts_s) if self.num_cohorts == 1 else (two_cohorts_s, one_cohort_s)
+        )
+        better = alternative_s < current_s * (1 - MIN_SWITCH_GAIN) if num_sessions >= 2 else self.num_cohorts == 2
+        self._switch_streak = self._switch_streak + 1 if better else 0
+        if self._switch_streak >= SWITCH_AFTER_BATCHES:
+            self.num_cohorts = 3 - self.num_cohorts
+            self._switch_streak = 0

@@ -1,0 +1,52 @@
+"""When a draft model may prefill. Whether that pays is up to the model (``drafters.prefill_policy``).
+
+With a processor of its own, it prefills while the target does, unless its drafts are unlikely to be used. On a shared
+one, two computations slow each other more than taking turns would. The model then waits until the target has no prompt
+left to prefill, and the next round waits for the model.
+
+A request with a fixed K needs drafts from its first round on, so its prefill is never deferred.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.session import Lease, Session
+from paceline.router.rounds.workers import Workers
+from paceline.speculation.controller import PrefillState
+from paceline.types.messages import VerifierLoad
+from paceline.types.params import SpeculationMode
+
+SOLO_WAIT_DEADLINES = 4.0  # draft deadlines that a round may wait for a prefill if it delays no other request; else 1
+MAX_UNSYNCED_TOKENS = 16  # after more tokens without a draft request, the model may have to catch up
+
+
+def defers_prefill(session: Session, draft_worker: str, cohorts: Mapping[str, Cohorts], workers: Workers) -> bool:
+    """Whether a new draft lease must not start its prefill at once."""
+    if session.spec.speculation.mode is not SpeculationMode.AUTO:
+        return False
+    if session.verifier is None or (session.controller is not None and session.controller.stats.gain.losing):
+        return True
+    verifier = session.verifier.worker
+    return workers.share_processor(verifier, draft_worker) or cohorts[verifier].costs.compute_bound
+
+
+def prefill_state(session: Session, workers: Workers) -> PrefillState:
+    """Return the state after the round's draft request. A model with its own processor is taken to be catching up."""
+    if session.draft is None or session.verifier is None or not session.draft.prefill_deferred:
+        return PrefillState.DONE
+    shared = workers.share_processor(session.verifier.worker, session.draft.worker)
+    return PrefillState.DEFERRED if shared and not session.draft_prefill_s else PrefillState.RUNNING
+
+
+def verifier_load(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers) -> VerifierLoad:
+    """Describe the load for a draft request in ``auto`` mode."""
+    assert session.verifier is not None, "only sessions that a verifier holds run rounds"
+    shared = workers.share_processor(session.verifier.worker, lease.worker)
+    maybe_behind = lease.prefill_deferred or len(session.tokens) - lease.num_synced_tokens > MAX_UNSYNCED_TOKENS
+    wait_s = 0.0
+    if shared and maybe_behind and session.num_requested_tokens and not cohorts.has_other_prefills(session.session_id):
+        wait_s = cohorts.draft_deadline_s * (SOLO_WAIT_DEADLINES if len(cohorts) == 1 else 1)
+    costs = cohorts.costs
+    return VerifierLoad(round(costs.batch_size), int(costs.plain.token_s * 1e6), shared, int(wait_s * 1e6))

@@ -1,0 +1,22 @@
+"""Timeouts and defaults of the rounds state machine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paceline.speculation.ahead import AheadMode
+
+
+@dataclass(frozen=True, slots=True)
+class RoundPolicy:
+    draft_deadline_s: float | None = None  # None derives it from measured step times
+    heartbeat_timeout_s: float = 5.0  # a verifier that is silent for this long becomes suspect
+    open_timeout_s: float = 10.0
+    grace_s: float = 4.0  # how long a running request waits while no verifier of its model is up
+    retry_max_s: float = 2.0
+    default_draft_tokens: int = 8
+    cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
+    affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
+    max_draft_leaves: int = 8
+    draft_ahead: AheadMode = "auto"
+    max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups

@@ -1,0 +1,172 @@
+"""The router's state for one sequence: its specification, phase, leases and current round."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from paceline.router.rounds.affinity import prefix_hashes
+from paceline.router.rounds.pending_draft import PendingDraft
+from paceline.speculation.ahead import ExpectedCandidates
+from paceline.speculation.controller import SpeculationController
+from paceline.speculation.prediction import PredictionWatch
+from paceline.speculation.steering import UNLIMITED, DraftLimits
+from paceline.types.capabilities import required_options
+from paceline.types.errors import PacelineError
+from paceline.types.facts import UNPAIRED, AheadOutcome, Pairing
+from paceline.types.features import Feed
+from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
+from paceline.types.params import SamplingParams, SpeculationParams
+from paceline.types.requests import Waits
+from paceline.types.workers import DrafterInfo, Side, VerifierInfo
+
+
+class Phase(StrEnum):
+    OPENING = "opening"  # not open on any verifier
+    PAUSED = "paused"  # backpressure: the client has too much unread output
+    DRAFTING = "drafting"  # waiting for drafts, until the draft deadline
+    READY = "ready"  # waiting for its batch to be dispatched
+    VERIFYING = "verifying"
+    DONE = "done"
+
+
+_ROUND_START = frozenset({Phase.DRAFTING, Phase.READY, Phase.PAUSED})
+TRANSITIONS: Mapping[Phase, frozenset[Phase]] = {  # a session can end, or lose its verifier, in any phase
+    Phase.OPENING: _ROUND_START | {Phase.OPENING, Phase.DONE},
+    Phase.PAUSED: _ROUND_START | {Phase.OPENING, Phase.DONE},
+    Phase.DRAFTING: frozenset({Phase.READY, Phase.OPENING, Phase.DONE}),
+    Phase.READY: frozenset({Phase.VERIFYING, Phase.OPENING, Phase.DONE}),
+    Phase.VERIFYING: _ROUND_START | {Phase.OPENING, Phase.DONE},
+    Phase.DONE: frozenset(),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SessionSpec:
+    """The inputs that determine a session's output, and its speculation settings. Times use the caller's clock."""
+
+    session_id: str
+    prompt: tuple[int, ...]
+    sampling: SamplingParams
+    speculation: SpeculationParams
+    drafter: str = ""  # empty selects the draft worker's default
+    committed: tuple[int, ...] = ()  # on resume: the output so far
+    lease_epoch: int = 0  # on resume: the last known epoch
+    numerics_class: str = ""  # on resume: the class that produced the output
+    request_id: str = ""
+    tenant: str = ""
+    choice: int = 0
+    deadline: float = float("inf")
+    trace: Trace = NO_TRACE  # context of the request's span
+    arrived_at: float | None = None  # None means the time of submission
+    cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
+    domain: str = ""
+    prediction: tuple[int, ...] = ()  # the output that the client expects
+
+
+@dataclass(slots=True)
+class Lease:
+    """A session's claim on one worker."""
+
+    worker: str  # address
+    epoch: int
+    num_synced_tokens: int  # tokens that the worker is known to have
+    incarnation: str = ""  # empty until the worker has opened the session
+    feed: Feed | None = None  # destination of context features, if the drafter needs them
+    expected_cached_tokens: int = 0  # verifiers only: the prefix cache hit predicted at placement
+    drafter: DrafterInfo | None = None  # draft workers only
+    is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
+    prefill_deferred: bool = False  # as far as is known, the draft model has not prefilled the session
+    limits: DraftLimits = UNLIMITED  # set by guardrails
+    candidates: ExpectedCandidates = field(default_factory=ExpectedCandidates)  # draft workers only
+
+
+class Session:
+    """One sequence being generated. Times are seconds on the caller's clock.
+
+    Invariant: ``tokens`` is the prompt plus every committed token, and ``digest`` covers exactly these.
+    """
+
+    def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
+        self.spec = spec
+        self.session_id = spec.session_id
+        self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
+        self.required_options = required_options(spec.sampling)
+        self.model = model  # from its current verifier, or from a candidate before placement
+        self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
+        self.tokens = [*spec.prompt, *spec.committed]
+        self.digest = PrefixDigest(self.tokens)
+        self.prefix_hashes = prefix_hashes(spec.tenant, spec.prompt)
+        self.stats = RoundStats()
+        self.phase = Phase.OPENING
+        self.started = False
+        self.backpressured = False
+        # Leases and placement.
+        self.epoch = spec.lease_epoch
+        self.verifier: Lease | None = None
+        self.draft: Lease | None = None
+        self.draining_lease: Lease | None = None  # retained until another verifier has opened the session
+        self.next_migration_at = 0.0  # backoff after all other verifiers refused
+        self.rounds_on_verifier = 0  # committed under the current lease
+        self.num_reopens = 0  # since the last commit
+        self.failed_on: set[str] = set()  # verifiers on which this session's step failed
+        self.refused_by: set[str] = set()  # verifiers that refused it since the last commit
+        self.placement_error: PacelineError | None = None
+        self.unplaced_since: float | None = None
+        self.verifier_retries = self.draft_retries = 0
+        self.retry_scheduled: set[Side] = set()
+        # The current round.
+        self.round_id = 0
+        self.trace = NO_TRACE
+        self.began_at = self.ready_at = self.sent_at = 0.0
+        self.last_commit_at = 0.0  # the arrival time before the first commit
+        self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
+        self.ahead: AheadOutcome | None = None
+        self.hidden_draft_us = 0
+        self.drafting_share = 1.0  # of the sessions in its batch, those that requested drafts
+        self.draft_prefill_s = 0.0  # the part of the wait for drafts that went to prefills
+        self.proposal = EMPTY_PROPOSAL
+        self.missed_draft = False
+        self.network_us = 0
+        self.verify_fence: Fence | None = None
+        self.pairing = UNPAIRED
+        self.pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
+        self.pending_draft = PendingDraft()
+        self.controller: SpeculationController | None = None  # set once it has a drafter
+        self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
+        # Totals over all rounds, reported as ``waits``.
+        self.total_draft_us = self.total_verify_us = self.total_network_us = 0
+        self.total_router_us = 0.0
+
+    @property
+    def output_len(self) -> int:
+        return len(self.tokens) - len(self.spec.prompt)
+
+    @property
+    def waits(self) -> Waits:
+        return Waits(self.total_draft_us, self.total_verify_us, int(self.total_router_us), self.total_network_us)
+
+    def enter(self, phase: Phase) -> None:
+        assert phase in TRANSITIONS[self.phase], (self.phase, phase)
+        self.phase = phase
+
+    def lease(self, side: Side) -> Lease | None:
+        return self.verifier if side is Side.VERIFIER else self.draft
+
+    def record_pairing(self, verifier: Lease) -> None:
+        """Record the round's workers at its start, because the draft worker may be gone by its end."""
+        draft = self.draft if self.draft is not None and self.draft.incarnation else None
+        epochs = verifier.epoch, 0 if draft is None else draft.epoch
+        if epochs != self.pairing_epochs:
+            values = [self.model.model_id, self.model.fingerprint, self.numerics_class, verifier.incarnation]
+            if draft is not None and draft.drafter is not None:
+                values += draft.drafter.name, draft.drafter.model_id, draft.drafter.fingerprint, draft.incarnation
+            self.pairing = Pairing(*values)
+            self.pairing_epochs = epochs
+
+    def fence(self, lease: Lease) -> Fence:
+        """Return the current round's fence for the worker that holds ``lease``."""
+        return Fence(
+            self.session_id, lease.incarnation, lease.epoch, self.round_id, len(self.tokens), self.digest.value
+        )

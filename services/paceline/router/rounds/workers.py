@@ -1,0 +1,301 @@
+"""The router's table of workers, and load balancing of sessions across those that are up and not draining."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
+from paceline.router.rounds.membership import Membership
+from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.speculation.ahead import AheadMode, may_draft_ahead
+from paceline.types.errors import NotFound, quoted
+from paceline.types.messages import StepReport
+from paceline.types.requests import Model
+from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
+
+PREFILL_TOKENS_PER_SESSION = 512  # a prefill of this length costs a verifier about as much as one more session
+MAX_DEPARTED_MODELS = 64
+NO_CACHED_TOKENS: Mapping[str, int] = {}
+NO_OPTIONS: Mapping[str, object] = {}
+
+InfoT = TypeVar("InfoT", VerifierInfo, DraftInfo)
+
+
+@dataclass(slots=True)
+class _KnownWorker(Generic[InfoT]):
+    """The router's view of a worker. Times are seconds on the caller's clock."""
+
+    address: str
+    info: InfoT
+    router_id: str  # identifies the current connection
+    up: bool = True
+    draining: bool = False
+    sessions: set[str] = field(default_factory=set)  # open or being opened
+
+    @property
+    def serving(self) -> bool:
+        return self.up and not self.draining
+
+    @property
+    def has_capacity(self) -> bool:
+        return not self.info.max_sessions or len(self.sessions) < self.info.max_sessions
+
+
+@dataclass(slots=True)
+class KnownVerifier(_KnownWorker[VerifierInfo]):
+    last_seen_at: float = -math.inf  # time of its last message of any kind
+    last_heartbeat_at: float = -math.inf
+    step: StepReport = field(default_factory=StepReport)  # from its latest verdicts
+    kv_held: int = 0  # KV cache tokens in use at the last heartbeat
+
+    side = Side.VERIFIER
+
+    @property
+    def kv_usage(self) -> float:
+        return self.kv_held / self.info.kv_tokens if self.info.kv_tokens else 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class KnownDraftWorker(_KnownWorker[DraftInfo]):
+    breaker: Breaker
+
+    side = Side.DRAFT
+
+
+class Workers:
+    """All known workers, by address.
+
+    Args:
+        draft_deadline_s: the fixed draft deadline, if any. A circuit breaker first opens for twice this long.
+        breaker_max_s: the longest that a circuit breaker stays open.
+    """
+
+    def __init__(self, *, draft_deadline_s: float | None, breaker_max_s: float) -> None:
+        self.verifiers: dict[str, KnownVerifier] = {}
+        self.draft_workers: dict[str, KnownDraftWorker] = {}
+        self.membership = Membership()
+        self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
+        self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
+        self._breaker_max_s = breaker_max_s
+        self._may_draft_ahead: dict[tuple[AheadMode, str, str], bool] = {}  # cached until the workers change
+
+    def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
+        """Register a connected verifier. ``router_id`` identifies the connection."""
+        self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
+        self._may_draft_ahead.clear()
+
+    def draft_worker_up(self, address: str, info: DraftInfo, router_id: str) -> None:
+        """Register a connected draft worker. Its circuit breaker survives reconnects."""
+        known, deadline_s = self.draft_workers.get(address), self._draft_deadline_s
+        breaker = (
+            known.breaker
+            if known
+            else Breaker(probe_timeout_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
+        )
+        self.draft_workers[address] = KnownDraftWorker(address, info, router_id, breaker=breaker)
+        self._may_draft_ahead.clear()
+
+    def by_side(self, side: Side) -> dict[str, KnownVerifier] | dict[str, KnownDraftWorker]:
+        return self.verifiers if side is Side.VERIFIER else self.draft_workers
+
+    def down(self, side: Side, address: str, now: float) -> frozenset[str]:
+        """Mark a worker as down, and remove and return its sessions."""
+        worker = self.by_side(side).get(address)
+        if worker is None or not worker.up:
+            return frozenset()
+        worker.up = False
+        self._may_draft_ahead.clear()
+        if isinstance(worker, KnownDraftWorker) and not worker.draining:
+            worker.breaker.trip(now)
+        lost = frozenset(worker.sessions)
+        worker.sessions.clear()
+        return lost
+
+    def forget(self, side: Side, address: str) -> None:
+        """Remove a worker for good. Its model stays known, so that clients retry instead of getting ``NotFound``."""
+        worker = self.by_side(side).pop(address, None)
+        if isinstance(worker, KnownVerifier):
+            self._departed[worker.info.model_id] = worker
+            if len(self._departed) > MAX_DEPARTED_MODELS:
+                del self._departed[next(iter(self._departed))]
+
+    def num_up(self, side: Side) -> int:
+        return sum(worker.up for worker in self.by_side(side).values())
+
+    def may_draft_ahead(self, mode: AheadMode, verifier: str, draft: str) -> bool:
+        """Return whether a draft worker may compute during a verifier's steps. Both are given by address."""
+        allowed = self._may_draft_ahead.get((mode, verifier, draft))
+        if allowed is None:
+            everyone = (worker.info.resources for side in Side for worker in self.by_side(side).values() if worker.up)
+            pair = self.verifiers[verifier].info.resources, self.draft_workers[draft].info.resources
+            allowed = self._may_draft_ahead[mode, verifier, draft] = may_draft_ahead(mode, *pair, everyone)
+        return allowed
+
+    def share_processor(self, verifier: str, draft: str) -> bool:
+        """Return whether a verifier and a draft model are known to compete for CPU cores or a GPU."""
+        if self.verifiers[verifier].info.resources is None or self.draft_workers[draft].info.resources is None:
+            return False
+        return not self.may_draft_ahead("auto", verifier, draft)
+
+    # Load balancing ---------------------------------------------------------------------------------------------------
+
+    def select_verifier(
+        self,
+        model_id: str,
+        numerics_class: str,
+        max_seq_len: int,
+        *,
+        options: Collection[str] = (),
+        exclude: Collection[str] = (),
+        suspect_since: float = -math.inf,
+        cached_tokens: Mapping[str, int] = NO_CACHED_TOKENS,
+    ) -> KnownVerifier | None:
+        """Pick the least loaded verifier with capacity, counting a cached prefix as reduced load.
+
+        Args:
+            numerics_class: the class to stay in while any verifier of it is serving; empty accepts any.
+            max_seq_len: the length that the session may grow to.
+            options: the session's options that not every engine supports.
+            exclude: addresses of verifiers that refused or failed the session.
+            suspect_since: verifiers not heard from after this time are a last resort.
+            cached_tokens: the session's estimated cached prefix length, by address.
+        """
+        serving = self._serving(model_id, max_seq_len, options)
+        available = [verifier for verifier in serving if verifier.has_capacity and verifier.address not in exclude]
+        same_class = [verifier for verifier in available if numerics_class in {"", verifier.info.numerics_class}]
+        if not same_class and any(verifier.info.numerics_class == numerics_class for verifier in serving):
+            return None  # wait for capacity in this class: switching classes would change the output
+
+        def preference(verifier: KnownVerifier) -> tuple[float, ...]:
+            load = len(verifier.sessions) - cached_tokens.get(verifier.address, 0) / PREFILL_TOKENS_PER_SESSION
+            suspect, cordoned = verifier.last_seen_at <= suspect_since, verifier.address in self.membership.cordoned
+            return suspect, cordoned, load / (verifier.info.max_sessions or 1_000_000), load
+
+        return min(same_class or available, key=preference, default=None)
+
+    def has_other_verifier(
+        self, model_id: str, numerics_class: str, max_seq_len: int, options: Collection[str], exclude: set[str]
+    ) -> bool:
+        """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
+        serving = self._serving(model_id, max_seq_len, options)
+        same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
+        return any(verifier.address not in exclude for verifier in same_class or serving)
+
+    def select_drafter(
+        self, verifier: VerifierInfo, drafter_name: str, deprioritised: Collection[str] = ()
+    ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
+        """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort."""
+        available = [
+            (worker, drafter)
+            for worker in self.draft_workers.values()
+            if worker.serving
+            and worker.has_capacity
+            and (drafter := worker.info.drafter_for(drafter_name, verifier)) is not None
+        ]
+
+        def preference(pair: tuple[KnownDraftWorker, DrafterInfo]) -> tuple[int, ...]:
+            worker, cordoned = pair[0], pair[0].address in self.membership.cordoned
+            return not worker.breaker.closed, pair[1].model_id in deprioritised, cordoned, len(worker.sessions)
+
+        return min(available, key=preference, default=None)
+
+    def has_other_draft_worker(self, exclude: str, verifier: VerifierInfo, drafter_name: str) -> bool:
+        """Return whether another draft worker with a closed circuit breaker could take over from ``exclude``."""
+        return any(
+            worker.serving
+            and worker.has_capacity
+            and worker.address != exclude
+            and worker.breaker.state is BreakerState.CLOSED
+            and worker.info.drafter_for(drafter_name, verifier) is not None
+            for worker in self.draft_workers.values()
+        )
+
+    def serves(self, model_id: str, options: Collection[str]) -> bool:
+        """Return whether any verifier of the model that supports the options is up and not draining."""
+        return bool(self._serving(model_id, options=options))
+
+    def _serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
+        verifiers = self._known(model_id, options)
+        return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
+
+    def _known(self, model_id: str, options: Collection[str] = ()) -> list[KnownVerifier]:
+        """Return the model's verifiers that support the options, including those that are down but still members."""
+        return [
+            verifier
+            for verifier in self.verifiers.values()
+            if verifier.info.model_id == model_id and verifier.info.capabilities.supports(options)
+        ]
+
+    # Models -----------------------------------------------------------------------------------------------------
+
+    def models(self) -> list[Model]:
+        """List the known models, each as described by its serving verifier with the longest context."""
+        names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
+        return [self._model(name) for name in names or self._departed]
+
+    def resolve(self, name: str, options: Mapping[str, object] = NO_OPTIONS) -> VerifierInfo:
+        """Look up a model by name, as a verifier that supports the options describes it.
+
+        An empty name selects the only model.
+
+        Raises:
+            NotFound: the name is unknown, or it is empty and there is not exactly one model.
+            Unsupported: none of the model's verifiers, up or down, supports the options.
+        """
+        known = [model.model_id for model in self.models()]
+        if not name and len(known) == 1:
+            name = known[0]
+        if name not in known and name not in self._departed:
+            listed = ", ".join(known) or "none yet"
+            raise NotFound(f"model: expected one of {listed}, got {quoted(name)}")
+        verifiers = self._known(name)
+        if verifiers and not self._known(name, options):
+            verifiers[0].info.capabilities.require_options(options)
+        return self._best_verifier(name, options).info
+
+    def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
+        return tuple(sorted({drafter for _, drafter in self._compatible_drafters(info)}))
+
+    def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
+        """Return the draft worker's drafters that some live verifier does not use by default."""
+        worker = self.draft_workers.get(address)
+        if worker is None or not worker.up:
+            return ()
+        targets = (verifier.info for verifier in self.verifiers.values() if verifier.up)
+        return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
+
+    def _best_verifier(self, name: str, options: Collection[str] = ()) -> KnownVerifier:
+        return min(
+            self._known(name, options) or [self._departed[name]],
+            key=lambda verifier: (not verifier.serving, -verifier.info.context_length),
+        )
+
+    def _model(self, name: str) -> Model:
+        info = self._best_verifier(name).info
+        compatible = list(self._compatible_drafters(info))
+        declared = [verifier.info.capabilities for verifier in self._known(name)] or [info.capabilities]
+        return Model(
+            model_id=name,
+            fingerprint=info.fingerprint,
+            numerics_class=info.numerics_class,
+            context_length=info.context_length,
+            drafters=self.drafters(info),
+            verifiers=len(self._serving(name)),
+            drafts=len({address for address, _ in compatible}),
+            cost_curve=info.cost_curve,
+            engines=tuple(sorted({capabilities.engine for capabilities in declared})),
+            identical_text=all(capabilities.identical_text for capabilities in declared),
+            unsupported_options=tuple(
+                sorted(frozenset.intersection(*(capabilities.unsupported_options for capabilities in declared)))
+            ),
+        )
+
+    def _compatible_drafters(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:
+        for worker in self.draft_workers.values():
+            for drafter in worker.info.drafters:
+                found = worker.info.drafter_for(drafter.name, info) if worker.serving else None
+                if found is drafter or (found is not None and drafter.name == AUTO):
+                    yield worker.address, drafter.name

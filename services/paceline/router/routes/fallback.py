@@ -1,0 +1,119 @@
+"""Tries a routed request's models in order until one produces a token."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+
+from paceline.router.routes.schema import Route
+from paceline.router.routes.table import Routing
+from paceline.types.errors import (
+    BudgetExceeded,
+    DeadlineExceeded,
+    InvalidRequest,
+    Leaving,
+    Overloaded,
+    PacelineError,
+    Unavailable,
+)
+from paceline.types.requests import Event, FailedModel, FallbackReason, Request, RouteChoice, Started
+
+
+@dataclass(slots=True)
+class Attempt:
+    """A choice's try of one model. Whoever serves it reports its progress here."""
+
+    request: Request
+    refused: bool = False  # by the tenant's limits or the router's queue, which all models share
+    on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
+
+
+Generate = Callable[[Attempt], AsyncGenerator[Event, None]]
+
+
+class _FirstTokenTimeout(DeadlineExceeded):
+    """A model that has a fallback did not produce its first token in time."""
+
+
+def possible_attempts(request: Request, routing: Routing) -> Iterator[Request]:
+    """Yield the request that each model would get if those before it were unavailable."""
+    choice = routing.choice
+    for model in routing.models:
+        yield _request_for(model, request, choice)
+        choice = replace(choice, failed=(*choice.failed, FailedModel(model, "unavailable")))
+
+
+def _request_for(model: str, request: Request, choice: RouteChoice) -> Request:
+    # The drafter that the client named belongs to the first model.
+    speculation = replace(request.speculation, drafter="") if choice.failed else request.speculation
+    return replace(request, model=model, route=choice, speculation=speculation)
+
+
+async def generate_with_fallbacks(
+    request: Request,
+    routing: Routing,
+    *,
+    generate: Generate,
+    is_up: Callable[[str], bool],
+    time_left_s: Callable[[], float],
+) -> AsyncGenerator[Event, None]:
+    """Yield the events of the first model that answers. If none does, raise the error of the first one.
+
+    While a fallback remains, ``Started`` is held back until the first token, so a client only ever sees one model.
+    """
+    choice, route, models = routing
+    first_error: PacelineError | None = None
+    for index, model in enumerate(models):
+        has_fallback = index + 1 < len(models)
+        attempt = Attempt(replace(_request_for(model, request, choice), timeout_s=time_left_s()))
+        async with aclosing(generate(attempt)) as events:
+            try:
+                if has_fallback and "unavailable" in route.fallback_on and not is_up(model):
+                    raise Unavailable(f"no verifier of model {model!r} is up")  # saves tokenising the prompt for it
+                first_events = (
+                    await _until_first_token(events, attempt, route) if has_fallback else [await anext(events)]
+                )
+            except PacelineError as error:
+                if attempt.refused:
+                    raise
+                reason = _fallback_reason(error)
+                if index and isinstance(error, InvalidRequest):  # such as a prompt beyond the fallback's context
+                    reason = "unavailable"
+                elif reason not in route.fallback_on:
+                    raise
+                assert reason is not None
+                first_error = first_error or error
+                choice = replace(choice, failed=(*choice.failed, FailedModel(model, reason)))
+                continue
+            for event in first_events:
+                yield event
+            async for event in events:
+                yield event
+            return
+    assert first_error is not None, "there is at least one model"
+    raise first_error
+
+
+async def _until_first_token(events: AsyncGenerator[Event, None], attempt: Attempt, route: Route) -> list[Event]:
+    try:
+        async with asyncio.timeout(None) as timer:
+            if (timeout_s := route.first_token_timeout_s) is not None:
+                attempt.on_submitted = lambda: timer.reschedule(asyncio.get_running_loop().time() + timeout_s)
+            held = [await anext(events)]
+            while isinstance(held[-1], Started):
+                held.append(await anext(events))
+    except TimeoutError:
+        raise _FirstTokenTimeout(f"no token was generated within {route.first_token_timeout_s:g} s") from None
+    return held
+
+
+def _fallback_reason(error: PacelineError) -> FallbackReason | None:
+    if isinstance(error, Leaving | BudgetExceeded):  # another model would fail in the same way
+        return None
+    if isinstance(error, _FirstTokenTimeout):
+        return "first_token_timeout"
+    if isinstance(error, Overloaded):
+        return "overloaded"
+    return "unavailable" if isinstance(error, Unavailable) else None

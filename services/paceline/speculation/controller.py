@@ -1,0 +1,252 @@
+"""The router's part of ``auto`` mode: whether a request speculates, and what its drafts cost (see ``pricing``).
+
+A request speculates while its measured net gain, plus a prior from other requests, is positive. Measurements decay, so
+a request that stopped speculating retries later, after a delay that grows with its loss. Unpredictable text thus costs
+the prior plus one round at first, then ``DECAY`` times that per round. An isolated stall is only partly charged.
+The larger its batch, the more a request counts the mean gain of all requests instead of its own.
+
+Short requests cannot each afford a prior for a drafter that loses on average. They then probe it from a common budget
+of ``PROBE_SHARE`` of their time. Rounds in which a draft model deferred its prefill are accounted separately.
+
+Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
+confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import cached_property
+from itertools import pairwise, repeat
+
+from paceline.speculation.acceptance import AcceptanceTable
+from paceline.speculation.pricing import FREE, Prices
+from paceline.types.messages import Proposal
+from paceline.types.moving_average import Ema
+
+DECAY = 1 / 256  # of a request's measured gain, per round
+PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
+MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
+LOSING_PRIOR = 0.2  # for a drafter whose mean gain is negative
+MAX_PROBE_DEBT = 1.0  # plain steps by which that prior may overdraw the probe budget
+PROBE_SHARE = 1 / 128  # of the time
+PREFILL_CREDIT_SHARE = 0.5  # of the cost of a prefill; credited so that one unlucky round does not waste it
+STALL_LOSS = 1.0  # a round that loses more tokens is a stall
+STALL_PRIOR_SHARE = 0.8  # the most that an isolated stall is charged, so that it cannot stop a request
+STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
+MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
+PRICED_POSITIONS = 8  # priced one by one
+LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
+INITIAL_ACCEPTANCE = 0.6
+BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
+INITIAL_GAIN = 0.7  # tokens per round
+INITIAL_GAIN_ROUNDS, GAIN_WINDOW_ROUNDS = 4, 50  # the weight of INITIAL_GAIN, and of all past rounds at most
+
+
+class StepCosts:
+    """Verify times of a batch whose requests all draft the same number of tokens.
+
+    Args:
+        step_s: maps a step's rows to its duration; returns 0 before any measurement.
+        batch_size: requests in the step.
+    """
+
+    def __init__(self, step_s: Callable[[float], float], batch_size: float = 1.0) -> None:
+        self._step_s = step_s
+        self.batch_size = batch_size
+
+    def per_request_s(self, draft_tokens: float) -> float:
+        """One request's share of a step in which each verifies this many draft tokens."""
+        return self._step_s(self.batch_size * (1 + draft_tokens)) / self.batch_size
+
+    @cached_property
+    def plain(self) -> Prices:
+        """The time per token without speculation, and the time that each draft token adds."""
+        shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
+        rows_s = [max(0.0, after - before) for before, after in pairwise(shares)]
+        later_s = min((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS) for k in LONG_DRAFT_LENGTHS)
+        return Prices(shares[0], (*rows_s, max(0.0, later_s)))
+
+    @cached_property
+    def compute_bound(self) -> bool:
+        """Whether a draft token costs nearly a whole token. Requesting drafts would then only delay the batch."""
+        return not self.plain.best_prefix(repeat(BEST_ACCEPTANCE, PRICED_POSITIONS))[0]
+
+
+class PrefillState(Enum):
+    DONE = auto()
+    RUNNING = auto()
+    DEFERRED = auto()
+
+
+@dataclass(slots=True)
+class DraftedRound:
+    wait_s: float
+    verified: int
+    accepted: int
+    prefill: PrefillState = PrefillState.DONE  # of the draft model; until then only lookups take part
+    prefill_s: float = 0.0  # waited for prefills, in addition to ``wait_s``
+    drafting_share: float = 1.0  # of the batch's requests; they are charged for the wait of all
+
+
+class SharedGain:
+    """The recent net gain of all requests, and their common budget for probing a drafter that is losing."""
+
+    def __init__(self, initial: float) -> None:
+        self.mean = initial  # tokens per round
+        self.probe_budget = 0.0  # plain steps; negative after a failed probe
+        self._num_rounds = INITIAL_GAIN_ROUNDS
+
+    @property
+    def losing(self) -> bool:
+        return self.mean <= 0
+
+    def add(self, gain: float, batch_size: float) -> None:
+        self._num_rounds = min(GAIN_WINDOW_ROUNDS, self._num_rounds + 1)
+        self.mean += (gain - self.mean) / self._num_rounds
+        self.credit_probes(gain / batch_size)
+
+    def credit_probes(self, steps: float) -> None:
+        self.probe_budget = max(-2 * MAX_PROBE_DEBT, min(MIN_PRIOR, self.probe_budget + steps)) if self.losing else 0.0
+
+
+class DrafterStats:
+    """Recent rounds of all requests with one drafter and one target."""
+
+    def __init__(self) -> None:
+        self.wait_s = Ema(0.1, 0.0)
+        self.verified = Ema(0.1, 0.0)
+        self.accepted = Ema(0.1, 0.0)
+        self.gain = SharedGain(INITIAL_GAIN)
+        self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
+        self.reports_confidences = False
+        self.by_position = AcceptanceTable((INITIAL_ACCEPTANCE,) * PRICED_POSITIONS)  # the last covers later ones
+        self._prices: tuple[StepCosts | None, Prices] = None, FREE
+
+    def prices(self, costs: StepCosts) -> Prices:
+        """Return prices at the measured speculative speed. At a higher speed, the same delay costs more tokens."""
+        if self._prices[0] is not costs:  # once for all requests of a step
+            round_s = self.wait_s.get(0.0) / costs.batch_size + costs.per_request_s(self.verified.get(0.0))
+            token_s = min(costs.plain.token_s, round_s / (1 + self.accepted.get(0.0)))
+            self._prices = costs, Prices(token_s, costs.plain.rows_s)
+        return self._prices[1]
+
+    def observe(self, drafted: DraftedRound) -> None:
+        self.wait_s.add(drafted.wait_s)
+        self.verified.add(drafted.verified)
+        self.accepted.add(drafted.accepted)
+
+
+class SpeculationController:
+    """Decides whether and how much one request speculates with one drafter."""
+
+    def __init__(self, stats: DrafterStats) -> None:
+        self.stats = stats
+        self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
+        self._shared = stats.gain  # of rounds like its last one
+        self._gain = 0.0
+        self._rounds_since_stall = STALL_INTERVAL
+        self._excused = 0.0  # loss waived for the last stall; charged after all if another follows soon
+        self._acceptance = stats.by_position.new_session()
+        self._accepted = Ema(0.1, stats.accepted.get(0.0))
+        self._verified = Ema(0.1, stats.verified.get(0.0))
+        self._batch_size = 0.0  # of the last round with drafts
+        self._load = 1.0  # the current batch size
+        self._skips_round = False  # decided one round early, since the verifier then holds back the context features
+
+    @property
+    def speculates(self) -> bool:
+        """Whether the next round requests drafts."""
+        return not self._skips_round and self._has_credit
+
+    @property
+    def _has_credit(self) -> bool:
+        if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
+            return True
+        # The requests of a batch test the same thing together, so each needs less credit for it.
+        return self._gain + self._prior / math.sqrt(max(1.0, self._batch_size)) > 0
+
+    @property
+    def _prior(self) -> float:
+        if not self._shared.losing:
+            return self._initial_prior
+        return LOSING_PRIOR if self._shared.probe_budget > -MAX_PROBE_DEBT else 0.0
+
+    def prices(self, costs: StepCosts) -> Prices:
+        """Return prices at this request's own speed: a token of predictable text saves less time than a hard one."""
+        stats, shared = self.stats, self.stats.prices(costs)
+        mean_verified = stats.verified.get(0.0)
+        extra_rows_s = (self._verified.get(0.0) - mean_verified) * shared.row_s(int(mean_verified))
+        round_s = shared.token_s * (1 + stats.accepted.get(0.0)) + extra_rows_s
+        token_s = min(costs.plain.token_s, round_s / (1 + self._accepted.get(0.0)))
+        return Prices(token_s, shared.rows_s) if token_s > 0 else shared
+
+    def update_load(self, batch_size: float) -> None:
+        """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
+        self._load = batch_size
+        if batch_size <= self._batch_size / 2:
+            self._batch_size = batch_size
+            self.retry(PROBE_SHARE)  # enough for one round
+
+    def retry(self, credit: float = LOSING_PRIOR) -> None:
+        """Forget past losses, because conditions have changed. ``credit`` is in tokens, and adds to the prior."""
+        self._gain = max(self._gain, credit)
+        self._skips_round = False
+
+    def next_round(self, max_tokens: int, prices: Prices) -> int:
+        """Return how many draft tokens to request, from 0 to ``max_tokens``. Call it once per round."""
+        speculates = self.speculates
+        self._gain *= 1 - DECAY
+        self._shared.credit_probes(PROBE_SHARE / self._load)
+        self._skips_round = not (speculates or self._has_credit)
+        if not speculates or max_tokens <= 0:
+            return 0
+        if self.stats.reports_confidences:
+            return max_tokens
+        return max(1, prices.best_prefix(map(self._acceptance.probability, _buckets(max_tokens)))[0])
+
+    def with_confidences(self, proposal: Proposal, text: Sequence[int]) -> Proposal:
+        """Return a proposal that continues ``text`` with calibrated confidences, estimating any that it lacks."""
+        if not proposal.tokens:
+            return proposal
+        self.stats.reports_confidences = bool(proposal.confidence)
+        if proposal.confidence:
+            return proposal
+        self._acceptance.begin_round(text, len(text))
+        confidence = tuple(map(self._acceptance.add, proposal.tokens, _buckets(len(proposal.tokens))))
+        return replace(proposal, confidence=confidence)
+
+    def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
+        if drafted.prefill_s:
+            self.retry(min(MAX_PRIOR, PREFILL_CREDIT_SHARE * costs.plain.cost(drafted.prefill_s / costs.batch_size)))
+        is_probe = self._shared.probe_budget > 0
+        wait_s = drafted.wait_s / (drafted.drafting_share * costs.batch_size)
+        extra_s = wait_s + costs.per_request_s(drafted.verified) - costs.plain.token_s
+        gain = drafted.accepted - costs.plain.cost(extra_s)
+        self._load = self._batch_size = costs.batch_size
+        self._shared = self.stats.deferred_gain if drafted.prefill is PrefillState.DEFERRED else self.stats.gain
+        self._rounds_since_stall += 1
+        if gain < -STALL_LOSS:
+            if self._rounds_since_stall > STALL_INTERVAL:
+                charged = min(STALL_LOSS, STALL_PRIOR_SHARE * self._prior)
+                gain, self._excused = -charged, -charged - gain
+            else:
+                gain, self._excused = gain - self._excused, 0.0
+            self._rounds_since_stall = 0
+        self.stats.observe(drafted)
+        self._shared.add(gain, costs.batch_size)
+        self._accepted.add(drafted.accepted)
+        self._verified.add(drafted.verified)
+        # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
+        own_share = 1 / costs.batch_size
+        # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
+        max_gain = max(MAX_GAIN, own_share * gain, self._gain)
+        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self._shared.mean)
+        if is_probe and drafted.prefill is PrefillState.RUNNING and self._shared.probe_budget > -MAX_PROBE_DEBT:
+            self.retry(PROBE_SHARE)  # by the next probe, the model would have fallen behind again
+
+
+def _buckets(num_tokens: int) -> list[int]:
+    return [min(position, PRICED_POSITIONS - 1) for position in range(num_tokens)]
