@@ -20,7 +20,7 @@ from argparse import Namespace
 from functools import partial
 from pathlib import Path
 
-from paceline.cli.prompts import PromptOptions, run_conversation
+from paceline.evaluation.conversations import PromptOptions, run_conversation
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline.speculation.figures import AcceptanceStats, ObservedRound

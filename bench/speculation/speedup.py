@@ -25,8 +25,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.cli.prompts import ConversationResult, PromptOptions, run_conversation
 from paceline.drafters.selection import LOOKUPS
+from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
 from paceline.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec

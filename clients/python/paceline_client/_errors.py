@@ -23,8 +23,8 @@ from typing import Any
 
 import grpc
 
-from paceline_client._grpc_messages import describe_grpc_error
 from paceline_client._types import Partial
+from paceline_client.transport import describe_grpc_error
 
 _RETRY_AFTER_KEY = "paceline-retry-after-ms"
 _RETRY_AFTER_TEXT = re.compile(r"retry after (\d+(?:\.\d+)?(?:e[+-]?\d+)?) ?s\b")

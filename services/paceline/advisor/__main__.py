@@ -18,14 +18,14 @@ from paceline.advisor.recommendation import settings_for
 from paceline.advisor.report.html import render_html
 from paceline.advisor.report.terminal import render_text
 from paceline.advisor.store import open_store
-from paceline.cli.errors import Failure, handle_cli_errors
-from paceline.cli.evaluation.report_file import check_destination
-from paceline.cli.main import report_internal_errors
-from paceline.cli.terminal.progress import percent_progress
-from paceline.cli.terminal.table import printable
 from paceline.engine.loader import resolver
+from paceline.evaluation.report_file import check_destination
 from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
+from paceline.terminal.errors import Failure, handle_cli_errors
+from paceline.terminal.internal_errors import report_internal_errors
+from paceline.terminal.progress import percent_progress
+from paceline.terminal.table import printable
 
 STORE_FILE = "advise.sqlite3"
 

@@ -14,8 +14,8 @@ from paceline.advisor.options import DEFAULT_MAX_TOKENS, Options
 from paceline.advisor.progress import RunProgress
 from paceline.advisor.run import Job
 from paceline.advisor.workload import Exchange, count_kinds, encode_prompt, read_audited, stratified_sample
+from paceline.audit.filters import parse_since, request_filter
 from paceline.audit.reading import Search
-from paceline.cli.provenance import render
 from paceline.engine.devices import require_device
 from paceline.engine.loader import resolver
 from paceline.files.prompts import Prompt, load_prompts
@@ -90,10 +90,10 @@ def _sample_prompts(options: Options, progress: RunProgress) -> tuple[Sequence[t
 def _read_audit_log(options: Options, model_id: str, progress: RunProgress) -> Sequence[Exchange]:
     if options.audit is None:
         return ()
-    since_s = render.parse_since(options.since)
+    since_s = parse_since(options.since)
     search = Search(
         on_unreadable=lambda path, error: progress.note(f"could not read all of the audit log: {error}"), since=since_s
     )
-    wanted = render.request_filter(since_s, options.tenant)
+    wanted = request_filter(since_s, options.tenant)
     with progress.phase("check", "reading the audit log"):
         return read_audited(options.audit, model_id, wanted, search, limit=options.limit, note=progress.note)

@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from paceline.cli.terminal.progress import Show
 from paceline.runtime.process import WARNING
+from paceline.terminal.progress import Show
 
 
 class RunProgress:

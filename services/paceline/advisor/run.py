@@ -26,10 +26,10 @@ from paceline.advisor.simulation.adaptive import Deployment
 from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
 from paceline.advisor.workload import Exchange
-from paceline.cli.terminal.sizes import format_bytes
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
 from paceline.local.catalogue import published_drafters
+from paceline.terminal.sizes import format_bytes
 from paceline.types.errors import PacelineError
 
 TRAINING_TOKENS = 10_000_000  # the shipped drafter had 1.4 million, and DeepSpec's have 1.2 billion

@@ -18,16 +18,13 @@ import grpc
 from paceline_client import AsyncClient, Speculation
 
 from paceline.cli.drain import load_trust, require_address, tls_option, token_option, worker_failure
-from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
-from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
-from paceline.cli.terminal.progress import Step, count_progress, percent_progress
-from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
+from paceline.evaluation.conversations import PromptOptions, run_conversation
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.prefix_cache import maintenance
 from paceline.prefix_cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
@@ -37,6 +34,9 @@ from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.prompt_options import prompt_format_options
 from paceline.runtime.trust import Trust
+from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.terminal.progress import Step, count_progress, percent_progress
+from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.workers import Side
 from paceline.v1 import verifier_pb2 as pb

@@ -10,7 +10,6 @@ import click
 from paceline_client import Client, GenerateOptions
 from paceline_client import PacelineError as ClientError
 
-from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
 from paceline.cli.ingress_tls import IngressTls
 from paceline.cli.streaming import (
     INTERACTIVE_RETRY,
@@ -20,8 +19,9 @@ from paceline.cli.streaming import (
     show,
     stdout_uses_color,
 )
-from paceline.cli.terminal.controls import escape_controls
-from paceline.cli.terminal.paint import legend
+from paceline.terminal.controls import escape_controls
+from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, reading
+from paceline.terminal.paint import legend
 
 MAX_MESSAGES = 200
 _HELP = "/reset clears the history, /quit exits; Ctrl-C cancels a response, twice exits"

@@ -17,9 +17,7 @@ from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from paceline.cli.delegate import exec_module
-from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.options import json_option
-from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets import TargetCache
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan
@@ -27,6 +25,8 @@ from paceline.datasets.registry import DATASET_REGISTRY_KEY, Dataset, describe_f
 from paceline.datasets.verify import IntegrityReport, verify
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.redis_client.shared_hash import RedisHash
+from paceline.terminal.errors import Failure, handle_cli_errors
+from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.types.errors import InvalidRequest
 
 _FOLDER = click.Path(path_type=Path)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from paceline.cli.errors import require
+from paceline.terminal.errors import require
 
 
 def exec_module(module: str, arguments: Sequence[str], *, extra: str = "train") -> NoReturn:

@@ -21,12 +21,12 @@ from typing import Any
 import click
 import grpc
 
-from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.loader import resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free
+from paceline.terminal.errors import Failure, handle_cli_errors
 from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.vllm_adapter import release
 

@@ -9,13 +9,13 @@ from typing import Any
 
 import click
 import grpc
-from paceline_client._grpc_messages import describe_grpc_error
+from paceline_client.transport import describe_grpc_error
 
-from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import POSITIVE
-from paceline.cli.tls import tls_problem
 from paceline.config.common import ClusterTls
 from paceline.runtime.trust import NO_TLS, VARIABLE, Trust
+from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.terminal.tls import tls_problem
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 from paceline.v1 import common_pb2 as common

@@ -14,20 +14,20 @@ from typing import Any, Literal, cast
 import click
 from paceline_client import AsyncClient, Model, Speculation
 
-from paceline.cli.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
-from paceline.cli.evaluation.baseline import Report, check_drafters, load_baseline
-from paceline.cli.evaluation.gate import Comparison, Tolerances, compare
-from paceline.cli.evaluation.grading import Grader, Scores, load_answered_prompts
-from paceline.cli.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
-from paceline.cli.evaluation.report_file import check_destination, write_report
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
-from paceline.cli.prompts import ConversationResult, PromptOptions, run_conversation
 from paceline.cli.streaming import parse_speculation
-from paceline.cli.terminal.progress import Step, count_progress
-from paceline.cli.terminal.table import printable
+from paceline.evaluation.baseline import Report, check_drafters, load_baseline
+from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
+from paceline.evaluation.gate import Comparison, Tolerances, compare
+from paceline.evaluation.grading import Grader, Scores, load_answered_prompts
+from paceline.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
+from paceline.evaluation.report_file import check_destination, write_report
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.runtime.prompt_options import prompt_format_options
+from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
+from paceline.terminal.progress import Step, count_progress
+from paceline.terminal.table import printable
 from paceline.types.errors import InvalidRequest
 
 _DEFAULTS = Tolerances()
@@ -224,7 +224,7 @@ def _show(section: Scores | Comparison | None, *, markdown: bool) -> dict[str, A
 
 
 def _draw(evaluation: Evaluation, folder: Path) -> None:
-    from paceline.cli.evaluation.plots import draw  # noqa: PLC0415  # matplotlib takes a second, and is optional
+    from paceline.evaluation.plots import draw  # noqa: PLC0415  # matplotlib takes a second, and is optional
 
     for path in draw(evaluation, folder):
         click.echo(path, err=True)

@@ -10,7 +10,6 @@ from typing import Any, TextIO
 import click
 from paceline_client import Client, InvalidRequestError, Stream
 
-from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
 from paceline.cli.ingress_tls import IngressTls
 from paceline.cli.streaming import (
     INTERACTIVE_RETRY,
@@ -22,7 +21,8 @@ from paceline.cli.streaming import (
     show,
     stdout_uses_color,
 )
-from paceline.cli.terminal.controls import escape_json_controls
+from paceline.terminal.controls import escape_json_controls
+from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, reading
 
 MAX_PROMPT_CHARS = 4_000_000
 

@@ -12,7 +12,7 @@ from typing import Any
 import click
 import grpc
 
-from paceline.cli.errors import BadInput
+from paceline.terminal.errors import BadInput
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OPTIONS = (

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
-import sys
-from types import TracebackType
 from typing import Any
 
 try:
@@ -14,8 +11,8 @@ except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
-from paceline.cli.terminal.table import printable
 from paceline.runtime.arguments import print_deprecation_warnings
+from paceline.terminal.internal_errors import report_internal_errors
 
 COMMANDS = {
     "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
@@ -96,17 +93,6 @@ def paceline() -> None:
 def main() -> None:
     report_internal_errors()
     paceline.main(prog_name="paceline")
-
-
-def report_internal_errors() -> None:
-    """Print an unexpected exception as one line, unless the user asks for its traceback."""
-    if not os.environ.get("PACELINE_TRACEBACK"):
-        sys.excepthook = _report_internal_error
-
-
-def _report_internal_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-    message = printable(str(error), "\n\t")
-    click.echo(f"Error: internal error: {kind.__name__}: {message}; set PACELINE_TRACEBACK=1 for a traceback", err=True)
 
 
 if __name__ == "__main__":

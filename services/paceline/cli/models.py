@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from paceline.cli.errors import handle_cli_errors
 from paceline.engine.loader import resolver
+from paceline.terminal.errors import handle_cli_errors
 
 
 @click.group("models")

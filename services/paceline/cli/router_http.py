@@ -10,8 +10,8 @@ from typing import Any
 
 import httpx
 
-from paceline.cli.errors import Failure
-from paceline.cli.tls import url_tls_problem
+from paceline.terminal.errors import Failure
+from paceline.terminal.tls import url_tls_problem
 
 TIMEOUT_S = 5.0
 DEFAULT_HTTP_URL = "http://127.0.0.1:8000"

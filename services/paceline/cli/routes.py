@@ -7,8 +7,6 @@ from pathlib import Path
 
 import click
 
-from paceline.cli.errors import BadInput, handle_cli_errors
-from paceline.cli.terminal.table import printable, table
 from paceline.datasets.folder import write_atomically
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.router.routes import training
@@ -16,6 +14,8 @@ from paceline.router.routes.classifier import read_classifier
 from paceline.router.routes.loading import load_routes, read_book
 from paceline.router.routes.schema import RouteRule
 from paceline.runtime.prompt_options import prompt_format_options
+from paceline.terminal.errors import BadInput, handle_cli_errors
+from paceline.terminal.table import printable, table
 from paceline.types.errors import InvalidRequest
 
 

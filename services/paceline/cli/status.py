@@ -15,12 +15,12 @@ from paceline_client import PacelineError as ClientError
 from rich.console import Console
 from rich.table import Table
 
-from paceline.cli.errors import Failure, handle_cli_errors, router_tls_problem
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.speculation_stats import SpeculationStats
-from paceline.cli.terminal.table import printable
+from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
+from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 
 STATUS_PATH = "/internal/status"

@@ -24,9 +24,9 @@ from paceline_client import PacelineError as ClientError
 
 from paceline.cli.ingress_tls import tls_options
 from paceline.cli.options import address_option, api_key_option, model_option
-from paceline.cli.terminal.controls import escape_controls
-from paceline.cli.terminal.paint import SourceColorizer, legend, use_color
-from paceline.cli.terminal.table import printable
+from paceline.terminal.controls import escape_controls
+from paceline.terminal.paint import SourceColorizer, legend, use_color
+from paceline.terminal.table import printable
 
 INTERACTIVE_RETRY = RetryPolicy(budget_s=5.0)
 """A short retry budget, because an interactive user is waiting and can rerun the command."""

@@ -16,8 +16,7 @@ import click
 from click.core import ParameterSource
 from rich.console import Console
 
-from paceline.cli.errors import FAILED, INTERRUPTED, handle_cli_errors, require
-from paceline.cli.evaluation.demo import compare
+from paceline.cli.eval_demo import compare
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
@@ -29,6 +28,7 @@ from paceline.local.spec import Configurations
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import NOTE, handled_signals
+from paceline.terminal.errors import FAILED, INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
 from paceline.types.workers import AUTO

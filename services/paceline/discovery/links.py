@@ -16,7 +16,7 @@ from importlib import metadata
 from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
-from paceline_client._grpc_messages import describe_grpc_error
+from paceline_client.transport import describe_grpc_error
 
 from paceline.runtime.calls import readable
 from paceline.runtime.rate_limited_log import RateLimitedLogger

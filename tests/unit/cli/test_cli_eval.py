@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cli.evaluation.report import PLAIN, Case, Evaluation
 from paceline.cli.main import paceline
-from paceline.cli.prompts import ConversationResult, PromptOptions
+from paceline.evaluation.conversations import ConversationResult, PromptOptions
+from paceline.evaluation.report import PLAIN, Case, Evaluation
 from paceline.files.prompts import Prompt
 from paceline.speculation.figures import ObservedRound
 from paceline.v1 import generation_pb2

@@ -10,9 +10,9 @@ from pathlib import Path
 import grpc
 import pytest
 from click.testing import CliRunner
-from paceline.cli.evaluation.baseline import Report
-from paceline.cli.evaluation.gate import Tolerances, compare
 from paceline.cli.main import paceline
+from paceline.evaluation.baseline import Report
+from paceline.evaluation.gate import Tolerances, compare
 from paceline.v1 import common_pb2, generation_pb2
 
 from tests.unit.cli.cli_scripted import ACCEPTED, BONUS, TARGET_ONLY, Scripted, completed, started, tokens

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.cli.terminal.paint import SourceColorizer, legend, split, use_color
+from paceline.terminal.paint import SourceColorizer, legend, split, use_color
 from paceline_client import Chunk, Token, TokenSource
 
 A, C, B, T, U = (

@@ -12,7 +12,6 @@ import pytest
 from aiohttp import test_utils, web
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.cli.tls import tls_problem
 from paceline.config.common import ClusterTls
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
@@ -22,6 +21,7 @@ from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import VARIABLE, Trust
+from paceline.terminal.tls import tls_problem
 from paceline.types.workers import Side
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 

@@ -16,12 +16,12 @@ import psutil
 import pytest
 import yaml
 from click.testing import CliRunner
-from paceline.cli.errors import Failure
-from paceline.cli.evaluation.demo import compare
+from paceline.cli.eval_demo import compare
 from paceline.cli.main import paceline
 from paceline.cli.up import run
 from paceline.local.child import NEVER
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.terminal.errors import Failure
 from paceline.types.errors import Unavailable
 
 from tests.redis_servers import program

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 from paceline_client import Client, InvalidRequestError, PacelineError, RetryPolicy
-from paceline_client._grpc_messages import describe_grpc_error
+from paceline_client.transport import describe_grpc_error
 
 
 @contextmanager

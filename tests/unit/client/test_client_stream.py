@@ -25,7 +25,7 @@ from paceline_client import (
     TokenSource,
     UnavailableError,
 )
-from paceline_client._grpc_messages import describe_grpc_error
+from paceline_client.transport import describe_grpc_error
 
 from tests.unit.client.test_client_scripted import (
     OUTPUT_TOKENS,

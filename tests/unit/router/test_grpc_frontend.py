@@ -19,7 +19,7 @@ from paceline.types.requests import Quota, Resume
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
-from paceline_client._config import ROUNDS_KEY
+from paceline_client.transport import ROUNDS_KEY
 
 from tests.unit.router.scripted_router import MODEL, Round, ScriptedRouter
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines

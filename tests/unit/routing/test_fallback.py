@@ -5,8 +5,8 @@ import json
 
 import pytest
 from paceline.audit.reading import find_responses
-from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.cli.status import route_and_budget_lines
+from paceline.evaluation.conversations import PromptOptions, run_conversation
 from paceline.files.prompts import Prompt
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry import names

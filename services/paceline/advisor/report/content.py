@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paceline.advisor.advice import Advice, Capacity, Estimate, LoadPrediction
-from paceline.cli.terminal.sizes import format_bytes
+from paceline.terminal.sizes import format_bytes
 
 MISSING = "–"
 GAIN_EXPLAINED = "Gain is speed relative to plain decoding: below 1 is a loss. Ranges are 95 % intervals."

@@ -10,7 +10,7 @@ import jinja2
 from paceline.advisor.advice import Advice
 from paceline.advisor.report import content
 from paceline.advisor.report.plots import plots
-from paceline.cli.terminal.table import printable
+from paceline.terminal.table import printable
 
 
 def render_html(advice: Advice) -> str:

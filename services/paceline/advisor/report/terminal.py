@@ -8,7 +8,7 @@ from itertools import zip_longest
 
 from paceline.advisor.advice import Advice
 from paceline.advisor.report import content
-from paceline.cli.terminal.table import printable, table
+from paceline.terminal.table import printable, table
 
 WIDTH = 100
 _LABEL_WIDTH = 26  # the most that leaves room for the other columns of the table by load

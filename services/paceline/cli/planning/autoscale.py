@@ -7,11 +7,11 @@ import sys
 import click
 import yaml
 
-from paceline.cli.errors import handle_cli_errors
 from paceline.config.loading import load
 from paceline.scaling.autoscaler.main import main
 from paceline.scaling.autoscaler.manifests import scaler_manifests
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from paceline.terminal.errors import handle_cli_errors
 from paceline.types.errors import InvalidRequest
 
 

@@ -14,10 +14,7 @@ import click
 import yaml
 from paceline_client import AsyncClient
 
-from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.terminal.progress import percent_progress
-from paceline.cli.terminal.table import table
 from paceline.config.loading import field_help, load
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.files.traces import Trace, TraceFormat, read_trace
@@ -26,6 +23,9 @@ from paceline.scaling.planning.settings import Profile
 from paceline.scaling.simulator.profiling import NUM_PROMPTS, measure
 from paceline.scaling.simulator.simulation import SimulationResult, simulate
 from paceline.scaling.simulator.sweep import Sweep, helm_values
+from paceline.terminal.errors import Failure, handle_cli_errors, require
+from paceline.terminal.progress import percent_progress
+from paceline.terminal.table import table
 
 COLUMNS = {
     "attainment_%": "met %",

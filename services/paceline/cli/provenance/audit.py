@@ -13,14 +13,15 @@ import click
 
 from paceline.audit.anchors import anchor_folder
 from paceline.audit.chain import list_log_files
+from paceline.audit.filters import parse_since
 from paceline.audit.reading import AuditedResponse, require_files
 from paceline.audit.records import hash_tokens
 from paceline.audit.verification import STATUSES, verify
-from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.provenance.export import export
-from paceline.cli.terminal.progress import count_progress
-from paceline.cli.terminal.table import printable
+from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.terminal.progress import count_progress
+from paceline.terminal.table import printable
 
 
 @click.command("audit")
@@ -73,7 +74,7 @@ def command(
         export(export_file, folder, anchors=anchors, request_id=request_id, since=since, tenant=tenant)
         return
     if verify_log:
-        _verify(folder, anchor_folder(folder, anchors), render.parse_since(since), as_json=as_json)
+        _verify(folder, anchor_folder(folder, anchors), parse_since(since), as_json=as_json)
     elif not request_id:
         render.print_list(folder, anchors, since, tenant, as_json=as_json)
     found = render.look_up(folder, anchors, request_id, tenant) if request_id else []

@@ -11,9 +11,9 @@ import click
 
 from paceline.audit.evaluation_set import build_evaluation_set
 from paceline.audit.records import Record
-from paceline.cli.errors import BadInput, Failure
 from paceline.cli.provenance import render
-from paceline.cli.terminal.table import printable
+from paceline.terminal.errors import BadInput, Failure
+from paceline.terminal.table import printable
 
 
 def export(

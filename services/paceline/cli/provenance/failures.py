@@ -8,9 +8,9 @@ from pathlib import Path
 import click
 import yaml
 
-from paceline.cli.errors import handle_cli_errors
 from paceline.cli.provenance import render
-from paceline.cli.terminal.table import table
+from paceline.terminal.errors import handle_cli_errors
+from paceline.terminal.table import table
 
 
 @click.command("failures")

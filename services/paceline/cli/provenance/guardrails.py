@@ -8,15 +8,16 @@ from pathlib import Path
 
 import click
 
+from paceline.audit.filters import parse_since
 from paceline.audit.reading import AuditedResponse, read_events
 from paceline.audit.records import Record
-from paceline.cli.errors import handle_cli_errors
 from paceline.cli.provenance import render
-from paceline.cli.terminal.table import table
 from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.speculation.steering import Scope
+from paceline.terminal.errors import handle_cli_errors
+from paceline.terminal.table import table
 
 _COLUMNS = ("name", "signal", "limit", "drafter", "tenant", "domain", "action")
 
@@ -49,7 +50,7 @@ def check(file: str) -> None:
 def test_rules(*, file: str, against: Path, since: str | None) -> None:
     """Print the decisions that FILE would have made. Its actions do not alter the replayed traffic."""
     readings = fired = 0
-    for time_s, decisions in replayed(read_rules(file), against, render.parse_since(since)):
+    for time_s, decisions in replayed(read_rules(file), against, parse_since(since)):
         readings += 1
         for decision in decisions:
             fired += decision.event == "fired"

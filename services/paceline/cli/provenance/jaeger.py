@@ -16,9 +16,9 @@ from typing import Any
 
 import httpx
 
-from paceline.cli.errors import Failure
-from paceline.cli.tls import url_tls_problem
 from paceline.telemetry import names
+from paceline.terminal.errors import Failure
+from paceline.terminal.tls import url_tls_problem
 
 TIMEOUT_S = 30.0
 MAX_TRACES = 128

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import html
 import json
-import re
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -15,15 +13,14 @@ from typing import Any
 import click
 from paceline_client import TokenSource
 
+from paceline.audit.filters import parse_since, request_filter
 from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events, read_responses
-from paceline.cli.errors import Failure
-from paceline.cli.terminal.controls import escape_controls
-from paceline.cli.terminal.paint import COLORS, legend
-from paceline.cli.terminal.table import printable, table
-from paceline.types.errors import InvalidRequest
+from paceline.terminal.controls import escape_controls
+from paceline.terminal.errors import Failure
+from paceline.terminal.paint import COLORS, legend
+from paceline.terminal.table import printable, table
 
 COLUMNS = ("index", "id", "text", "model", "fingerprint", "source", "drafter", "position", "confidence", "round")
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 _PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Paceline audit</title>
 <meta http-equiv="content-security-policy" content="default-src 'none'; style-src 'unsafe-inline'">
 <style>:root{color-scheme:light dark} body{font:15px/1.6 system-ui;max-width:70rem;margin:2rem auto;padding:0 1rem}
@@ -56,19 +53,6 @@ def format_time(time_s: float) -> str:
     return f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M:%S}"
 
 
-def parse_since(since: str | None, option: str = "--since") -> float:
-    """Parse a --since value to Unix time. Raises InvalidRequest."""
-    if not since:
-        return 0.0
-    if ago := re.fullmatch(r"(\d{1,9})([smhd])", since):
-        return time.time() - int(ago[1]) * _UNITS_S[ago[2]]
-    try:
-        time_s = datetime.fromisoformat(since)
-    except ValueError:
-        raise InvalidRequest(option, expected="30m, 2h, 7d, or a time such as 2026-12-24T18:00", got=since) from None
-    return time_s.replace(tzinfo=time_s.tzinfo or UTC).timestamp()
-
-
 def warn(message: str) -> None:
     click.echo(printable(f"warning: {message}"), err=True)
 
@@ -86,10 +70,6 @@ def look_up_all(folder: Path, anchors: str | None, since: str | None, tenant: st
     """Load the responses that ``print_list`` would list, and warn as ``look_up`` does."""
     since_s = parse_since(since)
     return _with_warnings(read_responses(folder, request_filter(since_s, tenant), log_search(anchors, since_s)))
-
-
-def request_filter(since_s: float, tenant: str | None) -> Callable[[dict[str, Any]], bool]:
-    return lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]}
 
 
 def _with_warnings(found: list[AuditedResponse]) -> list[AuditedResponse]:

@@ -11,11 +11,11 @@ from paceline_client import Client, Generation, InvalidRequestError, NotFoundErr
 
 from paceline.audit.reading import AuditedResponse
 from paceline.audit.records import hash_tokens
-from paceline.cli.errors import FAILED, handle_cli_errors
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import address_option
 from paceline.cli.provenance import render
-from paceline.cli.terminal.table import printable
+from paceline.terminal.errors import FAILED, handle_cli_errors
+from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 from paceline.types.requests import REPLAY_CONTENT, REPLAY_OF
 

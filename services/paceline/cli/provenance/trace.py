@@ -8,11 +8,12 @@ from typing import Any
 
 import click
 
-from paceline.cli.errors import Failure, handle_cli_errors
+from paceline.audit.filters import parse_since
 from paceline.cli.provenance import render
 from paceline.cli.provenance.jaeger import MALFORMED, Span, find_spans
-from paceline.cli.terminal.table import table
 from paceline.telemetry import names
+from paceline.terminal.errors import Failure, handle_cli_errors
+from paceline.terminal.table import table
 
 COLUMNS = ("index", "id", "model", "source", "verifier", "drafter", "round")
 _ARRAYS = (
@@ -41,7 +42,7 @@ _ARRAYS = (
 @handle_cli_errors
 def command(*, lookup_id: str, jaeger: str, since: str, service: str, as_json: bool) -> None:
     """Show which model produced each token of a request, from its Jaeger trace."""
-    spans = find_spans(jaeger, lookup_id, service, render.parse_since(since))
+    spans = find_spans(jaeger, lookup_id, service, parse_since(since))
     try:
         found = _requests(spans)
     except MALFORMED as error:

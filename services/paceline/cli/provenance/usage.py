@@ -12,14 +12,15 @@ from typing import Any
 
 import click
 
+from paceline.audit.filters import parse_since, request_filter
 from paceline.audit.records import Record
 from paceline.audit.usage import COUNTS, ResponseUsage, UsageCaveats, read_usage
-from paceline.cli.errors import BadInput, handle_cli_errors
 from paceline.cli.provenance import render
-from paceline.cli.terminal.spreadsheet import csv_text
-from paceline.cli.terminal.table import table
 from paceline.config.loading import load
 from paceline.config.prices import Prices
+from paceline.terminal.errors import BadInput, handle_cli_errors
+from paceline.terminal.spreadsheet import csv_text
+from paceline.terminal.table import table
 
 DIMENSIONS: Mapping[str, Callable[[Record], str]] = {
     "tenant": lambda request: request["tenant"],
@@ -69,10 +70,10 @@ def command(
         raise BadInput("choose one of --json and --csv")
     dimensions = _parse_dimensions(by)
     prices = load(Prices, prices_file, option="--prices") if prices_file else None
-    start, end = render.parse_since(since), render.parse_since(until, "--until") if until else math.inf
+    start, end = parse_since(since), parse_since(until, "--until") if until else math.inf
     if end <= start:
         raise BadInput("--until must be later than --since")
-    caveats, selected = UsageCaveats(), render.request_filter(start, tenant)
+    caveats, selected = UsageCaveats(), request_filter(start, tenant)
     responses = read_usage(
         folder,
         lambda request: selected(request) and request["time"] < end,

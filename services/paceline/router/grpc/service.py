@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from paceline_client._config import ROUNDS_KEY
+from paceline_client.transport import ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error

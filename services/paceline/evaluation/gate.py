@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from paceline.cli.evaluation.baseline import Report
-from paceline.cli.evaluation.report import CONTINUATION, MISSING, PLAIN, format_number, format_table
+from paceline.evaluation.baseline import Report
+from paceline.evaluation.report import CONTINUATION, MISSING, PLAIN, format_number, format_table
 
 SCORE = "score"
 _ROUNDING = 1e-9  # a drop of exactly the tolerance passes

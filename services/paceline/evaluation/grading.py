@@ -8,9 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from paceline.cli.errors import BadInput, require
-from paceline.cli.evaluation.report import Evaluation, digest, format_number, format_table
-from paceline.cli.terminal.table import printable
+from paceline.evaluation.report import Evaluation, digest, format_number, format_table
 from paceline.files.answers import read_answers
 from paceline.files.json_document import read_json_object
 from paceline.files.prompts import Prompt, PromptFormat, load_prompts
@@ -19,6 +17,8 @@ from paceline.scoring.custom import load_scorer
 from paceline.scoring.numbers import final_number, is_ambiguous
 from paceline.scoring.scorers import Scorer, exact, final_answer, numeric
 from paceline.speculation.figures import mean
+from paceline.terminal.errors import BadInput, require
+from paceline.terminal.table import printable
 from paceline.types.errors import InvalidRequest, quoted
 
 _COMPARING = {"exact": exact, "numeric": numeric}  # these can score only the turns that have a reference

@@ -8,7 +8,7 @@ from pathlib import Path
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from paceline.cli.evaluation.report import Evaluation
+from paceline.evaluation.report import Evaluation
 from paceline.speculation.figures import AcceptanceStats
 
 Curve = Callable[[AcceptanceStats], Sequence[float | None]]

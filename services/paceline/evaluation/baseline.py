@@ -9,11 +9,11 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from paceline.cli.errors import BadInput
-from paceline.cli.evaluation.grading import Grader
-from paceline.cli.evaluation.report import Evaluation
+from paceline.evaluation.grading import Grader
+from paceline.evaluation.report import Evaluation
 from paceline.files.json_document import read_json_object
 from paceline.files.text import display_name
+from paceline.terminal.errors import BadInput
 from paceline.types.errors import InvalidRequest
 
 _EXPECTED = "a report of `paceline eval --json`"

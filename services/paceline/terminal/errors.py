@@ -15,9 +15,9 @@ import click
 from paceline_client import InvalidRequestError, UnavailableError
 from paceline_client import PacelineError as ClientError
 
-from paceline.cli.terminal.table import printable
-from paceline.cli.tls import tls_problem
 from paceline.local.child import StartFailed
+from paceline.terminal.table import printable
+from paceline.terminal.tls import tls_problem
 from paceline.types.errors import InvalidRequest, PacelineError
 
 P = ParamSpec("P")

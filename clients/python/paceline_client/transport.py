@@ -1,9 +1,11 @@
-"""Readable versions of gRPC's own error messages. The router and the CLI also use them for their calls."""
+"""What the SDK shares with the router and the CLI: metadata keys, and readable versions of gRPC's error messages."""
 
 from __future__ import annotations
 
 import re
 from urllib.parse import unquote
+
+ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.
 _TEMPLATES: tuple[tuple[str, str], ...] = (

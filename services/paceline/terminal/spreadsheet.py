@@ -7,7 +7,7 @@ import io
 import unicodedata
 from collections.abc import Iterable, Sequence
 
-from paceline.cli.terminal.table import printable
+from paceline.terminal.table import printable
 
 _FORMULA_STARTS = ("=", "+", "-", "@")
 _SEPARATORS = ",;"  # a spreadsheet that expects the other one splits a cell there, even within quotes

@@ -11,12 +11,12 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from paceline.cli.errors import Failure
 from paceline.cli.streaming import INTERACTIVE_RETRY
-from paceline.cli.terminal.controls import escape_controls
-from paceline.cli.terminal.paint import SourceColorizer, legend
-from paceline.cli.terminal.table import printable
 from paceline.cli.welcome import DecodeTiming, timed_completion
+from paceline.terminal.controls import escape_controls
+from paceline.terminal.errors import Failure
+from paceline.terminal.paint import SourceColorizer, legend
+from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 
 TOKENS = 96

@@ -11,7 +11,7 @@ from typing import Any
 
 from paceline_client import Model
 
-from paceline.cli.prompts import ConversationResult, PromptOptions
+from paceline.evaluation.conversations import ConversationResult, PromptOptions
 from paceline.files.prompts import Prompt
 from paceline.speculation.calibration import fit_temperatures, survival_ece
 from paceline.speculation.cost import CostCurve
