@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 from google.protobuf import descriptor_pool
 from paceline.router import __main__ as router_main
-from paceline.router.rounds import rounds
+from paceline.router.rounds import loop
 from paceline.runtime import calls, command
 from paceline.runtime.http.errors import dump, error_body
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -137,7 +137,7 @@ def test_an_internal_error_in_a_round_is_found_in_the_log(monitor, monkeypatch) 
     router = Router()
     for step in ("verifier v", "submit s mode=off", "opened s"):
         router.play(step)
-    monkeypatch.setattr(rounds, "_is_valid_verdict", None)
+    monkeypatch.setattr(loop, "_is_valid_verdict", None)
     router.play("verdict s 4")
     assert_message_and_exception_found(monitor, "TypeError")
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.discovery.links import from_draft_results, from_verify_results
-from paceline.router.rounds import rounds
+from paceline.router.rounds import loop, rounds
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.rounds import round_trace
+from paceline.router.rounds.records import round_trace
 from paceline.router.rounds.session import Phase
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
@@ -35,7 +35,7 @@ def played(*commands: str) -> Router:
 
 def test_an_internal_error_fails_only_its_own_session(monkeypatch: pytest.MonkeyPatch) -> None:
     router = played("verifier v", "submit s mode=off", "submit t mode=off", "opened s", "opened t")
-    monkeypatch.setattr(rounds, "_is_valid_verdict", None)
+    monkeypatch.setattr(loop, "_is_valid_verdict", None)
     (line, _) = router.play("verdict s 4")
     assert line.startswith("s: PacelineError: internal error")
     monkeypatch.undo()

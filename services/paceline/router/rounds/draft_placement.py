@@ -1,0 +1,124 @@
+"""Chooses the draft worker and drafter of each session, within the limits that guardrails set.
+
+Sessions leave a draining draft worker immediately, and a round that was waiting for its drafts proceeds without them.
+"""
+
+from __future__ import annotations
+
+from paceline.router.rounds.draft_prefill import defers_prefill
+from paceline.router.rounds.leases import Leases
+from paceline.router.rounds.pending_draft import PendingDraft
+from paceline.router.rounds.session import Phase, Session
+from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.workers import KnownDraftWorker
+from paceline.speculation.controller import DrafterStats, SpeculationController
+from paceline.speculation.steering import DraftLimits, Scope, Steering
+from paceline.types.features import Feed
+from paceline.types.messages import EMPTY_PROPOSAL
+from paceline.types.params import SpeculationMode
+from paceline.types.workers import DrafterInfo, DraftInfo, Side
+
+
+class DraftPlacement:
+    def __init__(self, state: RoundsState, leases: Leases) -> None:
+        self._state = state
+        self._leases = leases
+        self._steering = Steering()
+        self._drafter_stats: dict[tuple[str, DrafterInfo], DrafterStats] = {}  # by target model and drafter
+
+    def up(self, address: str, info: DraftInfo, router_id: str, now: float) -> None:
+        self.down(address, now)
+        self._state.workers.draft_worker_up(address, info, router_id)
+        for session in [session for session in self._state.sessions.values() if session.draft is None]:
+            self.place(session, now)
+
+    def down(self, address: str, now: float) -> None:
+        """Handle a lost connection to a draft worker. Its sessions run without drafts until they have another."""
+        lost = self._state.workers.down(Side.DRAFT, address, now)
+        self._state.counters.drafts_lost += bool(lost)
+        for session_id in sorted(lost):
+            self.switch(self._state.sessions[session_id], now, release=False)
+
+    def draining(self, address: str, now: float) -> None:
+        """Mark a draft worker as draining. Its sessions run without drafts until they have another."""
+        worker = self._state.workers.draft_workers[address]
+        worker.draining = True
+        for session_id in sorted(worker.sessions):
+            self.switch(self._state.sessions[session_id], now, release=True)
+
+    def place(self, session: Session, now: float) -> None:
+        """Open the session on a draft worker if it uses speculation. If none is available, retry later."""
+        speculation = session.spec.speculation
+        if speculation.mode is SpeculationMode.OFF or speculation.max_draft_tokens == 0:
+            return
+        found = self._select_drafter(session, session.spec.drafter)
+        if found is None:
+            self._leases.schedule_placement(session, Side.DRAFT, now + self._state.policy.retry_max_s, self.place)
+            return
+        instead = self._limits(session, found[0].address, found[1]).fallback
+        fallback = self._select_drafter(session, instead) if instead else None
+        worker, drafter = fallback or found
+        stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
+        if session.controller is None or session.controller.stats is not stats:
+            session.controller = SpeculationController(stats)
+        session.pending_draft = PendingDraft()
+        deferred = defers_prefill(session, worker.address, self._state.cohorts, self._state.workers)
+        session.draft = self._leases.open(session, worker, drafter.name, defer_prefill=deferred)
+        session.draft.drafter = drafter
+        session.draft.is_fallback = fallback is not None
+        session.draft.limits = self._limits(session, worker.address, drafter)
+        if drafter.needs_features:
+            session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
+
+    def open_failed(self, session: Session, address: str, now: float, *, unresponsive: bool) -> None:
+        worker = self._state.workers.draft_workers.get(address)
+        if worker is not None and unresponsive:
+            worker.breaker.trip(now)
+        self._leases.schedule_placement(
+            session, Side.DRAFT, now + self._leases.backoff_s(session.draft_retries), self.place
+        )
+        session.draft_retries += 1
+
+    def timed_out(self, session: Session, now: float) -> None:
+        """Record a missed deadline. If that opens the circuit breaker, move the worker's sessions if possible."""
+        worker = self._state.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
+        if worker is None or not worker.breaker.record_timeout(session.pending_draft.started_at, now):
+            return
+        if self._state.workers.has_other_draft_worker(worker.address, session.model, session.spec.drafter):
+            for session_id in sorted(worker.sessions):
+                self.switch(self._state.sessions[session_id], now, release=True)
+
+    def check_feed(self, session: Session, now: float) -> None:
+        """Look for another drafter if the session's new verifier cannot supply the features of this one."""
+        feed = session.draft.feed if session.draft is not None else None
+        if feed is not None and feed.projector not in session.model.projectors:
+            self.switch(session, now, release=True)
+
+    def steer(self, steering: Steering, now: float) -> None:
+        """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
+        if steering == self._steering:
+            return
+        self._steering = steering
+        for session in self._state.sessions.values():
+            lease = session.draft
+            if lease is not None and lease.drafter is not None:
+                lease.limits = self._limits(session, lease.worker, lease.drafter)
+                deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
+                if lease.is_fallback or deprioritised or lease.limits.fallback:
+                    self.switch(session, now, release=True)
+
+    def switch(self, session: Session, now: float, *, release: bool) -> None:
+        """Drop the draft lease and look for another draft worker. Rounds run without drafts meanwhile."""
+        self._leases.drop(session, Side.DRAFT, release=release)
+        if session.phase is Phase.DRAFTING:
+            self._state.finish_drafting(session, EMPTY_PROPOSAL, now)
+        self.place(session, now)
+
+    def _select_drafter(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
+        deprioritised = self._steering.deprioritised(session.session_id)
+        return self._state.workers.select_drafter(self._state.model_of(session), name, deprioritised)
+
+    def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
+        scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)
+        with_lookups = self._state.workers.draft_workers[address].info.has_lookups(drafter)
+        return self._steering.limits(scope, with_lookups=with_lookups, with_prediction=bool(session.spec.prediction))

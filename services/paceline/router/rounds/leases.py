@@ -1,0 +1,121 @@
+"""Opens and releases a session on its workers.
+
+A session has up to two leases. Without a verifier it is OPENING; without a draft worker it decodes without drafts.
+Every open, on either side, takes the session's next epoch, which makes responses to earlier leases recognisable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from paceline.router.rounds.actions import Open
+from paceline.router.rounds.records import RoundRecords
+from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
+from paceline.types.errors import PacelineError
+from paceline.types.messages import SessionOpen
+from paceline.types.workers import Release, Side
+
+FIRST_RETRY_S = 0.05
+MAX_BACKOFF_DOUBLINGS = 16
+
+Place = Callable[[Session, float], None]
+
+
+class Leases:
+    def __init__(self, state: RoundsState, records: RoundRecords) -> None:
+        self._state = state
+        self._records = records
+
+    def open(
+        self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str, *, defer_prefill: bool = False
+    ) -> Lease:
+        """Queue an open call under a new epoch, and return the pending lease."""
+        session.epoch += 1
+        side, spec = worker.side, session.spec
+        opening = SessionOpen(
+            session_id=spec.session_id,
+            lease_epoch=session.epoch,
+            router_id=worker.router_id,
+            tokens=tuple(session.tokens),
+            prompt_len=len(spec.prompt),
+            sampling=spec.sampling,
+            choice=spec.choice,
+            tenant=spec.tenant,
+            request_id=spec.request_id,
+            drafter=drafter,
+            defer_prefill=defer_prefill,
+            numerics_class=worker.info.numerics_class if isinstance(worker, KnownVerifier) else "",
+            trace=spec.trace,
+            continuations=spec.speculation.continuations,
+            tokenizer_fingerprint=self._state.model_of(session).tokenizer_fingerprint if side is Side.DRAFT else "",
+            prediction=spec.prediction if side is Side.DRAFT else (),
+        )
+        worker.sessions.add(spec.session_id)
+        self._state.counters.opened(side)
+        self._state.actions.opens.append(Open(side, worker.address, opening, self._state.policy.open_timeout_s))
+        return Lease(worker.address, session.epoch, len(session.tokens), prefill_deferred=defer_prefill)
+
+    def drop(self, session: Session, side: Side, *, release: bool) -> None:
+        """Drop the session's lease on one side. With ``release``, also notify the worker."""
+        lease = session.lease(side)
+        if lease is None:
+            return
+        if side is Side.VERIFIER:
+            session.verifier = None
+            verifier = self._state.workers.verifiers.get(lease.worker)
+            if verifier is not None:
+                verifier.sessions.discard(session.session_id)
+            self._state.cohorts[lease.worker].remove(session.session_id)
+        else:
+            session.draft = None
+            worker = self._state.workers.draft_workers.get(lease.worker)
+            if worker is not None:
+                worker.sessions.discard(session.session_id)
+                worker.breaker.forget_probe(session.session_id)
+        if release:
+            appended = tuple(session.tokens[lease.num_synced_tokens :]) if side is Side.DRAFT else ()
+            self._state.actions.releases.append(
+                Release(side, lease.worker, session.session_id, lease.epoch, appended, lease.num_synced_tokens)
+            )
+
+    def release(self, side: Side, address: str, opening: SessionOpen) -> None:
+        self._state.actions.releases.append(Release(side, address, opening.session_id, opening.lease_epoch))
+
+    def release_draining(self, session: Session) -> None:
+        if session.draining_lease is not None:
+            lease, session.draining_lease = session.draining_lease, None
+            self._state.actions.releases.append(Release(Side.VERIFIER, lease.worker, session.session_id, lease.epoch))
+
+    def fail(self, session: Session, error: PacelineError) -> None:
+        self._state.counters.answers_failed += 1
+        self._state.actions.events.append((session.session_id, error))
+        self._records.round_lost(session)
+        self.end(session)
+
+    def end(self, session: Session) -> None:
+        """Remove a session and release it on both workers."""
+        del self._state.sessions[session.session_id]
+        session.enter(Phase.DONE)
+        self.release_draining(session)
+        for side in Side:
+            lease = session.lease(side)
+            if lease is not None:
+                self.drop(session, side, release=bool(lease.incarnation))  # ``opened`` releases a pending open
+
+    def schedule_placement(self, session: Session, side: Side, at: float, place: Place) -> None:
+        if side not in session.retry_scheduled:
+            session.retry_scheduled.add(side)
+            self._state.schedule(at, partial(self._retry_placement, session.session_id, side, place))
+
+    def _retry_placement(self, session_id: str, side: Side, place: Place, now: float) -> None:
+        session = self._state.sessions.get(session_id)
+        if session is not None:
+            session.retry_scheduled.discard(side)
+            if session.lease(side) is None:
+                place(session, now)
+
+    def backoff_s(self, failures: int) -> float:
+        return min(self._state.policy.retry_max_s, FIRST_RETRY_S * 2.0 ** min(failures, MAX_BACKOFF_DOUBLINGS))

@@ -1,0 +1,90 @@
+"""Counts rounds, and reports them to the observers that write spans, metrics and the audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from paceline.router.rounds.actions import RoundObserver
+from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.state import RoundsState
+from paceline.types.facts import RoundFact
+from paceline.types.messages import Timing, Trace
+from paceline.types.requests import Committed, Waits
+
+
+class RoundRecords:
+    def __init__(self, state: RoundsState, observers: Sequence[RoundObserver], *, traced: bool) -> None:
+        self._state = state
+        self._observers = observers
+        self.traced = traced and bool(observers)
+
+    def round_began(self, session: Session, verifier: Lease) -> None:
+        session.trace = round_trace(session.spec.trace, session.round_id) if self.traced else session.spec.trace
+        if self._observers:
+            session.record_pairing(verifier)
+
+    def round_committed(self, session: Session, committed: Committed, timing: Timing, now: float) -> None:
+        verify_s = now - session.sent_at
+        draft_us, verify_us = int((session.ready_at - session.began_at) * 1e6), int(verify_s * 1e6)
+        session.network_us += network_us(verify_s, timing)
+        session.total_draft_us += draft_us
+        session.total_verify_us += verify_us
+        session.total_network_us += session.network_us
+        counters, verdict = self._state.counters, committed.verdict
+        counters.rounds += 1
+        counters.committed_tokens += len(verdict.tokens)
+        counters.drafted_tokens += committed.drafted
+        counters.verified_tokens += verdict.verify_len
+        counters.accepted_tokens += verdict.accepted
+        counters.missed_drafts += session.missed_draft
+        if session.ahead is not None:
+            counters.count_ahead(session.ahead, session.hidden_draft_us)
+        counters.draft_wait_us += draft_us
+        counters.verify_wait_us += verify_us
+        counters.network_us += session.network_us
+        since_s, session.last_commit_at = now - session.last_commit_at, now
+        if not self._observers:
+            return
+        fact = RoundFact(
+            session_id=session.session_id,
+            trace=session.trace,
+            round_id=session.round_id,
+            lasted_s=now - session.began_at,
+            committed=committed,
+            missed_draft=session.missed_draft,
+            waits=Waits(draft_us, verify_us, 0, session.network_us),
+            draft_worker=session.draft.worker if session.draft is not None else "",
+            verifier=session.verifier.worker if session.verifier is not None else "",
+            chosen_for=session.verifier.expected_cached_tokens if session.verifier is not None else 0,
+            since_s=since_s,
+            pairing=session.pairing,
+            ahead=session.ahead,
+            hidden_draft_us=session.hidden_draft_us,
+        )
+        self._notify_observers(fact)
+
+    def round_lost(self, session: Session) -> None:
+        """Report a round that will never get a verdict, so that the workers' spans still have a parent."""
+        if self._observers and session.phase in {Phase.DRAFTING, Phase.READY, Phase.VERIFYING}:
+            self._notify_observers(RoundFact(session.session_id, session.trace, session.round_id, None))
+
+    def _notify_observers(self, fact: RoundFact) -> None:
+        for observer in self._observers:
+            observer(fact)
+
+
+def round_trace(trace: Trace, round_id: int) -> Trace:
+    """Return the trace context of a round's span, a child of the request's span.
+
+    The id is derived from the parent and the round, so the span can be created after the round ends, and not at all
+    for unsampled requests.
+    """
+    version, trace_id, parent, flags = trace.traceparent.split("-") if trace.traceparent else ("", "", "", "0")
+    if not int(flags, 16) & 1:
+        return trace
+    span = (int(parent, 16) + round_id * 0x9E3779B97F4A7C15) & (2**64 - 1) or 1
+    return Trace(f"{version}-{trace_id}-{span:016x}-{flags}", trace.tracestate)
+
+
+def network_us(round_trip_s: float, timing: Timing) -> int:
+    return max(0, int(round_trip_s * 1e6) - timing.residence_us)

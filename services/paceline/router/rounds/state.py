@@ -1,0 +1,59 @@
+"""What the parts of the rounds state machine share: sessions, workers, timers and pending actions."""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable
+
+from paceline.router.rounds.actions import Actions
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.counters import RoundCounters
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.session import Phase, Session
+from paceline.router.rounds.workers import Workers
+from paceline.types.messages import Proposal
+from paceline.types.workers import VerifierInfo
+
+log = logging.getLogger(__name__)
+
+
+class RoundsState:
+    def __init__(self, policy: RoundPolicy, workers: Workers) -> None:
+        self.policy = policy
+        self.workers = workers
+        self.sessions: dict[str, Session] = {}
+        self.cohorts: dict[str, Cohorts] = {}  # by verifier
+        self.counters = RoundCounters()
+        self.actions = Actions()
+        # A heap. Timers are never cancelled: a stale one does nothing when it fires.
+        self._timers: list[tuple[float, int, Callable[[float], None]]] = []
+        self._timer_sequence = 0  # breaks ties, so that timers with equal times fire in creation order
+
+    def schedule(self, at: float, callback: Callable[[float], None]) -> None:
+        self._timer_sequence += 1
+        heapq.heappush(self._timers, (at, self._timer_sequence, callback))
+
+    def next_timer(self) -> float | None:
+        return self._timers[0][0] if self._timers else None
+
+    def run_timers(self, now: float) -> None:
+        while self._timers and self._timers[0][0] <= now:
+            _, _, callback = heapq.heappop(self._timers)
+            try:
+                callback(now)
+            except Exception:
+                log.exception("internal error in a timer callback")
+
+    def finish_drafting(self, session: Session, proposal: Proposal, now: float) -> None:
+        """Queue the round for verification, once its drafts have arrived or been given up."""
+        assert session.verifier is not None, "a session drafts only while a verifier holds it"
+        session.proposal = proposal
+        session.ready_at = now
+        session.enter(Phase.READY)
+        self.cohorts[session.verifier.worker].mark_ready(session.session_id, now)
+
+    def model_of(self, session: Session) -> VerifierInfo:
+        """Return the info of the session's current or opening verifier, falling back to ``session.model``."""
+        verifier = self.workers.verifiers.get(session.verifier.worker) if session.verifier else None
+        return session.model if verifier is None else verifier.info

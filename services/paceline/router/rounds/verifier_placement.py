@@ -1,0 +1,262 @@
+"""Chooses the verifier of each session, and moves sessions when a verifier fails or drains.
+
+    verifier   condition                        new sessions     existing sessions
+    up                                          yes              stay
+    cordoned   registry lists it as draining    as last resort   stay
+    suspect    heartbeat timeout                as last resort   move once another of their class has capacity
+    draining   it reports that it is draining   no               move between rounds, once opened elsewhere in class
+    down       connection lost                  no               reopen elsewhere, or wait for a verifier
+
+A session considers only the verifiers whose capabilities cover its options, as if the others did not exist.
+If all other verifiers refuse a session, it keeps running on the draining one.
+
+Verdicts have only the request's deadline, because a long step does not imply an unhealthy verifier. Instead, heartbeats
+list the sessions with a round on the verifier, so a round lost in transit is detected and its session reopened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from paceline.router.rounds.affinity import Affinity
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.leases import Leases, Place
+from paceline.router.rounds.records import RoundRecords
+from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.workers import KnownVerifier
+from paceline.speculation.cost import CostCurve
+from paceline.types.errors import (
+    InvalidRequest,
+    Overloaded,
+    PacelineError,
+    StaleLease,
+    Unavailable,
+    isolated_failure_error,
+)
+from paceline.types.requests import Started
+from paceline.types.workers import Side, VerifierInfo
+
+MAX_REOPENS = 8  # a session fails after this many reopens without a committed token
+MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this many verifiers
+
+
+class VerifierPlacement:
+    def __init__(self, state: RoundsState, records: RoundRecords, leases: Leases, resume: Place) -> None:
+        self._state = state
+        self._records = records
+        self._leases = leases
+        self._resume = resume  # begins the next round of a session
+        self._affinity = Affinity()
+
+    def up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
+        """Register a new connection to a verifier. ``router_id`` identifies the connection."""
+        self.down(address, now)
+        self._state.workers.verifier_up(address, info, router_id, now)
+        self._state.cohorts[address] = Cohorts(
+            draft_deadline_s=self._state.policy.draft_deadline_s,
+            fixed_count=self._state.policy.cohorts,
+            curve=CostCurve(info.cost_curve),
+        )
+        self._check_health(address, router_id, now)
+        for session in [session for session in self._state.sessions.values() if session.verifier is None]:
+            session.refused_by.discard(address)
+            self.place(session, now)
+        for other in self._state.workers.verifiers.values():
+            self._evacuate(other, now)
+
+    def down(self, address: str, now: float) -> None:
+        lost = self._state.workers.down(Side.VERIFIER, address, now)
+        self._state.counters.verifiers_lost += bool(lost)
+        for session_id in sorted(lost):
+            self._fail_over(self._state.sessions[session_id], now, "disconnected")
+
+    def draining(self, address: str, now: float) -> None:
+        """Mark a verifier as draining. Its sessions keep running there until another verifier has opened them."""
+        verifier = self._state.workers.verifiers[address]
+        verifier.draining = True
+        self._evacuate(verifier, now)
+
+    def heartbeat(self, address: str, session_ids: Collection[str], now: float, *, kv_held: int = 0) -> None:
+        """Handle a heartbeat, which lists the sessions with a round on the verifier and the KV cache tokens in use.
+
+        A round counts as lost only when two heartbeats omit it, because the first may predate the round's arrival.
+        """
+        verifier = self._state.workers.verifiers.get(address)
+        if verifier is None:
+            return
+        previous_heartbeat_at = verifier.last_heartbeat_at
+        verifier.last_seen_at = verifier.last_heartbeat_at = now
+        verifier.kv_held = kv_held
+        for session_id in sorted(verifier.sessions.difference(session_ids)):
+            session = self._state.sessions[session_id]
+            if session.phase is Phase.VERIFYING and session.sent_at < previous_heartbeat_at:
+                self.reopen(session, now)
+
+    def _check_health(self, address: str, router_id: str, now: float) -> None:
+        """Check a verifier, and schedule the next check for the earliest time it could become suspect."""
+        verifier = self._state.workers.verifiers.get(address)
+        if verifier is None or not verifier.up or verifier.router_id != router_id:
+            return
+        self._evacuate(verifier, now)
+        since = now if self._is_suspect(verifier, now) else verifier.last_seen_at
+        self._state.schedule(
+            since + self._state.policy.heartbeat_timeout_s, partial(self._check_health, address, router_id)
+        )
+
+    def _is_suspect(self, verifier: KnownVerifier, now: float) -> bool:
+        return now >= verifier.last_seen_at + self._state.policy.heartbeat_timeout_s
+
+    def _evacuate(self, verifier: KnownVerifier, now: float) -> None:
+        """Move all sessions off a suspect verifier, or paused sessions off a draining one, where capacity allows."""
+        for session in [self._state.sessions[session_id] for session_id in sorted(verifier.sessions)]:
+            if self._is_suspect(verifier, now):
+                target = self._select(session, now)
+                if target is not None and not self._is_suspect(target, now):
+                    self._fail_over(session, now, "stopped sending heartbeats", release=True)
+            elif verifier.draining and session.phase is Phase.PAUSED:
+                self._resume(session, now)
+
+    def _select(self, session: Session, now: float) -> KnownVerifier | None:
+        return self._state.workers.select_verifier(
+            session.model.model_id,
+            session.numerics_class,
+            session.max_seq_len,
+            options=session.required_options,
+            exclude=session.refused_by | session.failed_on,
+            suspect_since=now - self._state.policy.heartbeat_timeout_s,
+            cached_tokens=self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens),
+        )
+
+    def place(self, session: Session, now: float) -> None:
+        """Open the session on the best verifier. If there is none, retry later or fail the session."""
+        lease, session.draining_lease = session.draining_lease, None
+        if (
+            lease is not None
+            and (previous := self._state.workers.verifiers.get(lease.worker)) is not None
+            and previous.up
+        ):
+            self._abort_migration(session, lease, now)
+            return
+        error = self._fatal_error(session)
+        if error is not None:
+            self._leases.fail(session, error)
+            return
+        verifier = self._select(session, now)
+        if verifier is None:
+            self._on_no_verifier(session, now)
+            return
+        cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)
+        if self._state.policy.affinity:
+            self._affinity.record(session.prefix_hashes, verifier.address)
+        session.verifier = self._leases.open(session, verifier, "")
+        session.verifier.expected_cached_tokens = cached_tokens.get(verifier.address, 0)
+
+    def opened(self, session: Session, info: VerifierInfo) -> None:
+        """Record that a verifier opened the session. Emits ``Started`` at first and on a numerics class change."""
+        changed = bool(session.numerics_class) and session.numerics_class != info.numerics_class
+        already_reported = session.started and not changed
+        self._state.counters.class_changes += session.started and changed
+        session.model = info
+        session.numerics_class = info.numerics_class
+        session.started = True
+        session.unplaced_since = session.placement_error = None
+        session.verifier_retries = session.rounds_on_verifier = 0
+        if already_reported:
+            return
+        spec = session.spec
+        started = Started(
+            request_id=spec.request_id,
+            session_id=spec.session_id,
+            model=info.model_id,
+            fingerprint=info.fingerprint,
+            numerics_class=info.numerics_class,
+            prompt_tokens=spec.prompt,
+            seed=spec.sampling.seed,
+            lease_epoch=session.epoch,
+            class_changed=changed,
+            sampling=spec.sampling,
+        )
+        self._state.actions.events.append((spec.session_id, started))
+
+    def open_failed(self, session: Session, address: str, error: PacelineError, now: float) -> None:
+        session.placement_error = error
+        stale = isinstance(error, StaleLease) and session.started
+        # A request that ran on the draining verifier is valid, even if this one rejects it.
+        invalid = isinstance(error, InvalidRequest) and session.draining_lease is None
+        if stale or invalid:
+            self._leases.fail(session, error)
+            return
+        if isinstance(error, StaleLease):  # a resumed session just needs to retry with a higher epoch
+            session.num_reopens += 1
+        else:
+            session.refused_by.add(address)
+        self.place(session, now)
+
+    def _fatal_error(self, session: Session) -> PacelineError | None:
+        """Return the error that ends a session which must not be reopened even given capacity, or None."""
+        failed = session.failed_on
+        has_other = self._state.workers.has_other_verifier(
+            session.model.model_id, session.numerics_class, session.max_seq_len, session.required_options, failed
+        )
+        if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not has_other):
+            return isolated_failure_error(session.output_len, len(failed))
+        if session.num_reopens >= MAX_REOPENS:
+            return session.placement_error or Unavailable(f"the session made no progress in {MAX_REOPENS} attempts")
+        return None
+
+    def _on_no_verifier(self, session: Session, now: float) -> None:
+        """Retry or fail. A running request waits until its deadline, or for ``grace_s`` if no verifier is up."""
+        model_id, options = session.model.model_id, session.required_options
+        model_is_up = self._state.workers.serves(model_id, options)
+        running = session.started or session.spec.lease_epoch > 0
+        if session.unplaced_since is None:
+            session.unplaced_since = now
+        fail_fast = not running and (session.placement_error is None or isinstance(session.placement_error, Overloaded))
+        if fail_fast or (not (running and model_is_up) and now - session.unplaced_since >= self._state.policy.grace_s):
+            condition = "has free capacity" if model_is_up else "is up"
+            capable = f" that supports {' and '.join(options)}" if options else ""
+            message = f"no verifier of model {model_id!r}{capable} {condition}"
+            self._leases.fail(session, session.placement_error or Unavailable(message))
+            return
+        session.refused_by.clear()
+        remaining_s = float("inf") if model_is_up else session.unplaced_since + self._state.policy.grace_s - now
+        delay_s = min(self._leases.backoff_s(session.verifier_retries), remaining_s)
+        self._leases.schedule_placement(session, Side.VERIFIER, now + delay_s, self.place)
+        session.verifier_retries += 1
+
+    def _fail_over(self, session: Session, now: float, reason: str, *, release: bool = False) -> None:
+        """Move a session to another verifier. ``reason`` completes the error message "the verifier ..."."""
+        session.placement_error = Unavailable(f"the verifier {reason}")
+        self._records.round_lost(session)
+        self._leases.drop(session, Side.VERIFIER, release=release)
+        session.enter(Phase.OPENING)
+        self.place(session, now)
+
+    def try_migrate(self, session: Session, lease: Lease, now: float) -> bool:
+        """Between rounds, start migrating a session off a draining verifier. Returns False if it stays for now."""
+        if not self._state.workers.verifiers[lease.worker].draining or now < session.next_migration_at:
+            return False
+        target = self._select(session, now)
+        if target is None or target.info.numerics_class != session.numerics_class or self._is_suspect(target, now):
+            if session.refused_by:  # all candidates refused: back off instead of retrying after every round
+                session.next_migration_at = now + self._state.policy.retry_max_s
+            return False
+        self._leases.drop(session, Side.VERIFIER, release=False)
+        session.enter(Phase.OPENING)
+        session.draining_lease = lease
+        session.verifier = self._leases.open(session, target, "")
+        return True
+
+    def _abort_migration(self, session: Session, lease: Lease, now: float) -> None:
+        """Continue on the draining verifier after a failed migration."""
+        self._state.workers.verifiers[lease.worker].sessions.add(session.session_id)
+        session.verifier = lease
+        self._resume(session, now)
+
+    def reopen(self, session: Session, now: float) -> None:
+        """Reopen a session, on any verifier, after its verifier lost it or got out of sync."""
+        session.num_reopens += 1
+        self._state.counters.verifier_resyncs += 1
+        self._fail_over(session, now, "failed to continue the session")
