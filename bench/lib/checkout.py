@@ -30,7 +30,7 @@ def add_against_option(options: argparse.ArgumentParser) -> None:
 
 def _checkout_folder(text: str) -> Path:
     # With a wrong folder, Python would import the installed package, and this checkout would be compared with itself.
-    if not Path(text, "services/paceline/rounds").is_dir():
+    if not Path(text, "services/paceline/verifier").is_dir():
         raise argparse.ArgumentTypeError(f"expected a Paceline checkout of commit 82cfeeb or later, got {text}")
     return Path(text).resolve()
 

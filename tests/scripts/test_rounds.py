@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from paceline.types.messages import (
     DraftTask,
     Finish,
     FinishReason,
+    PrefixDigest,
     Proposal,
     Resync,
     ResyncReason,
@@ -55,6 +57,7 @@ class Router:
 
         verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
                  [step=SECONDS]                 its step time; with ``drafter NAME ahead``, rounds ask to draft ahead
+                 [credit=N]                     the most rounds that it runs for one task
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
                   [relaxed=0.5]
@@ -63,6 +66,7 @@ class Router:
         drafts ID TOKENS… | none | resync       the response to the last draft request
         candidates ID OUTCOME:TOKENS…           candidates for the last draft request, as in 4,9:7,8
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
+                 [on] [lost]                    the verifier decodes on; the verdict does not arrive
         heartbeat NAME IDs…                     the sessions with a round on that verifier
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
         wait SECONDS                            advance the clock
@@ -131,6 +135,7 @@ class Router:
             capabilities=VLLM_CAPABILITIES if options.get("engine") == VLLM else Capabilities(),
             cost_curve=((1, float(options["step"])),) if "step" in options else (),
             resources=ComputeResources(name),
+            max_credit=int(options.get("credit", 1)),
         )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
@@ -213,8 +218,16 @@ class Router:
         elif response[0] == "resync":
             self.last = address, VerifyResult(task.fence, Resync(ResyncReason[response[1].upper()]))
         else:
-            self.last = address, VerifyResult(task.fence, _verdict(task, response))
-        self.rounds.on_verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
+            self.last = (
+                address,
+                VerifyResult(task.fence, verdict := _verdict(task, response), continues="on" in response),
+            )
+            if "on" in response:
+                text = [*self.rounds.sessions[session_id].tokens, *verdict.tokens]
+                fence = replace(task.fence, round_id=task.fence.round_id + 1, base_len=len(text))
+                self.tasks[session_id] = address, VerifyTask(replace(fence, prefix_digest=PrefixDigest(text).value))
+        if "lost" not in response:
+            self.rounds.on_verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
 
     # Time.
 
@@ -257,7 +270,8 @@ def _verdict(task: VerifyTask, words: tuple[str, ...]) -> Verdict:
 
 def _task(task: VerifyTask) -> str:
     drafts = ",".join(map(str, task.proposal.tokens)) or "no drafts"
-    return f"{task.fence.session_id} round {task.fence.round_id} at {task.fence.base_len} with {drafts}"
+    credit = f" and credit {task.credit}" * (task.credit > 1 or task.is_update) + " (update)" * task.is_update
+    return f"{task.fence.session_id} round {task.fence.round_id} at {task.fence.base_len} with {drafts}{credit}"
 
 
 def _event(event: Event | PacelineError) -> str:

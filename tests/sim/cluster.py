@@ -16,7 +16,7 @@ from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import Member, Side
-from paceline.verifier.service import Heartbeats
+from paceline.verifier.streams import Heartbeats
 
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
 from tests.sim.network import Connection

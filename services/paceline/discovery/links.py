@@ -322,7 +322,8 @@ MAX_CODECS = 64
 OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
-OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
+StepResults = tuple[Sequence[VerifyResult], StepReport]
+OnVerdicts = Callable[[str, Sequence[StepResults], float], None]
 OnHeartbeat = Callable[[str, Collection[str], int], None]
 OnCache = Callable[[str, tuple[CacheTier, ...]], None]
 
@@ -454,9 +455,9 @@ class VerifierAdapter:
         if message.cache:
             self._on_cache(address, wire.from_cache(message))
             return 0
-        results, step = from_verify_results(message, self._warn)
-        self._on_verdicts(address, results, step, start)
-        return len(results)
+        steps = [from_verify_results(part, self._warn) for part in (message, *message.later_steps)]
+        self._on_verdicts(address, steps, start)
+        return sum(len(results) for results, _ in steps)
 
 
 def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:
@@ -470,7 +471,13 @@ def from_verify_results(
 ) -> tuple[list[VerifyResult], StepReport]:
     """Decode verify results. A malformed one reopens its session, or is dropped if its fence is invalid too."""
     fallback = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
-    return list(_decode_results(message.results, wire.from_verify_result, fallback, warn)), wire.from_step(message.step)
+    results = list(_decode_results(message.results, wire.from_verify_result, fallback, warn))
+    if message.HasField("plain"):
+        try:
+            results += wire.from_plain_results(message.plain)
+        except ValueError as error:  # the next results reveal the gap
+            warn("a worker sent malformed PlainResults: %r", error)
+    return results, wire.from_step(message.step)
 
 
 def _decode_results(

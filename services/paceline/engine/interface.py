@@ -28,7 +28,7 @@ RUNNERS_UP = 3  # per draft token, as candidates for leaves
 MAX_RUNNERS_UP = 11  # that a DraftStepper can return
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Slice:
     """One session's rows in a step.
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.discovery.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
+from paceline.discovery.links import Codecs, DraftAdapter, Info, Link, StepResults, Task, VerifierAdapter, WorkerAdapter
 from paceline.discovery.sources import members
 from paceline.router.rounds.actions import Actions, Open
 from paceline.router.rounds.counters import WorkerState
@@ -22,7 +22,7 @@ from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.runtime.trust import Trust
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.types.messages import DraftResult, StepReport
 from paceline.types.requests import Event
 from paceline.types.workers import CacheTier, Release, Side, UnusedDrafter, VerifierInfo
 
@@ -202,10 +202,11 @@ class Driver:
         self.flush()
         self._rounds.record_router_time([result.fence.session_id for result in results], start)
 
-    def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
-        self._rounds.on_verdicts(address, results, step, self._clock())
+    def _on_verdicts(self, address: str, steps: Sequence[StepResults], start: float) -> None:
+        for results, step in steps:
+            self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
-        self._rounds.record_router_time([result.fence.session_id for result in results], start)
+        self._rounds.record_router_time([result.fence.session_id for result in steps[0][0]], start)
 
     def _on_heartbeat(self, address: str, session_ids: Collection[str], kv_held: int) -> None:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)

@@ -65,6 +65,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         retry_max_s=config.reconnect_max_s,
         default_draft_tokens=config.default_draft_tokens,
         max_lookup_tokens=config.max_lookup_tokens,
+        credit=config.credit,
         cohorts=config.cohorts,
         affinity=config.affinity,
         draft_ahead=config.draft_ahead,

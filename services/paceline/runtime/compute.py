@@ -54,7 +54,11 @@ class ComputeThread:
         The future fails with TimeoutError after ``limit_s``. Neither a timeout nor cancellation interrupts the work.
         The event loop is notified with one callback; ``run_in_executor`` plus ``wait`` takes three iterations per step.
         """
-        loop = asyncio.get_running_loop()
+        future = self.submit(work, asyncio.get_running_loop())
+        return future if limit_s is None else with_time_limit(future, limit_s)
+
+    def submit(self, work: Callable[[], T], loop: asyncio.AbstractEventLoop) -> asyncio.Future[T]:
+        """Like ``start``, from any thread."""
         future: asyncio.Future[T] = loop.create_future()
 
         def job() -> None:
@@ -70,14 +74,17 @@ class ComputeThread:
             self._executor.submit(job)
         except RuntimeError as error:  # closed
             raise Unavailable("this process is about to end") from error
-        if limit_s is not None:
-            timer = loop.call_later(limit_s, _settle, future, partial(_time_out, future, limit_s))
-            future.add_done_callback(lambda _: timer.cancel())
         return future
 
     def close(self) -> None:
         """Cancel queued jobs without waiting for the running one."""
         self._executor.shutdown(wait=False, cancel_futures=True)
+
+
+def with_time_limit(future: asyncio.Future[T], limit_s: float) -> asyncio.Future[T]:
+    timer = future.get_loop().call_later(limit_s, _settle, future, partial(_time_out, future, limit_s))
+    future.add_done_callback(lambda _: timer.cancel())
+    return future
 
 
 def _settle(future: asyncio.Future[Any], settle: Callable[[], None]) -> None:

@@ -29,7 +29,7 @@ from paceline.v1 import common_pb2 as common
 # Bidirectional calls, such as a router's round stream.
 
 
-MAX_UNSENT = 1024  # messages; a router has at most one round in flight per session, so a full queue means it is stuck
+MAX_UNSENT = 1024  # messages; more than any credit, so a full queue means that the router is stuck
 
 
 class ResponseStream(Protocol):

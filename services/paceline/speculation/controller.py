@@ -8,6 +8,9 @@ The larger its batch, the more a request counts the mean gain of all requests in
 Short requests cannot each afford a prior for a drafter that loses on average. They then probe it from a common budget
 of ``PROBE_SHARE`` of their time. Rounds in which a draft model deferred its prefill are accounted separately.
 
+Where the drafter can work while the verifier decodes on, none of this is risked. A request that does not wait still
+requests drafts, and they show what waiting would have gained. It waits only if that beats using them late.
+
 Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
 confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
 """
@@ -32,11 +35,13 @@ MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
 LOSING_PRIOR = 0.2  # for a drafter whose mean gain is negative
 MAX_PROBE_DEBT = 1.0  # plain steps by which that prior may overdraw the probe budget
 PROBE_SHARE = 1 / 128  # of the time
-PREFILL_CREDIT_SHARE = 0.5  # of the cost of a prefill; credited so that one unlucky round does not waste it
+PREFILL_ALLOWANCE = 0.5  # of the cost of a prefill; allowed so that one unlucky round does not waste it
 STALL_LOSS = 1.0  # a round that loses more tokens is a stall
 STALL_PRIOR_SHARE = 0.8  # the most that an isolated stall is charged, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
+MIN_LATE_GAIN = 0.25  # tokens per late draft that justify requesting the next one at once
+MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 64  # rounds between other late drafts; within these, one per step
 PRICED_POSITIONS = 8  # priced one by one
 LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
 INITIAL_ACCEPTANCE = 0.6
@@ -60,6 +65,10 @@ class StepCosts:
     def per_request_s(self, draft_tokens: float) -> float:
         """One request's share of a step in which each verifies this many draft tokens."""
         return self._step_s(self.batch_size * (1 + draft_tokens)) / self.batch_size
+
+    @cached_property
+    def plain_step_s(self) -> float:
+        return self._step_s(self.batch_size)
 
     @cached_property
     def plain(self) -> Prices:
@@ -106,9 +115,9 @@ class SharedGain:
     def add(self, gain: float, batch_size: float) -> None:
         self._num_rounds = min(GAIN_WINDOW_ROUNDS, self._num_rounds + 1)
         self.mean += (gain - self.mean) / self._num_rounds
-        self.credit_probes(gain / batch_size)
+        self.fund_probes(gain / batch_size)
 
-    def credit_probes(self, steps: float) -> None:
+    def fund_probes(self, steps: float) -> None:
         self.probe_budget = max(-2 * MAX_PROBE_DEBT, min(MIN_PRIOR, self.probe_budget + steps)) if self.losing else 0.0
 
 
@@ -119,6 +128,7 @@ class DrafterStats:
         self.wait_s = Ema(0.1, 0.0)
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
+        self.accepted_late = Ema(0.1, 0.0)
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
@@ -144,6 +154,7 @@ class SpeculationController:
 
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
+        self.uses_late_drafts = False  # set by the caller, which knows the workers
         self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
         self._shared = stats.gain  # of rounds like its last one
         self._gain = 0.0
@@ -158,14 +169,16 @@ class SpeculationController:
 
     @property
     def speculates(self) -> bool:
-        """Whether the next round requests drafts."""
-        return not self._skips_round and self._has_credit
+        """Whether the next round waits for drafts."""
+        return not self._skips_round and self._expects_gain
 
     @property
-    def _has_credit(self) -> bool:
+    def _expects_gain(self) -> bool:
+        if self.uses_late_drafts and self._shared.losing:
+            return self._gain > 0
         if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
             return True
-        # The requests of a batch test the same thing together, so each needs less credit for it.
+        # The requests of a batch test the same thing together, so each needs a smaller prior for it.
         return self._gain + self._prior / math.sqrt(max(1.0, self._batch_size)) > 0
 
     @property
@@ -186,46 +199,44 @@ class SpeculationController:
     def update_load(self, batch_size: float) -> None:
         """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
         self._load = batch_size
-        if batch_size <= self._batch_size / 2:
+        if batch_size <= self._batch_size / 2 and not self.uses_late_drafts:
             self._batch_size = batch_size
             self.retry(PROBE_SHARE)  # enough for one round
 
-    def retry(self, credit: float = LOSING_PRIOR) -> None:
-        """Forget past losses, because conditions have changed. ``credit`` is in tokens, and adds to the prior."""
-        self._gain = max(self._gain, credit)
+    def retry(self, allowance: float = LOSING_PRIOR) -> None:
+        """Forget past losses, because conditions have changed. ``allowance`` is in tokens, and adds to the prior."""
+        self._gain = max(self._gain, allowance)
         self._skips_round = False
 
     def next_round(self, max_tokens: int, prices: Prices) -> int:
         """Return how many draft tokens to request, from 0 to ``max_tokens``. Call it once per round."""
         speculates = self.speculates
         self._gain *= 1 - DECAY
-        self._shared.credit_probes(PROBE_SHARE / self._load)
-        self._skips_round = not (speculates or self._has_credit)
-        if not speculates or max_tokens <= 0:
-            return 0
-        if self.stats.reports_confidences:
+        self._shared.fund_probes(PROBE_SHARE / self._load)
+        self._skips_round = not (speculates or self._expects_gain)
+        return self.draft_length(max_tokens, prices) if speculates else 0
+
+    def draft_length(self, max_tokens: int, prices: Prices) -> int:
+        if self.stats.reports_confidences or not max_tokens:
             return max_tokens
         return max(1, prices.best_prefix(map(self._acceptance.probability, _buckets(max_tokens)))[0])
 
-    def with_confidences(self, proposal: Proposal, text: Sequence[int]) -> Proposal:
-        """Return a proposal that continues ``text`` with calibrated confidences, estimating any that it lacks."""
+    def with_confidences(self, proposal: Proposal, text: Sequence[int], position: int | None = None) -> Proposal:
+        """Return a proposal that continues ``text[:position]`` with confidences, estimating any that it lacks."""
         if not proposal.tokens:
             return proposal
         self.stats.reports_confidences = bool(proposal.confidence)
         if proposal.confidence:
             return proposal
-        self._acceptance.begin_round(text, len(text))
+        self._acceptance.begin_round(text, position or len(text))
         confidence = tuple(map(self._acceptance.add, proposal.tokens, _buckets(len(proposal.tokens))))
         return replace(proposal, confidence=confidence)
 
     def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
         if drafted.prefill_s:
-            self.retry(min(MAX_PRIOR, PREFILL_CREDIT_SHARE * costs.plain.cost(drafted.prefill_s / costs.batch_size)))
+            self.retry(min(MAX_PRIOR, PREFILL_ALLOWANCE * costs.plain.cost(drafted.prefill_s / costs.batch_size)))
         is_probe = self._shared.probe_budget > 0
-        wait_s = drafted.wait_s / (drafted.drafting_share * costs.batch_size)
-        extra_s = wait_s + costs.per_request_s(drafted.verified) - costs.plain.token_s
-        gain = drafted.accepted - costs.plain.cost(extra_s)
-        self._load = self._batch_size = costs.batch_size
+        gain = self._net_gain(drafted, costs)
         self._shared = self.stats.deferred_gain if drafted.prefill is PrefillState.DEFERRED else self.stats.gain
         self._rounds_since_stall += 1
         if gain < -STALL_LOSS:
@@ -235,6 +246,34 @@ class SpeculationController:
             else:
                 gain, self._excused = gain - self._excused, 0.0
             self._rounds_since_stall = 0
+        self._add(drafted, gain, costs)
+        if is_probe and drafted.prefill is PrefillState.RUNNING and self._shared.probe_budget > -MAX_PROBE_DEBT:
+            self.retry(PROBE_SHARE)  # by the next probe, the model would have fallen behind again
+
+    def observe_late(self, drafted: DraftedRound, costs: StepCosts) -> int:
+        """Learn from drafts that no round waited for, as if one had. Return the rounds until the next request."""
+        self._shared = self.stats.gain
+        self._add(drafted, max(-MAX_PRIOR, self._net_gain(drafted, costs)), costs)
+        # Nothing was really lost, so a long run of poor drafts must not outweigh good ones that follow.
+        prior = 0.0 if self._shared.losing else self._initial_prior
+        self._gain = max(self._gain, -(prior + STALL_LOSS) / costs.batch_size)
+        accepted_late = max(0, drafted.accepted - _steps_late(drafted, costs))
+        self.stats.accepted_late.add(accepted_late)
+        return 0 if accepted_late or self.stats.accepted_late.get(0.0) >= MIN_LATE_GAIN else probe_interval(costs)
+
+    def _net_gain(self, drafted: DraftedRound, costs: StepCosts) -> float:
+        """Return the tokens that a round gains by waiting, compared with decoding on."""
+        wait_cost = costs.plain.cost(drafted.wait_s / (drafted.drafting_share * costs.batch_size))
+        rows_cost = costs.plain.cost(costs.per_request_s(drafted.verified) - costs.plain.token_s)
+        gain = drafted.accepted - rows_cost - wait_cost
+        if not self.uses_late_drafts:
+            return gain
+        steps_late = _steps_late(drafted, costs)
+        late_gain_per_step = max(0.0, drafted.accepted - rows_cost - steps_late) / (1 + steps_late)
+        return gain - late_gain_per_step * (1 + costs.plain.cost(drafted.wait_s / costs.batch_size))
+
+    def _add(self, drafted: DraftedRound, gain: float, costs: StepCosts) -> None:
+        self._load = self._batch_size = costs.batch_size
         self.stats.observe(drafted)
         self._shared.add(gain, costs.batch_size)
         self._accepted.add(drafted.accepted)
@@ -244,8 +283,15 @@ class SpeculationController:
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)
         self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self._shared.mean)
-        if is_probe and drafted.prefill is PrefillState.RUNNING and self._shared.probe_budget > -MAX_PROBE_DEBT:
-            self.retry(PROBE_SHARE)  # by the next probe, the model would have fallen behind again
+
+
+def probe_interval(costs: StepCosts) -> int:
+    return min(MAX_PROBE_INTERVAL, max(MIN_PROBE_INTERVAL, round(costs.batch_size)))
+
+
+def _steps_late(drafted: DraftedRound, costs: StepCosts) -> int:
+    """Return the steps that a verifier begins before the drafts reach it, if it does not wait."""
+    return 1 + int(drafted.wait_s / costs.plain_step_s) if costs.plain_step_s else 1
 
 
 def _buckets(num_tokens: int) -> list[int]:

@@ -255,7 +255,7 @@ class OutputProcessor:
         committed: The number of tokens already committed; see ``resume``.
     """
 
-    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "_stop_tokens", "committed", "finish")
+    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "committed", "finish", "stop_tokens")
 
     def __init__(
         self,
@@ -267,7 +267,7 @@ class OutputProcessor:
         committed: int = 0,
     ) -> None:
         assert max_tokens >= 1, max_tokens
-        self._stop_tokens = params.ends(eos)
+        self.stop_tokens = params.ends(eos)
         self._max_tokens = max_tokens
         self._detokenizer = detokenizer
         self._matcher = StopMatcher(params.stop)
@@ -280,7 +280,7 @@ class OutputProcessor:
 
     def extend(self, tokens: Sequence[int]) -> tuple[str, int]:
         """Push tokens until the output ends. Return their text and how many were committed."""
-        if len(tokens) < self.remaining and self._matcher.is_empty and self._stop_tokens.isdisjoint(tokens):
+        if len(tokens) < self.remaining and self._matcher.is_empty and self.stop_tokens.isdisjoint(tokens):
             self.committed += len(tokens)  # the usual round, in which nothing can end the output
             return "".join(map(self._detokenizer.feed, tokens)), len(tokens)
         texts = [self.push(token) for token in tokens if self.finish is None]
@@ -291,7 +291,7 @@ class OutputProcessor:
         assert self.finish is None, f"token {token} after the end: {self.finish}"
         self.committed += 1
         text = ""
-        if token in self._stop_tokens:
+        if token in self.stop_tokens:
             self.finish = Finish(FinishReason.STOP, stop_token_id=token)
         else:
             text = self._detokenizer.feed(token)

@@ -5,6 +5,7 @@ A round is draft → verify → commit for one session:
     router ──DraftTask──▶ draft worker ──DraftResult(Proposal | Resync)──▶ router
     router ──VerifyTask─▶ target       ──VerifyResult(Verdict | Resync)──▶ router
 
+A task with credit lets the target run further rounds by itself, each with its own result.
 While the target verifies, the draft worker may send a second result with ``Candidates`` for the next round.
 """
 
@@ -25,6 +26,7 @@ PROTOCOL_VERSION = "1"
 SAMPLER_VERSION = "3"  # defined here so that negotiating it does not import torch
 MAX_SUPPORT = 64  # tokens of a draft distribution
 DIGEST_BYTES = 8
+MAX_CREDIT = 256  # rounds
 
 
 class TokenSource(IntEnum):
@@ -311,6 +313,9 @@ class VerifyTask:
     feed: Feed | None = None  # destination of the context features, if the drafter needs them
     features_later: bool = False  # no draft request follows this round, so features can be deferred
     trimmable: bool = False  # the verifier may verify only a prefix, chosen by the proposal's confidences
+    credit: int = 1  # rounds that the verifier may run without another task, starting with the fence's
+    is_update: bool = False  # that round has been started; this only brings new credit, a new feed or late drafts
+    round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -347,6 +352,7 @@ class VerifyResult:
     fence: Fence
     outcome: Verdict | Resync
     timing: Timing = Timing()
+    continues: bool = False  # the verifier has begun the next round on credit
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -412,3 +418,18 @@ class RoundStats:
     def acceptance_rate(self) -> float | None:
         """Accepted over verified draft tokens; None when nothing was verified."""
         return self.accepted / self.verified if self.verified else None
+
+
+def round_trace(trace: Trace, round_id: int) -> Trace:
+    """Return the trace context of a round's span, a child of the request's span.
+
+    The id is derived from the parent and the round, so the span can be created after the round ends, and not at all
+    for unsampled requests. Given a round's context and 1, this returns the next round's.
+    """
+    if not trace.traceparent:
+        return trace
+    version, trace_id, parent, flags = trace.traceparent.split("-")
+    if not int(flags, 16) & 1:
+        return trace
+    span = (int(parent, 16) + round_id * 0x9E3779B97F4A7C15) & (2**64 - 1) or 1
+    return Trace(f"{version}-{trace_id}-{span:016x}-{flags}", trace.tracestate)

@@ -56,6 +56,7 @@ class VerifierInfo:
     vocabulary: VocabularyDigest | None = None
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if not reported
+    max_credit: int = 1  # the most rounds that it runs for one task
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,8 +107,8 @@ class VerifierServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Rounds(self, request_iterator, context):
-        """Carries rounds over one long-lived stream per router process. Results may arrive in any order and be batched in any
-        way.
+        """Carries rounds over one long-lived stream per router process. A session's results arrive in order, and may be batched
+        in any way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -33,7 +33,7 @@ from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
-from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
+from paceline.types.messages import MAX_CREDIT, PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.delegating.verifier import DelegatingVerifier
@@ -182,6 +182,7 @@ def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierD
     info = verifier.info
     limits = verifier.limits
     return pb.VerifierDescription(
+        max_credit=MAX_CREDIT,
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
         incarnation=verifier.incarnation,

@@ -47,6 +47,10 @@ class Executor(ABC, Generic[PlanT, OutcomeT]):
     def prepare(self, plan: PlanT) -> Callable[[], OutcomeT]:
         """Return the function that runs a step in the engine's thread."""
 
+    def follow_up(self) -> Callable[[OutcomeT], tuple[PlanT, Callable[[], OutcomeT]] | None] | None:
+        """Return a function with which the engine's thread prepares the next step from the running one's outcome."""
+        return None
+
     @abstractmethod
     def complete(self, plan: PlanT, outcome: OutcomeT, now: float) -> tuple[list[RoundOutput], float]:
         """Commit a step. Return its outputs and its duration in seconds."""

@@ -82,6 +82,10 @@ class FeatureFeeds:
             self._offer(session_id, state)
         state.deferred = deferred
 
+    def is_sending(self, session_id: str) -> bool:
+        state = self._states.get(session_id)
+        return state is not None and not state.deferred
+
     def drop(self, session_id: str) -> None:
         self._states.pop(session_id, None)
         self._num_computed.pop(session_id, None)

@@ -1,11 +1,11 @@
-"""The verifier's gRPC service and its result streams to routers."""
+"""The verifier's gRPC service."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, cast
 
 import grpc
@@ -16,15 +16,12 @@ from paceline.engine.round_engine import RoundEngine
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.trust import OPEN, Connect
-from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, Streams, WorkerService
+from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, WorkerService
 from paceline.types import wire
-from paceline.types.errors import InvalidRequest, Overloaded
+from paceline.types.errors import InvalidRequest
 from paceline.types.facts import StepRun
-from paceline.types.messages import Resync, ResyncReason, SessionOpen, StepReport, VerifyResult
-from paceline.types.workers import CacheTier
+from paceline.types.messages import Resync, ResyncReason, SessionOpen
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
@@ -37,16 +34,13 @@ from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import wants_prompt_logprobs
 from paceline.verifier.step_loop import STEP_TIMEOUT_S, StepLoop
+from paceline.verifier.streams import MAX_RESULT_BYTES, CacheTierReporter, Heartbeats, VerdictStreams
 from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["VerifierService"].full_name
 FILE_CHUNK_BYTES = 256 * 1024
-RETRY_STUCK_S = 1.0
-HEARTBEAT_S = 1.0
-SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
-MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
 
 
 def check_prompt_logprobs_size(opening: SessionOpen) -> None:
@@ -57,109 +51,6 @@ def check_prompt_logprobs_size(opening: SessionOpen) -> None:
     if wants_prompt_logprobs(opening) and opening.prompt_len > max_prompt_len:
         expected = f"a prompt of at most {max_prompt_len} tokens with {num_logprobs} logprobs per token"
         raise InvalidRequest("prompt_logprobs", expected=expected, got=f"{opening.prompt_len} tokens")
-
-
-class VerdictStream(RouterStream):
-    """The result stream to one router. A router that stops reading loses the stream and its sessions."""
-
-    def _overflow(self, message: Any) -> None:
-        text = f"router {self.router_id} has {self._max_unsent} unread messages"
-        self.failure = Overloaded(text, retry_after_s=RETRY_STUCK_S)
-        while not self._unsent.empty():
-            self._unsent.get_nowait()
-        self.close()
-
-
-class VerdictStreams(Streams):
-    def __init__(self) -> None:
-        super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
-        self._log_failure = RateLimitedLogger(log)
-        self._cache_tiers: tuple[CacheTier, ...] = ()
-
-    def add(self) -> RouterStream:
-        stream = super().add()
-        if self._cache_tiers:
-            stream.send(wire.to_cache(self._cache_tiers))
-        return stream
-
-    def report_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
-        """Send the state of the cache tiers if it has changed. Routers that connect later receive it too."""
-        if tiers != self._cache_tiers:
-            self._cache_tiers = tiers
-            for stream in self._open:
-                stream.send(wire.to_cache(tiers))
-
-    def encode(self, result: VerifyResult) -> pb.VerifyResult:
-        """Encode a result. If that fails, or it exceeds one message, encode a failure of its session instead."""
-        try:
-            message = wire.to_verify_result(result)
-            if message.ByteSize() > MAX_RESULT_BYTES:
-                raise ValueError(f"a result of {message.ByteSize()} bytes exceeds the limit of {MAX_RESULT_BYTES}")
-        except Exception as error:  # noqa: BLE001  # the other sessions' results must still be sent
-            result = VerifyResult(result.fence, Resync(ResyncReason.FAILED, cause=error))
-            message = wire.to_verify_result(result)
-        cause = result.outcome.cause if isinstance(result.outcome, Resync) else None
-        if cause is not None:
-            self._log_failure("session %s failed: %r", result.fence.session_id, cause, cause=cause)
-        return message
-
-    def deliver(self, results_by_router: Mapping[str, Sequence[VerifyResult]], step: StepReport) -> None:
-        """Send a step's results as one message per router that is still connected.
-
-        Logprobs can make it necessary to split a message; the first part then carries the step report.
-        """
-        for router_id, results in results_by_router.items():
-            stream = self.latest(router_id)
-            if stream is None:
-                continue
-            message = pb.VerifyBatchResult(step=wire.to_step(step))
-            num_bytes = 0
-            for result in results:
-                encoded = self.encode(result)
-                num_bytes += encoded.ByteSize()
-                if num_bytes > SPLIT_MESSAGE_BYTES and message.results:
-                    stream.send(message)
-                    message = pb.VerifyBatchResult()
-                    num_bytes = encoded.ByteSize()
-                message.results.append(encoded)
-            stream.send(message)
-
-
-class Heartbeats:
-    """Periodically sends each router its pending rounds and the KV cache usage."""
-
-    def __init__(self, streams: Streams, verifier: Verifier[Any, Any]) -> None:
-        self._streams = streams
-        self._verifier = verifier
-
-    async def run(self) -> None:
-        while True:
-            await asyncio.sleep(HEARTBEAT_S)
-            self.beat()
-
-    def beat(self) -> None:
-        """Send a heartbeat on every stream, even an unused one: routers assign no sessions to a silent verifier."""
-        kv_held = self._verifier.num_used_kv_tokens
-        for stream in self._streams:
-            session_ids = self._verifier.pending_session_ids(stream.router_id)
-            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=session_ids, kv_held=kv_held)))
-
-    def close(self) -> None:
-        pass
-
-
-class CacheTierReporter:
-    def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
-        self._streams = streams
-        self._tiers = tiers
-
-    async def run(self) -> None:
-        while True:
-            self._streams.report_cache_tiers(self._tiers.states())
-            await asyncio.sleep(HEARTBEAT_S)
-
-    def close(self) -> None:
-        pass
 
 
 class VerifierService(WorkerService, VerifierServiceServicer):

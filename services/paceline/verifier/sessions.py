@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import takewhile
 
 from paceline.engine.interface import EngineInfo, SliceResult
@@ -32,6 +33,7 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
+from paceline.verifier.credit import Credit
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 RETRY_FULL_S = 1.0  # a running request has to finish first
@@ -99,6 +101,11 @@ class SessionLedger:
         reason = self._mismatch(fence, incarnation)
         return FRESH if reason is None else Resync(reason, len(self.tokens))
 
+    def fence_after(self, last: Fence) -> Fence:
+        """Return the fence of the round that follows the last committed one."""
+        digest = self._digest.value
+        return Fence(last.session_id, last.incarnation, last.lease_epoch, last.round_id + 1, len(self.tokens), digest)
+
     def commit(self, fence: Fence, verdict: Verdict) -> None:
         assert fence.base_len == len(self.tokens), (fence, len(self.tokens))
         assert self._last is None or fence.round_id > self._last[0].round_id, (fence, self._last)
@@ -131,6 +138,7 @@ class PendingRound:
     task: VerifyTask
     drafts: tuple[int, ...]
     arrived_s: float
+    credit: Credit
     from_grammar: bool = False  # the drafts are tokens forced by the grammar, not the proposal's
     tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
@@ -139,6 +147,10 @@ class PendingRound:
     @property
     def fence(self) -> Fence:
         return self.task.fence
+
+    @property
+    def is_last_on_credit(self) -> bool:
+        return self.task.fence.round_id >= self.credit.last_round
 
     @property
     def num_nodes(self) -> int:
@@ -152,7 +164,12 @@ class PendingRound:
 
     def timing(self, now: float) -> Timing:
         started_s = now if self.started_s is None else self.started_s
-        return Timing(to_us(started_s - self.arrived_s), to_us(self.step_s), to_us(now - self.arrived_s))
+        return _timing(self.arrived_s, started_s, self.step_s, now)
+
+
+@lru_cache(maxsize=1)  # the rounds of a step usually share their times
+def _timing(arrived_s: float, started_s: float, step_s: float, now: float) -> Timing:
+    return Timing(to_us(started_s - arrived_s), to_us(step_s), to_us(now - arrived_s))
 
 
 class VerifierSession:
@@ -171,10 +188,13 @@ class VerifierSession:
         "num_cached_tokens",
         "num_computed_tokens",
         "num_preempted_tokens",
+        "num_reserved_tokens",
         "output",
         "prompt_logprobs",
         "round",
+        "router_id",
         "running",
+        "session_id",
     )
 
     def __init__(
@@ -187,25 +207,20 @@ class VerifierSession:
         logits_processor: LogitsProcessor | None = None,
     ) -> None:
         self.ledger = SessionLedger(opening)
+        self.session_id = opening.session_id
+        self.router_id = opening.router_id
         self.output = output
         self.logits_processor = logits_processor
         self.arrival_index = arrival_index
         self.running = False  # whether it holds KV pages
         self.num_computed_tokens = 0
+        self.num_reserved_tokens = 0  # KV positions that follow-up steps may fill
         self.num_cached_tokens = 0  # prefix cache hits at admission
         self.num_preempted_tokens = 0  # num_computed_tokens at preemption
         # None if they were not requested or have been reported.
         self.prompt_logprobs: list[TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
         self.last_active_s = now
         self.round: PendingRound | None = None
-
-    @property
-    def session_id(self) -> str:
-        return self.ledger.session_id
-
-    @property
-    def router_id(self) -> str:
-        return self.ledger.opening.router_id
 
     @property
     def num_uncomputed_tokens(self) -> int:

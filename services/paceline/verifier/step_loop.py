@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from paceline.engine.round_engine import EngineFailed
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.compute import ComputeThread, with_time_limit
 from paceline.types.facts import StepRun
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.verifier.executor import Executor
@@ -23,14 +23,34 @@ log = logging.getLogger(__name__)
 
 MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
 STEP_TIMEOUT_S = 120.0
+HANDOVER_S = 0.001
 
 
-@dataclass(frozen=True, slots=True)
 class _RunningStep:
-    plan: Any
-    start_ns: int  # wall clock, for tracing
-    started_s: float  # monotonic clock
-    future: asyncio.Future[Any]
+    """A step in the engine's thread. When it ends, that thread starts its ``follow_up`` if there is one by then."""
+
+    def __init__(
+        self, plan: Any, work: Callable[[], Any], thread: ComputeThread, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.plan = plan
+        self.start_ns = time.time_ns()  # wall clock, for tracing
+        self.follow_up: Callable[[Any], tuple[Any, Callable[[], Any]] | None] | None = None
+        self.following: _RunningStep | None = None
+        self._not_begun = threading.Lock()
+        self._not_begun.acquire()
+        self.future = thread.submit(partial(self._run, work, thread, loop), loop)
+
+    def hand_over(self) -> None:
+        """Release the GIL until the step has begun. Otherwise host work would precede the step, not overlap it."""
+        self._not_begun.acquire(timeout=HANDOVER_S)
+
+    def _run(self, work: Callable[[], Any], thread: ComputeThread, loop: asyncio.AbstractEventLoop) -> Any:
+        self._not_begun.release()
+        outcome = work()
+        follow_up = self.follow_up
+        if follow_up is not None and (prepared := follow_up(outcome)) is not None:
+            self.following = _RunningStep(*prepared, thread, loop)
+        return outcome
 
 
 class StepLoop:
@@ -38,7 +58,7 @@ class StepLoop:
 
     Args:
         thread: The engine's thread, which ``close`` closes.
-        deliver: Sends a step's results, grouped by router id.
+        deliver: Sends a step's results, grouped by router id. It is also told which routers lag.
         observe: Called after every step.
         clock: Returns monotonic seconds.
     """
@@ -49,7 +69,7 @@ class StepLoop:
         executor: Executor[Any, Any],
         thread: ComputeThread,
         *,
-        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
+        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport, Collection[str]], None],
         observe: Callable[[StepRun], None] | None,
         clock: Callable[[], float],
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -63,8 +83,10 @@ class StepLoop:
         self._step_timeout_s = step_timeout_s
         self._has_work = asyncio.Event()
         self._num_failures = 0
+        self._running: _RunningStep | None = None
 
     def wake(self) -> None:
+        self._plan_follow_up()
         self._has_work.set()
 
     def close(self) -> None:
@@ -78,18 +100,21 @@ class StepLoop:
         prefill-only step first waits briefly, for the decodes that are in flight or that those results trigger.
         """
         send_results: Callable[[], None] | None = None
+        loop = asyncio.get_running_loop()
         while True:
-            if wait_s := self._verifier.decode_wait_s(self._clock()):
+            if self._running is None and (wait_s := self._verifier.decode_wait_s(self._clock())):
                 if send_results is not None:
                     send_results()
                 send_results = None
                 await self._wait_for_decodes(wait_s)
-            plan = self._verifier.plan(self._clock())
-            step = None if plan is None else self._launch(plan)
+            if self._running is None and (plan := self._verifier.plan(self._clock())) is not None:
+                self._running = _RunningStep(plan, self._executor.prepare(plan), self._thread, loop)
+                self._running.hand_over()
+            self._plan_follow_up()
             if send_results is not None:
                 send_results()
-            if step is not None:
-                send_results = await self._finish(step)
+            if self._running is not None:
+                send_results = await self._finish(self._running)
             elif send_results is not None:
                 send_results = None  # sending may have triggered new rounds, so plan again before sleeping
             else:
@@ -105,23 +130,22 @@ class StepLoop:
                     self._has_work.clear()
                     await self._has_work.wait()
 
-    def _launch(self, plan: Any) -> _RunningStep:
-        start_ns = time.time_ns()
-        started_s = self._clock()
-        future = self._thread.start(self._executor.prepare(plan), limit_s=self._step_timeout_s)
-        return _RunningStep(plan, start_ns, started_s, future)
+    def _plan_follow_up(self) -> None:
+        if self._running is not None:
+            self._running.follow_up = self._executor.follow_up()
 
     async def _finish(self, step: _RunningStep) -> Callable[[], None]:
         """Wait for a step, commit it, and return a function that sends its results."""
-        plan = step.plan
+        plan, started_s = step.plan, self._clock()
         try:
-            outcome = await step.future
+            outcome = await with_time_limit(step.future, self._step_timeout_s)
         except Exception as error:
+            self._running = step.follow_up = None
             self._num_failures += 1
             # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
             outputs = self._verifier.fail(plan, self._clock())
             log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, len(outputs))
-            send_results = partial(self._report, step, outputs, self._clock() - step.started_s, repr(error))
+            send_results = partial(self._report, step, outputs, self._clock() - started_s, repr(error))
             if isinstance(error, TimeoutError | EngineFailed):
                 send_results()
                 raise EngineFailed(f"step {plan.step_id}: {error}") from error
@@ -130,7 +154,11 @@ class StepLoop:
                 raise EngineFailed(f"{self._num_failures} steps in a row failed, the last with {error!r}") from error
             return send_results
         self._num_failures = 0
+        self._running = None
+        if step.following is not None:
+            step.following.hand_over()
         outputs, duration_s = self._executor.complete(plan, outcome, self._clock())
+        self._running = step.following
         return partial(self._report, step, outputs, duration_s)
 
     def _report(self, step: _RunningStep, outputs: Sequence[RoundOutput], duration_s: float, error: str = "") -> None:
@@ -141,7 +169,7 @@ class StepLoop:
         for output in outputs:
             if output.result is not None:
                 results_by_router.setdefault(output.router_id, []).append(output.result)
-        self._deliver(results_by_router, report)
+        self._deliver(results_by_router, report, {output.router_id for output in outputs if output.router_lags})
         if self._observe is None:
             return
         self._observe(

@@ -4,6 +4,8 @@
                  ▲          │ repeat, resync: returned at once     │
                  └──────────┴── release, drop_router, expire ◀─────┘ fail: the step's sessions must be reopened
 
+While a session has credit, ``complete`` queues its next round.
+
 ``Verifier`` fences rounds and commits tokens in the same way for every engine. A subclass decides who schedules steps
 and owns the KV cache: ``native.verifier`` does both itself, and ``delegating.verifier`` leaves them to an engine such
 as vLLM. None of them has I/O, a clock or threads.
@@ -35,6 +37,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
+from paceline.verifier.credit import Credit
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.sessions import (
     PendingRound,
@@ -62,7 +65,10 @@ class RoundOutput:
         outcome: Verdict | Resync | None,
         now: float,
     ) -> None:
-        self.result = None if outcome is None else VerifyResult(pending.task.fence, outcome, pending.timing(now))
+        self.result: VerifyResult | None = None
+        if outcome is not None:
+            continues = session.round is not None and isinstance(outcome, Verdict)
+            self.result = VerifyResult(pending.task.fence, outcome, pending.timing(now), continues)
         self._session = session
         self._pending = pending
         self._num_rows = num_rows
@@ -70,6 +76,11 @@ class RoundOutput:
     @property
     def router_id(self) -> str:
         return self._session.router_id
+
+    @property
+    def router_lags(self) -> bool:
+        """Whether the renewal of the session's credit is overdue."""
+        return self._pending.task.fence.round_id > self._pending.credit.lag_round
 
     @property
     def is_traced(self) -> bool:
@@ -167,21 +178,11 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         """
         fence = task.fence
         session = self._table.get(fence.session_id)
+        if task.is_update:
+            return self._update(session, task) if session is not None and session.router_id == router_id else None
         if session is None:
             return VerifyResult(fence, unknown_session_resync(fence, self.incarnation))
-        if router_id != session.router_id:  # another router holds the lease
-            return _resync(session, fence, ResyncReason.STALE_LEASE)
-        session.last_active_s = now
-        admission = session.ledger.admit(fence, self.incarnation)
-        if isinstance(admission, Resync):
-            return VerifyResult(fence, admission)
-        if isinstance(admission, Repeat):
-            return VerifyResult(fence, admission.verdict)
-        if session.output.finish is not None:
-            verdict = Verdict((), (), 0, 0, finish=session.output.finish, verifier_model_id=self.info.model_id)
-            return VerifyResult(fence, verdict)
-        self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
-        return self._enqueue(session, task, now)
+        return self._start_round(session, router_id, task, now)
 
     def decode_wait_s(self, now: float) -> float:
         """Return how long the next step should wait for rounds that are still in flight from routers."""
@@ -223,6 +224,24 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
     def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
         """Release the resources of a dropped session. If it ``failed``, its KV cache entries may be corrupt."""
 
+    def _start_round(
+        self, session: VerifierSession, router_id: str, task: VerifyTask, now: float
+    ) -> VerifyResult | None:
+        fence = task.fence
+        if router_id != session.router_id:  # another router holds the lease
+            return _resync(session, fence, ResyncReason.STALE_LEASE)
+        session.last_active_s = now
+        admission = session.ledger.admit(fence, self.incarnation)
+        if isinstance(admission, Resync):
+            return VerifyResult(fence, admission)
+        if isinstance(admission, Repeat):
+            return VerifyResult(fence, admission.verdict, continues=session.round is not None)
+        if session.output.finish is not None:
+            verdict = Verdict((), (), 0, 0, finish=session.output.finish, verifier_model_id=self.info.model_id)
+            return VerifyResult(fence, verdict)
+        self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
+        return self._enqueue(session, task, now)
+
     def _enqueue(self, session: VerifierSession, task: VerifyTask, now: float) -> VerifyResult | None:
         fence = task.fence
         pending = session.round
@@ -234,31 +253,61 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             if self._may_commit(session):
                 # The running step may commit tokens, so this round's prefix would be stale.
                 return _resync(session, fence, ResyncReason.PREFIX_MISMATCH)
-        max_drafts = self.limits.max_draft_tokens
+        failure = self._set_round(session, task, Credit(task), now)
+        if pending is None and failure is None:
+            self._on_round(session)
+        return failure
+
+    def _update(self, session: VerifierSession, task: VerifyTask) -> VerifyResult | None:
+        """Apply new credit and late drafts. A session that has stopped stays so: its verdict told the router."""
+        pending, fence = session.round, task.fence
+        if pending is None or (fence.incarnation, fence.lease_epoch) != (self.incarnation, session.ledger.lease_epoch):
+            return None
+        if not pending.credit.update(task):
+            return None
+        self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
+        if not task.proposal.tokens or pending.drafts or pending.started_s is not None or self._may_commit(session):
+            return None
+        with_drafts = pending.credit.task(pending.fence, pending.task.trace, session.ledger.tokens)
+        return self._set_round(session, with_drafts, pending.credit, pending.arrived_s)
+
+    def _set_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> VerifyResult | None:
         try:
             with panics_as_errors():
-                drafts = session.usable_drafts(task.proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size)
-                forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
+                session.round = self._make_round(session, task, credit, now)
         except Exception as error:  # noqa: BLE001  # a grammar error fails only this session
-            return VerifyResult(fence, self._fail_session(session, error))
-        session.round = PendingRound(task, drafts or forced, arrived_s=now, from_grammar=bool(forced))
-        if task.proposal.leaves and task.trimmable and self.info.capabilities.tree_drafts:
-            session.round.tree = session.usable_tree(task.proposal.prefix(len(drafts)), self.info, max_drafts)
-        if pending is None:
-            self._on_round(session)
+            return VerifyResult(task.fence, self._fail_session(session, error))
         return None
+
+    def _make_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> PendingRound:
+        proposal, max_drafts = task.proposal, self.limits.max_draft_tokens
+        drafts = proposal.tokens and session.usable_drafts(
+            proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size
+        )
+        forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
+        pending = PendingRound(task, drafts or forced, now, credit, from_grammar=bool(forced))
+        if proposal.leaves and task.trimmable and self.info.capabilities.tree_drafts:
+            pending.tree = session.usable_tree(proposal.prefix(len(drafts)), self.info, max_drafts)
+        return pending
 
     def _fail_session(self, session: VerifierSession, cause: Exception) -> Resync:
         self._drop([session], failed=True)
         return Resync(ResyncReason.FAILED, len(session.ledger.tokens), cause)
 
     def _commit(
-        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult
+        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
     ) -> Verdict | Resync:
         session.round = None
         outcome = session.commit(pending, num_drafts, result, self.info.model_id)
         if session.output.finish is None:
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
+            if isinstance(outcome, Verdict) and not pending.is_last_on_credit:
+                credit, ledger = pending.credit, session.ledger
+                task = credit.task(
+                    ledger.fence_after(pending.fence), credit.next_trace(pending.task.trace), ledger.tokens
+                )
+                session.round = self._make_round(session, task, credit, now)
+                self._on_round(session)
         else:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)
         return outcome

@@ -10,12 +10,11 @@ from hypothesis import strategies as st
 from paceline.discovery.links import from_draft_results, from_verify_results
 from paceline.router.rounds import loop, rounds
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.records import round_trace
 from paceline.router.rounds.session import Phase
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
 from paceline.types.facts import RoundFact
-from paceline.types.messages import Trace
+from paceline.types.messages import Trace, round_trace
 from paceline.types.params import SpeculationMode
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from paceline.router.rounds.records import round_trace
 from paceline.types.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
-from paceline.types.messages import Finish, FinishReason, RoundStats, StepReport, TokenSource, Trace, Verdict
+from paceline.types.messages import (
+    Finish,
+    FinishReason,
+    RoundStats,
+    StepReport,
+    TokenSource,
+    Trace,
+    Verdict,
+    round_trace,
+)
 from paceline.types.requests import Committed, Completed, Request, SamplingRequest, Waits
 
 A, C, B = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS

@@ -18,7 +18,7 @@ from paceline.types.messages import (
 )
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
-from paceline.verifier.service import VerdictStream, VerdictStreams
+from paceline.verifier.streams import VerdictStream, VerdictStreams
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, opening, plain, task
 from tests.unit.verifier.verifier_service_kit import (

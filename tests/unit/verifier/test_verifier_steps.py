@@ -44,7 +44,10 @@ class Script:
 
     def complete(self, plan: StepPlan, result: StepResult, now: float) -> tuple[list[Any], float]:
         self.events.append(f"complete {plan.step_id}")
-        return [SimpleNamespace(result=None)], 0.0
+        return [SimpleNamespace(result=None, router_lags=False)], 0.0
+
+    def follow_up(self):
+        return None
 
     def prepare(self, plan):
         return lambda: self.step(plan)
@@ -54,7 +57,7 @@ class Script:
             assert self._delivered.wait(PATIENCE_S)
         return StepResult(((1,),), 0.0)
 
-    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], report: StepReport) -> None:
+    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], report: StepReport, lagging) -> None:
         self.events.append(f"deliver {report.step_id}")
         self._delivered.set()
 

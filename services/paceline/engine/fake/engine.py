@@ -94,7 +94,7 @@ class FakeEngine:
     """Stores tokens in place of KV entries, in real pages, so that a wrongly shared page changes the logits.
 
     Args:
-        sleep: Called with each step's duration. Pass None in virtual time.
+        sleep: Called with what its own computing leaves of each step's duration. Pass None in virtual time.
         duration: Returns a plan's duration in seconds; defaults to ``step_ms`` plus ``row_ms`` per row.
         projectors: Define the context features to store.
     """
@@ -219,6 +219,7 @@ class FakeEngine:
         self._table.check_integrity()
 
     def step(self, plan: StepPlan) -> StepResult:
+        started = time.perf_counter()
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
@@ -233,7 +234,7 @@ class FakeEngine:
             drawn = replace(drawn, hidden=tuple(parts))
         duration_s = self._duration(plan)
         if self._sleep is not None and duration_s > 0:
-            self._sleep(duration_s)
+            self._sleep(max(0.0, duration_s - (time.perf_counter() - started)))
         return replace(drawn, duration_s=duration_s)
 
     def check(self) -> None:

@@ -1,5 +1,8 @@
 """Batching for one verifier: which sessions are verified together, and when each batch is dispatched.
 
+Sessions that decode on credit are batched by the verifier. While waiting for drafts pays for the batch as a whole, the
+verifier is *in lockstep*: credit is recalled, and the router batches every round as follows.
+
 With draft time d and verify time v(N), one cohort alternates drafting and verifying, so a cycle takes d + v(N). With
 two cohorts, one is verified while the other drafts, and a cycle takes max(2·v(N/2), 2·d, d + v(N/2)): each worker
 serves both cohorts in turn, and d is assumed independent of N. Two cohorts win when verify time grows with the tokens
@@ -59,9 +62,13 @@ class Cohorts:
         draft_deadline_s: the longest a batch waits; None derives it from measured step times.
         fixed_count: 1 or 2 cohorts, or 0 to choose from measured times.
         curve: step time as a function of rows.
+        credit: the rounds that the verifier may run per task outside lockstep.
     """
 
-    def __init__(self, *, draft_deadline_s: float | None, fixed_count: int = 0, curve: CostCurve | None = None) -> None:
+    def __init__(
+        self, *, draft_deadline_s: float | None, fixed_count: int = 0, curve: CostCurve | None = None, credit: int = 1
+    ) -> None:
+        self.credit = credit
         self.num_cohorts = fixed_count or 1
         self.curve = curve or CostCurve()
         self.draft_s = Ema()  # draft request latency; batches that waited for none count as 0
@@ -72,6 +79,9 @@ class Cohorts:
         self._step_deviation = Ema(0.1, 0.0)  # mean relative distance of steps from the estimate
         self._cohorts = (_Cohort(), _Cohort())
         self._prefills = _Cohort()
+        self._on_credit = _Cohort()  # its members are always verifying
+        self._holding: set[str] = set()  # the sessions that keep the verifier in lockstep
+        self._recall_due = False
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
         # Sessions without KV pages after each of the last two steps, since one step may not admit them yet.
@@ -103,6 +113,38 @@ class Cohorts:
         else:
             cohort.drafting[session_id] = draft_deadline
 
+    def decode_on_credit(self, session_id: str) -> None:
+        self._cohort_of[session_id].discard(session_id)
+        self._cohort_of[session_id] = self._on_credit
+        self._on_credit.verifying.add(session_id)
+        self._costs = None
+
+    @property
+    def num_on_credit(self) -> int:
+        return len(self._on_credit.verifying)
+
+    @property
+    def in_lockstep(self) -> bool:
+        return bool(self._holding)
+
+    def set_holding(self, session_id: str, holding: bool) -> None:
+        """Say whether the other sessions shall wait for this one's drafts too."""
+        if holding:
+            self._recall_due |= self.credit > 1 and not self._holding
+            self._holding.add(session_id)
+        else:
+            self._holding.discard(session_id)
+
+    def end_credit(self) -> None:
+        self.credit, self._recall_due, self._costs = 1, True, None
+
+    def pop_recalls(self) -> list[str]:
+        """Return the sessions that may hold credit which is no longer granted."""
+        if not self._recall_due:
+            return []
+        self._recall_due = False
+        return [session_id for session_id, cohort in self._cohort_of.items() if session_id in cohort.verifying]
+
     def wait_for_draft_prefill(self, session_id: str, wait_s: float) -> None:
         """Extend the deadlines of a session's whole batch, since its drafts arrive together."""
         cohort = self._cohort_of[session_id]
@@ -123,6 +165,7 @@ class Cohorts:
 
     def remove(self, session_id: str) -> None:
         cohort = self._cohort_of.pop(session_id, None)
+        self._holding.discard(session_id)
         self._costs = None
         if cohort is not None:
             cohort.discard(session_id)
@@ -185,8 +228,10 @@ class Cohorts:
         latest = cohort.gathering_since + self.draft_deadline_s + cohort.prefill_wait_s
         if cohort.drafting:
             return latest
+        if self.credit > 1 and not self._holding:
+            return cohort.gathering_since
         at = max(cohort.ready.values())
-        if cohort.verifying:  # wait for the rest of the last batch, to keep the cohort together
+        if cohort.verifying or self.num_on_credit:  # wait for the rest, to keep the cohort together
             return min(latest, at + REGROUP_STEPS * self.verify_s(cohort.size))
         other = self._cohorts[1] if cohort is self._cohorts[0] else self._cohorts[0]
         if self.num_cohorts == 2 and other.verifying:
@@ -208,11 +253,16 @@ class Cohorts:
         return self.step_s(num_sessions) + self.network_s.get(0.0)
 
     @property
+    def lockstep_s(self) -> float:
+        """The time per step that lockstep adds to the wait for drafts: the round trip that credit would save."""
+        return self.network_s.get(0.0) if self.credit > 1 else 0.0
+
+    @property
     def costs(self) -> StepCosts:
         """The costs at the imminent load, which includes the sessions that are prefilling."""
         if self._costs is None:
-            network_s = self.network_s.get(0.0)
-            batch_size = max(1.0, (sum(self.sizes) + self._num_prefilling) / self.num_cohorts)
+            network_s = self.network_s.get(0.0) - self.lockstep_s
+            batch_size = max(1.0, (sum(self.sizes) + self._num_prefilling) / self.num_cohorts + self.num_on_credit)
             self._costs = StepCosts(lambda rows: self.curve.seconds(rows) + network_s, batch_size)
         return self._costs
 
@@ -220,7 +270,7 @@ class Cohorts:
     def draft_deadline_s(self) -> float:
         if self._draft_deadline_s is not None:
             return self._draft_deadline_s
-        return DEADLINE_STEPS * self.costs.plain.token_s * self.costs.batch_size + DEADLINE_SLACK_S
+        return DEADLINE_STEPS * (self.costs.plain_step_s + self.lockstep_s) + DEADLINE_SLACK_S
 
     def observe_step(self, num_sessions: int, num_rows: int, duration_s: float, num_waiting: int = 0) -> None:
         self._num_waiting = self._num_waiting[1], num_waiting

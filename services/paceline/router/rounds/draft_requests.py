@@ -8,10 +8,9 @@ from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Lease, Session
 from paceline.router.rounds.workers import KnownDraftWorker, Workers
 from paceline.speculation.ahead import MAX_AHEAD_BATCH
-from paceline.speculation.controller import SpeculationController
+from paceline.speculation.controller import SpeculationController, probe_interval
 from paceline.speculation.pricing import FREE
 from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal
-from paceline.types.params import SpeculationMode
 
 DRAFT_BUDGET_FRACTION = 0.8  # of the draft deadline, so that a drafter using its whole budget is still on time
 
@@ -21,38 +20,39 @@ def request_drafts(
 ) -> DraftTask | None:
     """Return the task for the session's draft worker, if drafts are enabled and worthwhile.
 
-    Sets the session's ``num_requested_tokens`` if the round uses the result, and its ``proposal`` if a candidate
-    already provides that.
+    Sets the session's ``num_requested_tokens`` if the round waits for the result, and its ``proposal`` if a candidate
+    already provides that. A round on credit has begun, so it cannot wait.
     """
-    lease, pending = session.draft, session.pending_draft
+    lease, pending, controller = session.draft, session.pending_draft, session.controller
     worker = workers.draft_workers.get(lease.worker) if lease is not None and lease.incarnation else None
-    if lease is None or worker is None:
+    if lease is None or worker is None or controller is None:
         return None
     ahead, candidate = lease.candidates.take(session.tokens)
-    if not pending.may_start(now):
-        return None
-    controller = session.controller
-    assert controller is not None, "a draft lease always has a controller"
-    max_tokens, max_lookup_tokens = _max_draft_tokens(session, lease, worker, policy)
-    prices = FREE
-    is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
+    is_auto = session.is_auto
     if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
         return None  # the step is a prefill, which a draft could only delay
+    if not pending.may_start(now) or (is_auto and cohorts.costs.compute_bound):
+        return None
+    max_tokens, max_lookup_tokens = _max_draft_tokens(session, lease, worker, policy)
+    waits, prices = pending.on_time and worker.breaker.closed, FREE
     if is_auto:  # a fixed K is drafted whatever it costs
-        if cohorts.costs.compute_bound:
-            return None
         controller.update_load(cohorts.costs.batch_size)
         _retry_at_prediction(session, controller)
         prices = controller.prices(cohorts.costs)
-        max_tokens = controller.next_round(max_tokens, prices)
+        waits = waits and controller.speculates
+        num_tokens = controller.next_round(max_tokens, prices)
+        if controller.uses_late_drafts and not waits:
+            num_tokens = controller.draft_length(max_tokens, prices) if _take_late_turn(session, cohorts, now) else 0
+        max_tokens = num_tokens
     timeout_s = cohorts.draft_deadline_s
-    if max_tokens <= 0 or not worker.breaker.allows(session.session_id, now, timeout_s):
+    if not max_tokens or (waits and session.on_credit) or not worker.breaker.allows(session.session_id, now, timeout_s):
         return None
     fence = session.fence(lease)
+    pending.max_tokens = max(max_tokens, max_lookup_tokens)
     ahead_us = 0
-    if pending.on_time and worker.breaker.closed:
-        session.num_requested_tokens = max(max_tokens, max_lookup_tokens)
-        session.ahead = ahead
+    if waits:
+        session.num_requested_tokens = pending.max_tokens
+        session.ahead, session.late_draft = ahead, None
         if ahead_us := _ahead_us(session, lease, cohorts, workers, policy):
             lease.candidates.expect(fence)
     else:  # a probe needs a response
@@ -60,7 +60,7 @@ def request_drafts(
     if candidate is None:
         pending.start(fence, now, timeout_s)
     else:
-        session.proposal = usable_proposal(session, lease, candidate.proposal.prefix(session.num_requested_tokens))
+        session.proposal = usable_proposal(session, lease, candidate.proposal.prefix(pending.max_tokens))
         session.hidden_draft_us = candidate.draft_us
     rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
     return DraftTask(
@@ -78,21 +78,29 @@ def request_drafts(
         load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
         ahead_us=ahead_us,
         used_candidate=candidate is not None,
-        max_leaves=policy.max_draft_leaves if is_auto and _verifies_trees(session) else 0,
+        max_leaves=policy.max_draft_leaves if is_auto and waits and _verifies_trees(session) else 0,
     )
 
 
-def usable_proposal(session: Session, lease: Lease, proposal: Proposal) -> Proposal:
+def _take_late_turn(session: Session, cohorts: Cohorts, now: float) -> bool:
+    """Whether to request a late draft now. A session has one at a time."""
+    if session.round_id < session.next_draft_round or session.late_draft or session.pending_draft.is_outstanding(now):
+        return False
+    session.next_draft_round = session.round_id + probe_interval(cohorts.costs)
+    return True
+
+
+def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position: int | None = None) -> Proposal:
     """Cut a proposal to the vocabulary and the guardrails' limits. In ``auto`` mode, ensure that it has confidences."""
-    if len(proposal.tokens) > session.num_requested_tokens:
+    if len(proposal.tokens) > session.pending_draft.max_tokens:
         return EMPTY_PROPOSAL
     proposal = truncate_to_vocab(proposal, session.model.vocab_size)
     for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
         if model_id == proposal.proposer_model_id:
             proposal = proposal.prefix(max_k)
-    if session.controller is None or session.spec.speculation.mode is not SpeculationMode.AUTO:
+    if session.controller is None or not session.is_auto:
         return proposal
-    return session.controller.with_confidences(proposal, session.tokens)
+    return session.controller.with_confidences(proposal, session.tokens, position)
 
 
 def truncate_to_vocab(proposal: Proposal, vocab_size: int) -> Proposal:

@@ -12,16 +12,20 @@ from paceline.types.messages import Fence
 class PendingDraft:
     """Times are seconds on the caller's clock."""
 
-    __slots__ = ("_fence", "deadline", "on_time", "started_at")
+    __slots__ = ("_fence", "deadline", "max_tokens", "on_time", "started_at")
 
     def __init__(self) -> None:
         self.started_at = self.deadline = 0.0
+        self.max_tokens = 0  # of the last call
         self.on_time = True  # whether the last call met its deadline
         self._fence: Fence | None = None
 
     def may_start(self, now: float) -> bool:
         """A late worker gets one call at a time."""
-        return self.on_time or self._fence is None or now >= self.deadline
+        return self.on_time or not self.is_outstanding(now)
+
+    def is_outstanding(self, now: float) -> bool:
+        return self._fence is not None and now < self.deadline
 
     def start(self, fence: Fence, now: float, timeout_s: float) -> None:
         """Start a call, abandoning any earlier one."""

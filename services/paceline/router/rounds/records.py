@@ -8,7 +8,7 @@ from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.session import Lease, Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.facts import RoundFact
-from paceline.types.messages import Timing, Trace
+from paceline.types.messages import Timing, round_trace
 from paceline.types.requests import Committed, Waits
 
 
@@ -20,13 +20,14 @@ class RoundRecords:
 
     def round_began(self, session: Session, verifier: Lease) -> None:
         session.trace = round_trace(session.spec.trace, session.round_id) if self.traced else session.spec.trace
-        if self._observers:
+        if self._observers and session.late_draft is None:  # a late draft keeps the pairing that drafted it
             session.record_pairing(verifier)
 
     def round_committed(self, session: Session, committed: Committed, timing: Timing, now: float) -> None:
         verify_s = now - session.sent_at
         draft_us, verify_us = int((session.ready_at - session.began_at) * 1e6), int(verify_s * 1e6)
-        session.network_us += network_us(verify_s, timing)
+        if not session.on_credit:
+            session.network_us += network_us(verify_s, timing)
         session.total_draft_us += draft_us
         session.total_verify_us += verify_us
         session.total_network_us += session.network_us
@@ -71,19 +72,6 @@ class RoundRecords:
     def _notify_observers(self, fact: RoundFact) -> None:
         for observer in self._observers:
             observer(fact)
-
-
-def round_trace(trace: Trace, round_id: int) -> Trace:
-    """Return the trace context of a round's span, a child of the request's span.
-
-    The id is derived from the parent and the round, so the span can be created after the round ends, and not at all
-    for unsampled requests.
-    """
-    version, trace_id, parent, flags = trace.traceparent.split("-") if trace.traceparent else ("", "", "", "0")
-    if not int(flags, 16) & 1:
-        return trace
-    span = (int(parent, 16) + round_id * 0x9E3779B97F4A7C15) & (2**64 - 1) or 1
-    return Trace(f"{version}-{trace_id}-{span:016x}-{flags}", trace.tracestate)
 
 
 def network_us(round_trip_s: float, timing: Timing) -> int:

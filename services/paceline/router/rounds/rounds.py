@@ -1,6 +1,6 @@
 """The router's sans-I/O state machine. It takes events with their time and produces ``Actions``.
 
-Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement`` or the round ``loop``.
+Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting`` or ``loop``.
 
 The package never blocks, reads a clock or uses randomness, and an input takes time proportional to the sessions in it.
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
@@ -16,7 +16,9 @@ from typing import TypeVar
 
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState
+from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
+from paceline.router.rounds.drafting import Drafting
 from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.loop import RoundLoop
 from paceline.router.rounds.policy import RoundPolicy
@@ -69,10 +71,14 @@ class Rounds:
         self._leases = Leases(state, self._records)
         self._verifiers = VerifierPlacement(state, self._records, self._leases, self._resume_session)
         self._drafts = DraftPlacement(state, self._leases)
-        self._loop = RoundLoop(state, self._records, self._leases, self._verifiers, self._drafts)
+        grants = CreditGrants(state, round_spans=self._records.traced)
+        self._drafting = Drafting(state, self._drafts, grants)
+        self._loop = RoundLoop(
+            state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
+        )
 
     def calibration_errors(self) -> tuple[tuple[str, float], ...]:
-        return self._loop.calibration_errors()
+        return self._drafting.calibration_errors()
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         self._verifiers.up(address, info, router_id, now)
@@ -82,6 +88,7 @@ class Rounds:
 
     def verifier_draining(self, address: str, now: float) -> None:
         self._verifiers.draining(address, now)
+        self._loop.dispatch(now)
 
     def heartbeat(self, address: str, session_ids: Collection[str], now: float, *, kv_held: int = 0) -> None:
         self._verifiers.heartbeat(address, session_ids, now, kv_held=kv_held)
@@ -140,7 +147,7 @@ class Rounds:
             self._loop.dispatch(now)  # its cohort may have been waiting only for this session
 
     def set_backpressure(self, session_id: str, now: float, backpressured: bool) -> None:
-        """Pause or resume a session. No round begins while its client has too much unread output."""
+        """Pause or resume a session. It gets no more credit while its client has too much unread output."""
         session = self.sessions.get(session_id)
         if session is not None:
             session.backpressured = backpressured
@@ -193,7 +200,7 @@ class Rounds:
         if worker is not None:
             worker.breaker.record_message(now)
         for result in results:
-            self._handle_isolated(self._loop.on_draft, result, now)
+            self._handle_isolated(self._drafting.on_result, result, now)
         self._loop.dispatch(now)
 
     def on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
@@ -209,7 +216,7 @@ class Rounds:
 
     def tick(self, now: float) -> None:
         """Expire late drafts, run due timers and dispatch due batches."""
-        self._loop.expire_drafts(now)
+        self._drafting.expire(now)
         self._state.run_timers(now)
         self._loop.dispatch(now)
 

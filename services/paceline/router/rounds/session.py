@@ -10,6 +10,7 @@ from paceline.router.rounds.affinity import prefix_hashes
 from paceline.router.rounds.pending_draft import PendingDraft
 from paceline.speculation.ahead import ExpectedCandidates
 from paceline.speculation.controller import SpeculationController
+from paceline.speculation.late_draft import LateDraft
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.steering import UNLIMITED, DraftLimits
 from paceline.types.capabilities import required_options
@@ -17,7 +18,7 @@ from paceline.types.errors import PacelineError
 from paceline.types.facts import UNPAIRED, AheadOutcome, Pairing
 from paceline.types.features import Feed
 from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
-from paceline.types.params import SamplingParams, SpeculationParams
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Waits
 from paceline.types.workers import DrafterInfo, Side, VerifierInfo
 
@@ -27,7 +28,7 @@ class Phase(StrEnum):
     PAUSED = "paused"  # backpressure: the client has too much unread output
     DRAFTING = "drafting"  # waiting for drafts, until the draft deadline
     READY = "ready"  # waiting for its batch to be dispatched
-    VERIFYING = "verifying"
+    VERIFYING = "verifying"  # stays so from round to round while the verifier decodes on credit
     DONE = "done"
 
 
@@ -91,6 +92,7 @@ class Session:
     def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
         self.spec = spec
         self.session_id = spec.session_id
+        self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
         self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
         self.required_options = required_options(spec.sampling)
         self.model = model  # from its current verifier, or from a candidate before placement
@@ -100,8 +102,7 @@ class Session:
         self.prefix_hashes = prefix_hashes(spec.tenant, spec.prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
-        self.started = False
-        self.backpressured = False
+        self.started = self.backpressured = False
         # Leases and placement.
         self.epoch = spec.lease_epoch
         self.verifier: Lease | None = None
@@ -123,18 +124,23 @@ class Session:
         self.last_commit_at = 0.0  # the arrival time before the first commit
         self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
         self.ahead: AheadOutcome | None = None
-        self.hidden_draft_us = 0
         self.drafting_share = 1.0  # of the sessions in its batch, those that requested drafts
         self.draft_prefill_s = 0.0  # the part of the wait for drafts that went to prefills
         self.proposal = EMPTY_PROPOSAL
         self.missed_draft = False
-        self.network_us = 0
-        self.verify_fence: Fence | None = None
+        self.network_us = self.hidden_draft_us = 0
+        self.on_credit = False  # the verifier began it without a task
         self.pairing = UNPAIRED
         self.pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
         self.pending_draft = PendingDraft()
         self.controller: SpeculationController | None = None  # set once it has a drafter
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
+        # Credit, and drafts that no round waits for.
+        self.waits_for_drafts = False
+        self.last_credited_round = self.renewal_round = 0
+        self.next_draft_round = 0  # the first that may request drafts without waiting for them
+        self.late_draft: LateDraft | None = None  # kept until it no longer fits, since the verifier may use it
+        self.late_draft_s = 0.0  # its latency
         # Totals over all rounds, reported as ``waits``.
         self.total_draft_us = self.total_verify_us = self.total_network_us = 0
         self.total_router_us = 0.0

@@ -58,6 +58,7 @@ class VerifierPlacement:
             draft_deadline_s=self._state.policy.draft_deadline_s,
             fixed_count=self._state.policy.cohorts,
             curve=CostCurve(info.cost_curve),
+            credit=min(self._state.policy.credit, info.max_credit),
         )
         self._check_health(address, router_id, now)
         for session in [session for session in self._state.sessions.values() if session.verifier is None]:
@@ -76,6 +77,7 @@ class VerifierPlacement:
         """Mark a verifier as draining. Its sessions keep running there until another verifier has opened them."""
         verifier = self._state.workers.verifiers[address]
         verifier.draining = True
+        self._state.cohorts[address].end_credit()  # sessions migrate between rounds
         self._evacuate(verifier, now)
 
     def heartbeat(self, address: str, session_ids: Collection[str], now: float, *, kv_held: int = 0) -> None:

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
+from paceline.types.messages import Fence, Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
 from paceline.types.wire.common import (
     check_protocol,
     from_confidence,
@@ -41,6 +41,11 @@ _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill", "tree_drafts")
+_PLAIN_SOURCES = (TokenSource.TARGET_ONLY,)
+_verdict_extras = attrgetter(*{*Verdict.__match_args__} - {"tokens", "sources", "text", "verifier_model_id"})
+_plain_columns = attrgetter(
+    "session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests", "tokens", "texts"
+)
 _step_values = attrgetter(*StepReport.__match_args__)  # in constructor order
 
 
@@ -60,6 +65,8 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.drafter = proposal.drafter
     message.proposer_model_id = proposal.proposer_model_id
     message.features_later = task.features_later
+    if task.credit > 1 or task.is_update:
+        message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
     if task.trimmable:
         message.confidence.extend(proposal.confidence)
         if proposal.leaves:
@@ -86,6 +93,9 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         from_feed(message.feed),
         message.features_later,
         bool(confidence),
+        message.credit or 1,
+        message.is_update,
+        message.round_spans,
     )
 
 
@@ -97,6 +107,7 @@ def to_verify_result(result: VerifyResult) -> verifier_pb2.VerifyResult:
     if isinstance(outcome, Resync):
         message.resync.CopyFrom(to_resync(outcome))
         return message
+    message.continues = result.continues
     verdict = message.verdict
     for name in _VERDICT_FIELDS:
         setattr(verdict, name, getattr(outcome, name))
@@ -114,7 +125,51 @@ def from_verify_result(message: verifier_pb2.VerifyResult) -> VerifyResult:
     kind = message.WhichOneof("outcome")
     require(kind is not None, "outcome", "a verdict or a resync", kind)
     outcome = from_resync(message.resync) if kind == "resync" else _verdict(message.verdict)
-    return VerifyResult(from_fence(message.fence), outcome, from_timing(message.timing))
+    return VerifyResult(from_fence(message.fence), outcome, from_timing(message.timing), message.continues)
+
+
+def to_plain_results(results: Iterable[VerifyResult], into: verifier_pb2.PlainResults) -> list[VerifyResult]:
+    """Encode those of one verifier's results that have the compact form, and return the others."""
+    fences, verdicts, others = [], [], []
+    timing = None
+    for result in results:
+        verdict = result.outcome
+        if result.continues and isinstance(verdict, Verdict) and _is_plain(verdict) and timing in (None, result.timing):
+            timing = result.timing
+            fences.append(result.fence)
+            verdicts.append(verdict)
+        else:
+            others.append(result)
+    if timing is not None:
+        into.incarnation, into.verifier_model_id = fences[0].incarnation, verdicts[0].verifier_model_id
+        to_timing(timing, into.timing)
+        into.session_ids.extend([fence.session_id for fence in fences])
+        into.lease_epochs.extend([fence.lease_epoch for fence in fences])
+        into.round_ids.extend([fence.round_id for fence in fences])
+        into.base_lens.extend([fence.base_len for fence in fences])
+        into.prefix_digests.extend([fence.prefix_digest for fence in fences])
+        into.tokens.extend([verdict.tokens[0] for verdict in verdicts])
+        into.texts.extend([verdict.text for verdict in verdicts])
+    return others
+
+
+def _is_plain(verdict: Verdict) -> bool:
+    return verdict.sources == _PLAIN_SOURCES and not any(_verdict_extras(verdict))
+
+
+def from_plain_results(message: verifier_pb2.PlainResults) -> list[VerifyResult]:
+    """Raises ValueError if the columns differ in length."""
+    incarnation, model_id, timing = message.incarnation, message.verifier_model_id, from_timing(message.timing)
+    rows = zip(*(column[:] for column in _plain_columns(message)), strict=True)
+    return [
+        VerifyResult(
+            Fence(session_id, incarnation, epoch, round_id, base_len, digest),
+            Verdict((token,), _PLAIN_SOURCES, 0, 0, text, None, model_id),
+            timing,
+            continues=True,
+        )
+        for session_id, epoch, round_id, base_len, digest, token, text in rows
+    ]
 
 
 def _verdict(message: verifier_pb2.Verdict) -> Verdict:
@@ -207,4 +262,5 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         vocabulary=from_vocabulary(model.vocabulary),
         capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else Capabilities(),
         resources=from_resources(message.resources),
+        max_credit=message.max_credit or 1,
     )

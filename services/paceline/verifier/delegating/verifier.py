@@ -109,7 +109,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
                 session.last_active_s = now
                 try:
                     with panics_as_errors():
-                        outcome = self._advance(session, pending, item)
+                        outcome = self._advance(session, pending, item, now)
                 except Exception as error:  # noqa: BLE001  # any error fails only this session
                     outcome = self._fail_session(session, error)
             outputs.append(RoundOutput(session, pending, item.num_rows, outcome, now))
@@ -184,7 +184,9 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         self._features.pop(session, None)
         self._close_request(session)
 
-    def _advance(self, session: VerifierSession, pending: PendingRound, item: RoundResult) -> Verdict | Resync | None:
+    def _advance(
+        self, session: VerifierSession, pending: PendingRound, item: RoundResult, now: float
+    ) -> Verdict | Resync | None:
         """Apply a step's result to one round. Return None if its prefill continues in a later step."""
         if item.error is not None:
             raise item.error
@@ -198,7 +200,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         del self._pending[session]
         # The samples after a rejected draft are never read.
         samples = tuple(item.tokens) + (NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens))
-        outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores))
+        outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores), now)
         if session.output.finish is not None:
             self._close_request(session)
         elif item.features is not None:

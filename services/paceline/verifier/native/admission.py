@@ -9,6 +9,7 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.verifier.sessions import PREEMPT_IDLE_S, SessionTable, VerifierSession
 
 HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
+MAX_USAGE_AHEAD = 0.9  # share of the KV cache
 
 
 class KvAllocator(Protocol):
@@ -64,11 +65,19 @@ class KvAdmission:
         assert not self._pinned, sorted(self._pinned)
         self._pinned = frozenset(session_ids)
 
-    def unpin(self, *, failed: bool = False) -> None:
-        self._pinned = frozenset()
-        for session_id, finished in self._deferred_frees.items():
-            self._kv.free(session_id, keep=not failed, finished=finished)
-        self._deferred_frees.clear()
+    def unpin(self, *, failed: bool = False, except_for: Collection[str] = ()) -> None:
+        self._pinned = frozenset(except_for)
+        for session_id in [session_id for session_id in self._deferred_frees if session_id not in self._pinned]:
+            self._kv.free(session_id, keep=not failed, finished=self._deferred_frees.pop(session_id))
+
+    def reserve_ahead(self, sessions: Sequence[VerifierSession], kv_tokens: int) -> None:
+        """Reserve KV pages for follow-up steps, which cannot allocate any, unless the cache is nearly full."""
+        if self._kv.num_used_kv_tokens + len(sessions) * HEADROOM_TOKENS > MAX_USAGE_AHEAD * kv_tokens:
+            return
+        for session in sessions:
+            length = len(session.ledger.tokens) + min(HEADROOM_TOKENS, session.output.remaining - 1)
+            if self._kv.reserve(session.session_id, length):
+                session.num_reserved_tokens = length
 
     def reserve_or_preempt(self, sessions: Sequence[VerifierSession], now: float) -> None:
         """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
@@ -135,7 +144,7 @@ class KvAdmission:
         session.num_preempted_tokens = session.num_computed_tokens
         self.free(session, finished=False)
         session.running = False
-        session.num_computed_tokens = 0
+        session.num_computed_tokens = session.num_reserved_tokens = 0
         if session.prompt_logprobs is not None:
             session.prompt_logprobs = []
         self._on_preempt(session.session_id)

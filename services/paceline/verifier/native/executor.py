@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
@@ -14,6 +14,7 @@ from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.verifier import RoundOutput
@@ -23,9 +24,11 @@ log = logging.getLogger(__name__)
 READ_TIMEOUT_S = 120.0  # a read queues behind the running step
 
 
-class StepOutcome(NamedTuple):
+@dataclass(slots=True)
+class StepOutcome:
     result: StepResult
     features: Sequence[tuple[FeatureRange, bytes]] = ()
+    following: StepPlan | None = None  # already started
 
 
 class NativeExecutor(Executor[StepPlan, StepOutcome]):
@@ -53,8 +56,18 @@ class NativeExecutor(Executor[StepPlan, StepOutcome]):
         ranges = self._verifier.feeds.step_ranges(plan)
         return partial(self._execute, plan, ranges, [self._locate(span) for span in ranges])
 
+    def follow_up(self) -> Callable[[StepOutcome], tuple[StepPlan, Callable[[], StepOutcome]] | None] | None:
+        follow_up = self._verifier.follow_up()
+        return None if follow_up is None else partial(self._prepare_follow_up, follow_up)
+
+    def _prepare_follow_up(
+        self, follow_up: FollowUp, outcome: StepOutcome
+    ) -> tuple[StepPlan, Callable[[], StepOutcome]] | None:
+        plan = outcome.following = follow_up.plan(outcome.result)
+        return None if plan is None else (plan, partial(self._execute, plan, (), ()))
+
     def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[list[RoundOutput], float]:
-        outputs = self._verifier.complete(plan, outcome.result, now)
+        outputs = self._verifier.complete(plan, outcome.result, now, outcome.following)
         if self._kv_connector is not None:
             self._kv_connector.save_new_blocks(plan)
         for feature_range, data in outcome.features:

@@ -5,7 +5,7 @@ Only ``plan`` allocates KV pages and preempts; the pages of sessions outside the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -14,9 +14,12 @@ from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
+from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.sessions import PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import RoundOutput, Verifier
+
+_ONE_TOKEN = TokenAllocation(1, 0, num_scheduled_tokens=1)
 
 
 class _BatchEntry(NamedTuple):
@@ -50,7 +53,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         )
         self._queue = FairQueue()
         self._plan: StepPlan | None = None  # the running step
-        self._batch: dict[str, _BatchEntry] = {}  # its rounds by session id, in the plan's order
+        self._batch: dict[str, _BatchEntry] = {}  # its rounds by session id, without discarded rows
         self._num_steps = 0
         self._loading_kv: set[str] = set()
 
@@ -103,20 +106,63 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             self._queue.remove(entry.session.router_id, session_id)
             if entry.round.started_s is None:
                 entry.round.started_s = now
+        on_credit = [session for session, pending, _ in self._batch.values() if not pending.is_last_on_credit]
+        self._admission.reserve_ahead(on_credit, self.info.kv_tokens)
         self._admission.pin(self._batch.keys())
         self._num_steps += 1
         slices = (_build_slice(entry.session, entry.allocation, self.info.vocab_size) for entry in self._batch.values())
         self._plan = StepPlan(self._num_steps, tuple(slices))
         return self._plan
 
-    def complete(self, plan: StepPlan, result: StepResult, now: float) -> list[RoundOutput]:
-        entries = self._end_step(plan)
+    def follow_up(self) -> FollowUp | None:
+        """Plan the step after the running one, if all it has to do is to decode one more token per session.
+
+        Ask again after every other input. An outdated follow-up is still correct, but delays that input by a step.
+        """
+        if self._plan is None or self._queue:
+            return None
+        stop_tokens: list[Container[int] | None] = []
+        for piece in self._plan.slices:
+            entry = self._batch.get(piece.session_id)
+            if not piece.samples:
+                return None
+            if (
+                entry is None
+                or entry.round.is_last_on_credit
+                or entry.session.output.remaining <= 1
+                or not self._is_open(entry.session)
+            ):
+                stop_tokens.append(None)
+            elif self._needs_planning(entry):
+                return None
+            else:
+                stop_tokens.append(entry.session.output.stop_tokens)
+        return FollowUp(self._plan, stop_tokens)
+
+    def _needs_planning(self, entry: _BatchEntry) -> bool:
+        session, pending, allocation = entry
+        return (
+            allocation.num_scheduled_drafts > 0
+            or pending.credit.late_draft is not None
+            or session.logits_processor is not None
+            or len(session.ledger.tokens) >= session.num_reserved_tokens
+            or self.feeds.is_sending(session.session_id)
+        )
+
+    def complete(
+        self, plan: StepPlan, result: StepResult, now: float, following: StepPlan | None = None
+    ) -> list[RoundOutput]:
+        """``following`` is the follow-up step that the engine has started meanwhile."""
+        entries = self._end_step(plan, following=following)
         assert len(result.samples) == len(entries), (len(result.samples), len(entries))
-        num_decode_tokens = sum(entry.allocation.total_tokens for entry in entries if entry.allocation.is_decode)
-        self._pacer.observe(num_decode_tokens, plan.rows - num_decode_tokens, result.duration_s)
+        prefills = (entry.allocation for entry in entries if entry is not None and not entry.allocation.is_decode)
+        num_prefill_tokens = sum(prefill.total_tokens for prefill in prefills)
+        self._pacer.observe(plan.rows - num_prefill_tokens, num_prefill_tokens, result.duration_s)
         self._draft_scheduler.step_ended(now)
         outputs = []
         for entry, slice_result in zip(entries, result.by_slice(), strict=True):
+            if entry is None:
+                continue
             outcome: Verdict | Resync | None = None
             if self._is_open(entry.session):
                 entry.round.step_s += result.duration_s
@@ -126,11 +172,13 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 except Exception as error:  # noqa: BLE001  # any error fails only this session
                     outcome = self._fail_session(entry.session, error)
             outputs.append(entry.output(outcome, now))
+        if following is not None:
+            self._adopt(following, entries, now)
         return outputs
 
     def fail(self, plan: StepPlan, now: float) -> list[RoundOutput]:
         outputs = []
-        for entry in self._end_step(plan, failed=True):
+        for entry in filter(None, self._end_step(plan, failed=True)):
             outcome = None
             if self._is_open(entry.session):
                 self._drop([entry.session], failed=True)
@@ -153,7 +201,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         self._admission.check_integrity()
         super().check_integrity()
         state = f"{self.sessions} sessions, {self.num_waiting_rounds} waiting rounds, batch {sorted(self._batch)}"
-        assert bool(self._batch) == (self._plan is not None), state
+        assert self._plan is not None or not self._batch, state
         num_queued = 0
         for session in self._table:
             in_batch = self._in_batch(session)
@@ -217,16 +265,32 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
             self._queue.push(session.router_id, session.session_id)
             return None
-        outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result)
+        outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result, now)
         self._admission.publish(session)
         return outcome
 
-    def _end_step(self, plan: StepPlan, *, failed: bool = False) -> list[_BatchEntry]:
+    def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
+        """Record a follow-up step as running, for those sessions of the previous step that did continue."""
+        self._plan, self._num_steps = plan, plan.step_id
+        sessions = {entry.session.session_id: entry.session for entry in previous if entry is not None}
+        for piece in plan.slices:
+            session = sessions[piece.session_id]
+            if session.round is not None and self._is_open(session):
+                self._queue.remove(session.router_id, session.session_id)
+                session.round.started_s = now
+                self._batch[piece.session_id] = _BatchEntry(session, session.round, _ONE_TOKEN)
+
+    def _end_step(
+        self, plan: StepPlan, *, failed: bool = False, following: StepPlan | None = None
+    ) -> list[_BatchEntry | None]:
+        """Return the round of each slice, or None if its row is discarded."""
         assert plan is self._plan, f"step {plan.step_id} is not running"
-        entries = list(self._batch.values())
+        entries = [self._batch.get(piece.session_id) for piece in plan.slices]
         self._plan = None
         self._batch = {}
-        self._admission.unpin(failed=failed)
+        self._admission.unpin(
+            failed=failed, except_for=[piece.session_id for piece in following.slices] if following else ()
+        )
         return entries
 
     def _in_batch(self, session: VerifierSession) -> bool:

@@ -1,0 +1,69 @@
+"""Grants verifiers credit: the rounds that a session may run without a task for each.
+
+A session that waits for drafts gets one round at a time. So do the others of its verifier if the drafts gain more than
+all of them lose by waiting (see ``cohorts``). Every other session gets the full credit, renewed when half is spent.
+
+Credit can be recalled at any time, so the router never infers from it what a verifier does. Each verdict says whether
+the next round has begun.
+"""
+
+from __future__ import annotations
+
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.session import Session
+from paceline.router.rounds.state import RoundsState
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
+
+
+class CreditGrants:
+    """``round_spans`` tells verifiers that every round has a span of its own."""
+
+    def __init__(self, state: RoundsState, *, round_spans: bool) -> None:
+        self._state = state
+        self._round_spans = round_spans
+
+    def start(self, session: Session, cohorts: Cohorts) -> None:
+        """Send the task that starts the session's current round."""
+        self._send(session, cohorts, session.proposal, is_update=False)
+
+    def review(self, session: Session, cohorts: Cohorts) -> None:
+        """Recall or renew the credit of a session whose round is on its verifier, if either is due."""
+        credit = _credit(session, cohorts)
+        remaining = session.last_credited_round - session.round_id + 1
+        if remaining > credit or (credit > 1 and remaining <= credit // 2):
+            self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
+
+    def forward(self, session: Session, cohorts: Cohorts, proposal: Proposal) -> None:
+        """Send drafts to a verifier that is decoding on. It uses those that still fit."""
+        self._send(session, cohorts, proposal, is_update=True)
+
+    def _send(self, session: Session, cohorts: Cohorts, proposal: Proposal, *, is_update: bool) -> None:
+        assert session.verifier is not None, "only sessions that a verifier holds run rounds"
+        credit = _credit(session, cohorts)
+        session.last_credited_round = session.round_id + credit - 1
+        session.renewal_round = session.round_id + (credit + 1) // 2
+        task = VerifyTask(
+            fence=session.fence(session.verifier),
+            proposal=proposal,
+            trace=session.trace,
+            feed=session.draft.feed if session.draft is not None else None,
+            features_later=_defers_features(session, cohorts),
+            trimmable=session.is_auto,
+            credit=credit,
+            is_update=is_update,
+            round_spans=self._round_spans,
+        )
+        self._state.actions.verifies[session.verifier.worker].append(task)
+
+
+def _credit(session: Session, cohorts: Cohorts) -> int:
+    return 1 if session.waits_for_drafts or session.backpressured or cohorts.in_lockstep else cohorts.credit
+
+
+def _defers_features(session: Session, cohorts: Cohorts) -> bool:
+    lease = session.draft
+    if session.controller is not None and not session.controller.speculates:
+        return True
+    if lease is None:
+        return False
+    return lease.limits.model_disabled or (lease.feed is not None and session.is_auto and cohorts.costs.compute_bound)

@@ -1,0 +1,155 @@
+"""What a verifier sends to its routers: results, heartbeats and the state of its cache tiers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from paceline.prefix_cache.tiers import TieredCache
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.worker import RouterStream, Streams
+from paceline.types import wire
+from paceline.types.errors import Overloaded
+from paceline.types.messages import Resync, ResyncReason, StepReport, VerifyResult
+from paceline.types.workers import CacheTier
+from paceline.v1 import verifier_pb2 as pb
+from paceline.verifier.verifier import Verifier
+
+log = logging.getLogger(__name__)
+
+RETRY_STUCK_S = 1.0
+HEARTBEAT_S = 1.0
+SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
+MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
+MAX_STEPS_PER_MESSAGE = 8
+
+
+class VerdictStream(RouterStream):
+    """The result stream to one router. A router that stops reading loses the stream and its sessions."""
+
+    _held: pb.VerifyBatchResult | None = None
+
+    def send(self, message: Any) -> None:
+        self._flush()
+        super().send(message)
+
+    def send_with_later_steps(self, message: pb.VerifyBatchResult) -> None:
+        """Hold a step's results for a router that lags: it has enough to read, and a batch of steps costs it less."""
+        if self._held is None:
+            self._held = message
+            return
+        self._held.later_steps.append(message)
+        if len(self._held.later_steps) + 1 >= MAX_STEPS_PER_MESSAGE or self._held.ByteSize() > SPLIT_MESSAGE_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        held, self._held = self._held, None
+        if held is not None:
+            super().send(held)
+
+    def _overflow(self, message: Any) -> None:
+        text = f"router {self.router_id} has {self._max_unsent} unread messages"
+        self.failure = Overloaded(text, retry_after_s=RETRY_STUCK_S)
+        while not self._unsent.empty():
+            self._unsent.get_nowait()
+        self.close()
+
+
+class VerdictStreams(Streams):
+    def __init__(self) -> None:
+        super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
+        self._log_failure = RateLimitedLogger(log)
+        self._cache_tiers: tuple[CacheTier, ...] = ()
+
+    def add(self) -> RouterStream:
+        stream = super().add()
+        if self._cache_tiers:
+            stream.send(wire.to_cache(self._cache_tiers))
+        return stream
+
+    def report_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
+        """Send the state of the cache tiers if it has changed. Routers that connect later receive it too."""
+        if tiers != self._cache_tiers:
+            self._cache_tiers = tiers
+            for stream in self._open:
+                stream.send(wire.to_cache(tiers))
+
+    def encode(self, result: VerifyResult) -> pb.VerifyResult:
+        """Encode a result. If that fails, or it exceeds one message, encode a failure of its session instead."""
+        try:
+            message = wire.to_verify_result(result)
+            if message.ByteSize() > MAX_RESULT_BYTES:
+                raise ValueError(f"a result of {message.ByteSize()} bytes exceeds the limit of {MAX_RESULT_BYTES}")
+        except Exception as error:  # noqa: BLE001  # the other sessions' results must still be sent
+            result = VerifyResult(result.fence, Resync(ResyncReason.FAILED, cause=error))
+            message = wire.to_verify_result(result)
+        cause = result.outcome.cause if isinstance(result.outcome, Resync) else None
+        if cause is not None:
+            self._log_failure("session %s failed: %r", result.fence.session_id, cause, cause=cause)
+        return message
+
+    def deliver(
+        self, results_by_router: Mapping[str, Sequence[VerifyResult]], step: StepReport, lagging: Collection[str] = ()
+    ) -> None:
+        """Send a step's results as one message per router that is still connected.
+
+        Logprobs can make it necessary to split a message; the first part then carries the step report.
+        """
+        for router_id, results in results_by_router.items():
+            stream = self.latest(router_id)
+            if not isinstance(stream, VerdictStream):
+                continue
+            message = pb.VerifyBatchResult(step=wire.to_step(step))
+            num_bytes = 0
+            for result in wire.to_plain_results(results, message.plain):
+                encoded = self.encode(result)
+                num_bytes += encoded.ByteSize()
+                if num_bytes > SPLIT_MESSAGE_BYTES and message.results:
+                    stream.send(message)
+                    message = pb.VerifyBatchResult()
+                    num_bytes = encoded.ByteSize()
+                message.results.append(encoded)
+            if router_id in lagging and not message.results:  # no first or last token is held
+                stream.send_with_later_steps(message)
+            else:
+                stream.send(message)
+
+
+class Heartbeats:
+    """Periodically sends each router its pending rounds and the KV cache usage."""
+
+    def __init__(self, streams: Streams, verifier: Verifier[Any, Any]) -> None:
+        self._streams = streams
+        self._verifier = verifier
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(HEARTBEAT_S)
+            self.beat()
+
+    def beat(self) -> None:
+        """Send a heartbeat on every stream, even an unused one: routers assign no sessions to a silent verifier."""
+        kv_held = self._verifier.num_used_kv_tokens
+        for stream in self._streams:
+            session_ids = self._verifier.pending_session_ids(stream.router_id)
+            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=session_ids, kv_held=kv_held)))
+
+    def close(self) -> None:
+        pass
+
+
+class CacheTierReporter:
+    def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
+        self._streams = streams
+        self._tiers = tiers
+
+    async def run(self) -> None:
+        while True:
+            self._streams.report_cache_tiers(self._tiers.states())
+            await asyncio.sleep(HEARTBEAT_S)
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,173 @@
+"""A verifier decodes on credit, uses late drafts, and overlaps steps, all without changing the output."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from paceline.discovery.links import Codecs, VerifierAdapter
+from paceline.types.messages import MAX_CREDIT, StepReport, Trace, round_trace
+from paceline.v1 import verifier_pb2 as pb
+from paceline.verifier.streams import MAX_STEPS_PER_MESSAGE, VerdictStreams
+
+from tests.unit.verifier.verifier_kit import (
+    ScriptedEngine,
+    make_verifier,
+    opening,
+    plain,
+    run_step,
+    task,
+    verdict_of,
+)
+
+SOURCE = opening(max_tokens=40)
+OUTPUT = plain(SOURCE)[0]
+
+
+def started(credit, source=SOURCE, engine=None, **changes):
+    verifier, engine = make_verifier(engine)
+    verifier.open(source, 0)
+    verifier.submit("r1", replace(task(source), credit=credit, **changes), 0)
+    return verifier, engine
+
+
+def update(credit, drafts=(), source=SOURCE):
+    return replace(task(source, (), drafts), credit=credit, is_update=True)
+
+
+def run_until_idle(verifier, engine):
+    results = []
+    while verifier.num_waiting_rounds:
+        results += run_step(verifier, engine)
+    return results
+
+
+def test_rounds_on_credit_have_the_fences_that_their_tasks_would_have():
+    results = run_until_idle(*started(3))
+    assert [result.fence for result in results] == [task(SOURCE, OUTPUT[:n], round_id=n + 1).fence for n in range(3)]
+    assert [result.continues for result in results] == [True, True, False]
+
+
+def test_the_verifier_caps_the_credit():
+    results = run_until_idle(*started(10_000, opening(max_tokens=300), ScriptedEngine(context_length=512)))
+    assert len(results) == MAX_CREDIT
+
+
+@pytest.mark.parametrize(("credit", "further_rounds"), [(1, 1), (9, 8)])
+def test_an_update_recalls_or_renews_the_credit(credit, further_rounds):
+    verifier, engine = started(4)
+    run_step(verifier, engine)
+    assert verifier.submit("r1", update(credit), 0) is None
+    assert len(run_until_idle(verifier, engine)) == further_rounds
+
+
+@pytest.mark.parametrize(("router", "epoch"), [("r2", 1), ("r1", 2)])
+def test_only_the_lease_holder_can_update(router, epoch):
+    verifier, engine = started(2)
+    verifier.submit(router, update(9, source=replace(SOURCE, lease_epoch=epoch)), 0)
+    assert len(run_until_idle(verifier, engine)) == 2
+
+
+def test_an_update_neither_restarts_a_session_nor_applies_to_its_next_task():
+    verifier, engine = started(2)
+    run_until_idle(verifier, engine)
+    verifier.submit("r1", update(9), 0)
+    assert not verifier.num_waiting_rounds
+    verifier.submit("r1", task(SOURCE, OUTPUT[:2], round_id=3), 0)
+    verifier.submit("r1", update(9, OUTPUT[:8]), 0)
+    assert verdict_of(run_until_idle(verifier, engine)).tokens == OUTPUT[2:3]
+
+
+@pytest.mark.parametrize(("second", "verified"), [(OUTPUT[1], 3), ((OUTPUT[1] + 1) % 11, 0)])
+def test_a_late_draft_joins_the_next_step_if_it_still_fits(second, verified):
+    verifier, engine = started(9)
+    run_step(verifier, engine)
+    run_step(verifier, engine)
+    verifier.submit("r1", update(9, (OUTPUT[0], second, *OUTPUT[2:5])), 0)
+    verdict = verdict_of(run_step(verifier, engine))
+    assert (verdict.verify_len, verdict.tokens) == (verified, OUTPUT[2 : 3 + verified])
+
+
+def test_rounds_on_credit_are_traced_under_the_routers_round_spans():
+    request = Trace(f"00-{1:032x}-{2:016x}-01")
+    verifier, engine = started(3, trace=round_trace(request, 1), round_spans=True)
+    for round_id in (1, 2, 3):
+        plan = verifier.plan(0)
+        [output] = verifier.complete(plan, engine.step(plan), 0)
+        assert output.part.trace == round_trace(request, round_id)
+
+
+def run_overlapped(rng, counts):
+    """Run sessions whose inputs arrive at any time, also between planning a follow-up step and committing."""
+    verifier, engine = make_verifier(ScriptedEngine(kv_tokens=rng.choice([96, 4096])))
+    sources = {
+        name: opening(name, temperature=1.0, seed=rng.randrange(4), max_tokens=30, ignore_eos=False, stop=("d.", "ba"))
+        for name in "abc"
+    }
+    received = {name: [] for name in sources}
+    running, stopped = set(), list(sources)
+
+    def send(name, **changes):
+        done = [token for verdict in received[name] for token in verdict.tokens]
+        drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 0, 4])]
+        next_task = task(sources[name], done, drafts, round_id=len(received[name]) + 1)
+        assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
+
+    for source in sources.values():
+        verifier.open(source, 0)
+    plan = None
+    while running or stopped or plan:
+        while stopped:
+            running.add(name := stopped.pop())
+            send(name)
+        plan = plan or verifier.plan(0)
+        follow_up, result = verifier.follow_up(), engine.step(plan)
+        following = follow_up and follow_up.plan(result)
+        for name in sorted(running):
+            if rng.random() < 0.1:
+                send(name, is_update=True)
+            elif rng.random() < 0.02:
+                verifier.release(name, 1)
+                running.remove(name)
+        outputs = verifier.complete(plan, result, 0, following)
+        counts.update(followed=following is not None, discarded=len(plan.slices) - len(outputs))
+        for result in filter(None, (output.result for output in outputs)):
+            name = result.fence.session_id
+            verdicts = received[name] = [*received[name], result.outcome]
+            if result.outcome.finish:
+                assert (sum((v.tokens for v in verdicts), ()), "".join(v.text for v in verdicts)) == plain(
+                    sources[name]
+                )
+                counts["finished"] += verifier.release(name, 1)
+                running.remove(name)
+            elif not result.continues:
+                stopped.append(name)
+        verifier.check_integrity()
+        engine.table.check_integrity()
+        plan = following
+    assert engine.num_used_kv_tokens == 0
+
+
+def test_overlapped_steps_give_the_plain_output_and_leak_no_pages():
+    counts = Counter()
+    for seed in range(150):
+        run_overlapped(random.Random(seed), counts)
+    assert min(counts[name] for name in ("followed", "discarded", "finished")) > 20, counts
+
+
+@pytest.mark.parametrize(("lagging", "sizes"), [((), [1] * 12), (("r1",), [MAX_STEPS_PER_MESSAGE, 3, 1])])
+async def test_a_lagging_router_gets_the_same_results_in_fewer_messages(lagging, sizes):
+    results, streams = run_until_idle(*started(12)), VerdictStreams()
+    stream = streams.add()
+    stream.name("r1")
+    for result in results:
+        streams.deliver({"r1": [result]}, StepReport(), lagging)
+    stream.close()
+    messages = []
+    adapter = VerifierAdapter(lambda address, steps, start: messages.append(steps), print, print, Codecs())
+    async for message in stream:
+        adapter.receive("v", pb.VerifyBatchResult.FromString(message.SerializeToString()), 0)
+    assert list(map(len, messages)) == sizes
+    assert [result for steps in messages for [result], _ in steps] == results
