@@ -115,12 +115,11 @@ def run_overlapped(rng, counts):
         next_task = task(sources[name], done, drafts, round_id=len(received[name]) + 1)
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
 
-    for source in sources.values():
-        verifier.open(source, 0)
     plan = None
     while running or stopped or plan:
         while stopped:
             running.add(name := stopped.pop())
+            verifier.open(sources[name], 0)  # idempotent
             send(name)
         plan = plan or verifier.plan(0)
         follow_up, result = verifier.follow_up(), engine.step(plan)
