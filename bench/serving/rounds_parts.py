@@ -36,8 +36,13 @@ def _exists(path: str) -> bool:
     return (Path(paceline.__file__).parent / path).exists()
 
 
+def _import_moved(package: str, module: str) -> Any:
+    """Import a module from ``package``, or from ``rounds``, where older checkouts have it."""
+    return _import(f"rounds.{module}" if _exists(f"rounds/{module}.py") else f"{package}.{module}")
+
+
 def _controller_round(cohorts: Any) -> RunRound:
-    module = _import("rounds.controller")
+    module = _import_moved("speculation", "controller")
     stats = module.DrafterStats()
     controllers = {session_id: module.SpeculationController(stats) for session_id in SESSION_IDS}
 
@@ -74,15 +79,15 @@ def _payoff_round(cohorts: Any) -> RunRound:
 
 def controller_cpu_s() -> float:
     # Extra rows are cheap on this curve, as on a GPU, so that every round speculates.
-    curve = _import("rounds.cost").CostCurve([(1, 0.02), (512, 0.03)])
-    cohorts = _import("rounds.cohorts").Cohorts(draft_deadline_s=0.1, curve=curve)
+    curve = _import_moved("speculation", "cost").CostCurve([(1, 0.02), (512, 0.03)])
+    cohorts = _import_moved("router.rounds", "cohorts").Cohorts(draft_deadline_s=0.1, curve=curve)
     for session_id in SESSION_IDS:
         if hasattr(cohorts, "begin_round"):
             cohorts.begin_round(session_id, 0.0, None, is_prefill=False)
         else:
             cohorts.begin(session_id, 0.0, None, alone=False)
     cohorts.draft_s.add(DRAFT_S)
-    run_round = _controller_round(cohorts) if _exists("rounds/controller.py") else _payoff_round(cohorts)
+    run_round = _payoff_round(cohorts) if _exists("rounds/payoff.py") else _controller_round(cohorts)
     acceptable = iter(random.Random(1).choices(range(5), k=NUM_SESSIONS * ROUNDS_PER_SESSION))  # noqa: S311
     started = time.process_time()
     for _ in range(ROUNDS_PER_SESSION):
