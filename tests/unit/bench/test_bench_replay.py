@@ -19,9 +19,9 @@ def recording(weights=PROBABILITIES):
     return [[Position(rng.choices(range(3), weights)[0], PROBABILITIES) for _ in range(100)] for _ in range(2)]
 
 
-def test_plain_decoding_takes_one_step_and_one_round_trip_per_token():
+def test_plain_decoding_takes_one_step_and_no_round_trip_per_token():
     result = VirtualLoad(recording(), SpeculationParams(SpeculationMode.OFF)).run(1, 10, 50)
-    assert result.tokens_per_s == pytest.approx(1 / (TARGET_CURVE[0][1] + NETWORK_S))
+    assert result.tokens_per_s == pytest.approx(1 / TARGET_CURVE[0][1])
     assert result.num_differing == 0
 
 
