@@ -47,6 +47,7 @@ class ReplayEngine(FakeEngine):
     """Plays the target, or with ``is_draft`` the draft model. Outputs longer than the recording repeat it.
 
     Args:
+        curve: step times; defaults to ``TARGET_CURVE`` or ``DRAFT_CURVE``.
         wait: called with the part of a step's duration that remains after its bookkeeping.
         clock: measures that bookkeeping.
     """
@@ -56,6 +57,7 @@ class ReplayEngine(FakeEngine):
         recording: Recording,
         *,
         is_draft: bool,
+        curve: Curve | None = None,
         wait: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
@@ -63,7 +65,7 @@ class ReplayEngine(FakeEngine):
         self._info = replace(self._info, capabilities=Capabilities())  # it replays chains only
         self._recording = recording
         self._is_draft = is_draft
-        self._points = DRAFT_CURVE if is_draft else TARGET_CURVE
+        self._points = curve or (DRAFT_CURVE if is_draft else TARGET_CURVE)
         self._curve = CostCurve(self._points)
         self._wait = wait
         self._clock = clock

@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -23,7 +23,7 @@ from paceline.runtime.worker import WorkerService
 from paceline.verifier import service as verifier_service
 
 from bench.lib.small_cluster import serving
-from bench.speculation.replay.engine import NETWORK_S, ReplayEngine
+from bench.speculation.replay.engine import DRAFT_CURVE, NETWORK_S, TARGET_CURVE, Curve, ReplayEngine
 from bench.speculation.replay.recording import load_recording
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
 
@@ -41,11 +41,27 @@ class Addresses(NamedTuple):
 @contextmanager
 def replay_processes(recording: Path) -> Iterator[tuple[Addresses, Addresses]]:
     """Yield the workers' own addresses, and those with network delay."""
-    with ExitStack() as stack:
-        verifier = stack.enter_context(_process(partial(_run_worker, recording, is_draft=False)))
-        draft = stack.enter_context(_process(partial(_run_worker, recording, is_draft=True)))
-        delayed = [stack.enter_context(_process(partial(_run_proxy, address))) for address in (verifier, draft)]
-        yield Addresses(verifier, draft), Addresses(*delayed)
+    with replay_workers(recording, TARGET_CURVE, DRAFT_CURVE) as direct, network_delay(direct, NETWORK_S) as delayed:
+        yield direct, delayed
+
+
+@contextmanager
+def replay_workers(recording: Path, target_curve: Curve, draft_curve: Curve) -> Iterator[Addresses]:
+    with (
+        _process(partial(_run_worker, recording, target_curve, is_draft=False)) as verifier,
+        _process(partial(_run_worker, recording, draft_curve, is_draft=True)) as draft,
+    ):
+        yield Addresses(verifier, draft)
+
+
+@contextmanager
+def network_delay(workers: Addresses, round_trip_s: float) -> Iterator[Addresses]:
+    """Yield the addresses of proxies that add at least ``round_trip_s``, half in each direction."""
+    with (
+        _process(partial(_run_proxy, workers.verifier, round_trip_s / 2)) as verifier,
+        _process(partial(_run_proxy, workers.draft, round_trip_s / 2)) as draft,
+    ):
+        yield Addresses(verifier, draft)
 
 
 @contextmanager
@@ -65,9 +81,9 @@ def _process(serve: Callable[[Connection], None]) -> Iterator[str]:
         process.join()
 
 
-def _run_worker(recording: Path, pipe: Connection, *, is_draft: bool) -> None:
+def _run_worker(recording: Path, curve: Curve, pipe: Connection, *, is_draft: bool) -> None:
     async def serve() -> None:
-        engine = ReplayEngine(load_recording(recording), is_draft=is_draft)
+        engine = ReplayEngine(load_recording(recording), is_draft=is_draft, curve=curve)
         service: WorkerService
         if is_draft:
             service = drafts = draft_service.DraftService(*replay_draft_worker(engine))
@@ -84,7 +100,7 @@ def _run_worker(recording: Path, pipe: Connection, *, is_draft: bool) -> None:
     asyncio.run(serve())
 
 
-def _run_proxy(address: str, pipe: Connection) -> None:
+def _run_proxy(address: str, delay_s: float, pipe: Connection) -> None:
     """Uses threads, because asyncio's timers are only accurate to a millisecond."""
     with socket.create_server((HOST, 0)) as listener:
         pipe.send(f"{HOST}:{listener.getsockname()[1]}")
@@ -94,14 +110,14 @@ def _run_proxy(address: str, pipe: Connection) -> None:
             for source, sink in ((client, upstream), (upstream, client)):
                 sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 delayed: queue.Queue[tuple[float, bytes]] = queue.Queue(_MAX_DELAYED_READS)
-                threading.Thread(target=_receive, args=(source, delayed), daemon=True).start()
+                threading.Thread(target=_receive, args=(source, delay_s, delayed), daemon=True).start()
                 threading.Thread(target=_send, args=(sink, delayed), daemon=True).start()
 
 
-def _receive(source: socket.socket, delayed: queue.Queue[tuple[float, bytes]]) -> None:
+def _receive(source: socket.socket, delay_s: float, delayed: queue.Queue[tuple[float, bytes]]) -> None:
     with suppress(OSError):
         while data := source.recv(_READ_BYTES):
-            delayed.put((time.perf_counter() + NETWORK_S / 2, data))
+            delayed.put((time.perf_counter() + delay_s, data))
     delayed.put((0.0, b""))
 
 

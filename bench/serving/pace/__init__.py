@@ -1,0 +1,1 @@
+"""Measures how much of a fast engine's rate reaches the clients."""

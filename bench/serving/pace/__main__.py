@@ -1,0 +1,92 @@
+"""Measures how much of a GPU-like engine's rate reaches the clients.
+
+All services are real processes with default settings, and the client uses gRPC. Times cover whole requests, from
+sending the first to receiving the last token. Bars judge the median of the unstreamed samples; one more sample is
+streamed. Compared settings take turns. The cases and their bars:
+
+  plain     a fake engine with 8 ms steps, with speculation off and in auto mode on nearly random text. Share of the
+            engine's rate at 1, 16 and 64 requests: at least 0.95, 0.9 and 0.8. Accepted draft tokens do not count.
+  faults    the same in auto mode, with 2 ms added to each round trip to a worker, or with the draft worker frozen just
+            before the requests. At least 0.97 of the undisturbed share.
+  router    tokens per CPU second of the router replica at 256 requests: at least 3 times the baseline's.
+  replayed  engines that replay a recorded pair at 8 ms per target step and 1.5 ms per draft step, against the computed
+            rate of drafting inside the engine at its best K. At least 1 at 1 request, and 0.85 at 16.
+  real      the demo model at 1 and 16 requests: at least as fast as the baseline.
+
+`router` and `real` need --against, and their bars assume a checkout of 58cdeba4.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from bench.lib import report
+from bench.lib.arguments import SampleSize, base_parser, parse
+from bench.lib.checkout import add_against_option, paceline_up
+from bench.lib.machine import ROOT
+from bench.serving.pace import fake, real, replayed
+from bench.speculation.pair.cases import exit_status, positive
+
+FAKE_CASES = {"plain": fake.plain, "faults": fake.faults, "router": fake.router}  # they share one cluster
+OTHER_CASES = {"replayed": replayed.measure, "real": real.measure}
+CASES = (*FAKE_CASES, *OTHER_CASES)
+NEED_BASELINE = ("router", "real")
+
+
+def parser() -> ArgumentParser:
+    options = base_parser(__doc__)
+    add_against_option(options)
+    add = options.add_argument
+    add("--cases", type=lambda text: text.split(","), metavar="A,B", help="cases to run (default: all)")
+    add("--repeats", type=positive, default=SampleSize(3, quick=1), help="unstreamed samples (default: %(default)s)")
+    add("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct", help="target to replay (default: %(default)s)")
+    add("--draft-model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="its draft model (default: %(default)s)")
+    return options
+
+
+def parse_options(argv: Sequence[str]) -> Namespace:
+    options = parser()
+    arguments = parse(options, "pace", argv)
+    available = [case for case in CASES if arguments.against or case not in NEED_BASELINE]
+    for case in arguments.cases or ():
+        if case not in CASES:
+            options.error(f"unknown case {case!r}; expected some of {', '.join(CASES)}")
+        if case not in available:
+            options.error(f"case {case} needs --against")
+    arguments.cases = [case for case in available if case in (arguments.cases or CASES)]
+    return arguments
+
+
+async def run(arguments: Namespace, header: str) -> dict[str, bool]:
+    passed = {}
+    with ExitStack() as stack:
+        cluster = None
+        for case in arguments.cases:
+            print()
+            with report.save_if_requested(f"pace_{case}", arguments):
+                print(f"{header}\n\ncase {case}", flush=True)
+                if case in FAKE_CASES:
+                    cluster = cluster or stack.enter_context(paceline_up(ROOT, fake.UP_OPTIONS))
+                    passed[case] = await FAKE_CASES[case](cluster, arguments)
+                else:
+                    stack.close()  # even an idle cluster takes CPU time
+                    passed[case] = await OTHER_CASES[case](arguments)
+    return passed
+
+
+def main(argv: Sequence[str]) -> int:
+    arguments = parse_options(argv)
+    gc.freeze()  # scanning the imported modules would stall the client
+    passed = asyncio.run(run(arguments, report.header("pace", argv)))
+    if not arguments.against:
+        print(f"\nnot measured without --against: {', '.join(NEED_BASELINE)}")
+    return exit_status(passed, check=arguments.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

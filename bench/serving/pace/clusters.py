@@ -1,0 +1,78 @@
+"""The clusters under load: where to send requests, and whose CPU time to read."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import psutil
+import yaml
+from paceline.local.child import ProcessSpec
+from paceline.local.supervisor import Supervisor
+
+from bench.lib.checkout import RunningCluster, checkout_environment
+from bench.lib.machine import ROOT
+from bench.speculation.replay.processes import Addresses
+
+Pids = Mapping[str, tuple[int, ...]]
+
+
+class Endpoint(NamedTuple):
+    address: str
+    pids: Pids
+
+
+def endpoint_of(cluster: RunningCluster) -> Endpoint:
+    services = cluster.service_processes()
+    workers = {name: (services[name].pid,) for name in ("verifier", "draft")}
+    return _endpoint(cluster.addresses["grpc"], services["router"].pid, cluster.router_replica().pid, workers)
+
+
+def _endpoint(address: str, host_pid: int, replica_pid: int, workers: Pids) -> Endpoint:
+    ray = {host_pid, *(child.pid for child in psutil.Process(host_pid).children(recursive=True))} - {replica_pid}
+    return Endpoint(address, {**workers, "router": (replica_pid,), "Ray": tuple(ray)})
+
+
+def listening_pids(workers: Addresses) -> Pids:
+    """Find the workers among the children of this process."""
+    by_port = {
+        connection.laddr.port: child.pid
+        for child in psutil.Process().children()
+        for connection in child.net_connections("tcp")
+        if connection.status == psutil.CONN_LISTEN
+    }
+    return {name: (by_port[int(address.rpartition(":")[2])],) for name, address in workers._asdict().items()}
+
+
+def router_settings(cluster: RunningCluster) -> dict[str, Any]:
+    return dict(yaml.safe_load(Path(cluster.addresses["logs"], "router.yaml").read_text()))
+
+
+@asynccontextmanager
+async def router_for(workers: Addresses, pids: Pids, settings: Mapping[str, Any]) -> AsyncIterator[Endpoint]:
+    """Start a Ray Serve router on free ports, in front of running workers."""
+    addresses = {"verifiers": [workers.verifier], "drafts": [workers.draft], "http_port": 0, "grpc_port": 0}
+    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
+        config = Path(folder, "router.yaml")
+        await asyncio.to_thread(config.write_text, yaml.safe_dump({**settings, **addresses}))
+        command = ("-m", "paceline.router", "--config", str(config))
+        supervisor = Supervisor(Path(folder))
+        try:
+            (ready,) = await supervisor.start(ProcessSpec("router", command, environment=checkout_environment(ROOT)))
+            yield _endpoint(ready.address, ready.pid, ready.pids[0], pids)
+        finally:
+            await supervisor.stop()
+
+
+@contextmanager
+def frozen(process: psutil.Process) -> Iterator[None]:
+    """Stop a process with SIGSTOP, which leaves its connections open."""
+    process.suspend()
+    try:
+        yield
+    finally:
+        process.resume()

@@ -1,0 +1,125 @@
+"""The cases with a fake engine, whose step lasts as long as a GPU's."""
+
+from __future__ import annotations
+
+import asyncio
+from argparse import Namespace
+from functools import partial
+from itertools import count, islice
+
+from paceline_client import AsyncClient, Speculation
+
+from bench.lib.checkout import BASELINE, THIS, RunningCluster, paceline_up
+from bench.serving.pace.clusters import Endpoint, endpoint_of, frozen, router_for, router_settings
+from bench.serving.pace.samples import Load, Sample, Setting, judge, judge_ratio, measure_in_turn, take_sample
+from bench.speculation.replay.processes import Addresses, network_delay
+
+STEP_S = 0.008
+UP_OPTIONS = (f"--model=fake:step_ms={1e3 * STEP_S:g},eos=0",)
+AUTO, OFF = Speculation(), Speculation(mode="off")
+TEMPERATURE = 4.0  # at 1, the fake model repeats itself enough for lookups to gain
+PLAIN_TOKENS = 256
+PAIRED_TOKENS = 128  # saves time, and only adds weight to the fixed costs of a request
+QUICK_TOKENS = 32
+MIN_SHARES = {1: 0.95, 16: 0.9, 64: 0.8}  # by concurrency
+ROUND_TRIP_S = 0.002
+MIN_FAULT_RATIO = 0.97
+RECOVERY_TIMEOUT_S = 60.0
+ROUTER_CONCURRENCY = 256
+MIN_ROUTER_RATIO = 3.0
+_SEEDS = count()
+
+
+def engine_share(sample: Sample) -> float:
+    """Return the share of one token per request and step. Lucky drafts are left out, or they would hide idle time."""
+    return (sample.num_tokens - sample.num_accepted) / len(sample.outputs) * STEP_S / sample.seconds
+
+
+def _new_load(concurrency: int, num_tokens: int, speculation: Speculation = AUTO) -> Load:
+    options = {"max_tokens": num_tokens, "temperature": TEMPERATURE, "speculation": speculation}
+    return [[{"prompt": f"{seed} hi", "seed": seed, **options}] for seed in islice(_SEEDS, concurrency)]
+
+
+async def _sample_new_text(endpoint: Endpoint, load: Load, streamed: bool) -> Sample:
+    """Change the seeds, because the draft worker would look up the responses that another setting received."""
+    reseeded = [[{**request, "seed": next(_SEEDS)} for request in requests] for requests in load]
+    return await take_sample(endpoint, reseeded, streamed)
+
+
+async def _warm_up(*endpoints: Endpoint) -> None:
+    for endpoint in endpoints:
+        await take_sample(endpoint, _new_load(max(MIN_SHARES), QUICK_TOKENS))
+
+
+async def plain(cluster: RunningCluster, arguments: Namespace) -> bool:
+    num_tokens = QUICK_TOKENS if arguments.quick else PLAIN_TOKENS
+    print(f"SIMULATED step times; share of the engine's rate, with {num_tokens} tokens per request")
+    endpoint = endpoint_of(cluster)
+    await _warm_up(endpoint)
+    met = True
+    for concurrency, bar in MIN_SHARES.items():
+        for speculation in (OFF, AUTO):
+            label = f"concurrency {concurrency}, speculation {speculation.mode}"
+            loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats + 1)]
+            figures = await measure_in_turn(label, {"share": partial(take_sample, endpoint)}, loads, engine_share)
+            met &= judge(label, figures["share"], bar)
+    return met
+
+
+async def faults(cluster: RunningCluster, arguments: Namespace) -> bool:
+    num_tokens = QUICK_TOKENS if arguments.quick else PAIRED_TOKENS
+    print(f"SIMULATED step times; share of the engine's rate in auto mode, with {num_tokens} tokens per request")
+    direct, config = endpoint_of(cluster), router_settings(cluster)
+
+    async def sample_frozen(load: Load, streamed: bool) -> Sample:
+        with frozen(cluster.service_processes()["draft"]):
+            sample = await _sample_new_text(direct, load, streamed)
+        await _until_drafting(direct)
+        return sample
+
+    met = True
+    with network_delay(Addresses(*config["verifiers"], *config["drafts"]), ROUND_TRIP_S) as proxies:
+        async with router_for(proxies, direct.pids, config) as delayed:
+            await _warm_up(direct, delayed)
+            settings: dict[str, Setting] = {
+                "delayed": partial(_sample_new_text, delayed),
+                "undisturbed": partial(_sample_new_text, direct),
+                "frozen": sample_frozen,
+            }
+            for concurrency in MIN_SHARES:
+                label = f"concurrency {concurrency}"
+                loads = [_new_load(concurrency, num_tokens) for _ in range(arguments.repeats + 1)]
+                figures = await measure_in_turn(label, settings, loads, engine_share)
+                undisturbed = figures.pop("undisturbed")
+                for fault, disturbed in figures.items():
+                    met &= judge_ratio(f"{label}, {fault} / undisturbed", disturbed, undisturbed, MIN_FAULT_RATIO)
+    return met
+
+
+async def _until_drafting(endpoint: Endpoint) -> None:
+    """Wait until the router uses the draft worker again, so that it has to detect every freeze anew."""
+    speculation = Speculation(mode="fixed", max_draft_tokens=2)
+    async with asyncio.timeout(RECOVERY_TIMEOUT_S), AsyncClient(endpoint.address) as client:
+        while True:
+            # Whichever letter follows, the prompt has a match for it.
+            prompt = "".join(f"aaa{letter}" for letter in "bcdefghijklmnopqrstuvwxyz ") + "aaa"
+            response = await client.generate(prompt, max_tokens=8, speculation=speculation)
+            if response.speculation.drafted_tokens and not response.speculation.missed_drafts:
+                return
+
+
+def _router_rate(sample: Sample) -> float:
+    return sample.num_tokens / sample.cpu_s["router"] / 1e3
+
+
+async def router(cluster: RunningCluster, arguments: Namespace) -> bool:
+    num_tokens = QUICK_TOKENS if arguments.quick else PAIRED_TOKENS
+    print(f"thousands of tokens per CPU second of the router replica, with {num_tokens} tokens per request")
+    label = f"concurrency {ROUTER_CONCURRENCY}, speculation auto"
+    with paceline_up(arguments.against, UP_OPTIONS) as baseline:
+        endpoints = {THIS: endpoint_of(cluster), BASELINE: endpoint_of(baseline)}
+        await _warm_up(*endpoints.values())
+        settings = {name: partial(take_sample, endpoint) for name, endpoint in endpoints.items()}
+        loads = [_new_load(ROUTER_CONCURRENCY, num_tokens) for _ in range(arguments.repeats + 1)]
+        figures = await measure_in_turn(label, settings, loads, _router_rate)
+    return judge_ratio(f"{label}, this / baseline", figures[THIS], figures[BASELINE], MIN_ROUTER_RATIO)
