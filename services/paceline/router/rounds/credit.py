@@ -41,6 +41,7 @@ class CreditGrants:
         assert session.verifier is not None, "only sessions that a verifier holds run rounds"
         credit = _credit(session, cohorts)
         session.last_credited_round = session.round_id + credit - 1
+        session.max_credited_round = max(session.max_credited_round, session.last_credited_round)
         session.renewal_round = session.round_id + (credit + 1) // 2
         task = VerifyTask(
             fence=session.fence(session.verifier),

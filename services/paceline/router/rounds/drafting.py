@@ -57,7 +57,8 @@ class Drafting:
                 state.actions.drafts[lease.worker].append(task)
             waits = session.num_requested_tokens > 0 or self._will_wait(session, lease, cohorts)
             # In ``auto`` mode, a session that waits is already charged for the delay of its whole batch.
-            holds = waits and (session.is_auto or shared or _pays_for_batch(session, cohorts))
+            pays = waits and (session.is_auto or shared or _pays_for_batch(session, cohorts))
+            holds = pays and bool(lease.incarnation)  # a frozen draft worker never opens the session
         session.waits_for_drafts = waits
         cohorts.set_holding(session.session_id, holds)
         return task

@@ -133,7 +133,7 @@ class RoundLoop:
             if outcome.verify_len and not outcome.drafter:
                 _use_late_draft(session)
             if not _is_valid_verdict(outcome, session.proposal):
-                self._verifiers.reopen(session, now)
+                self._verifiers.reopen(session, now, release=result.continues)
                 return
             cohorts = self._state.cohorts[verifier.worker]
             self._commit(session, outcome, result.timing, cohorts, now)
@@ -147,8 +147,8 @@ class RoundLoop:
     def _on_other_round(self, session: Session, verifier: Lease, fence: Fence, now: float) -> None:
         self._state.counters.ignored_messages += 1
         is_this_lease = (fence.incarnation, fence.lease_epoch) == (verifier.incarnation, verifier.epoch)
-        if is_this_lease and session.round_id < fence.round_id <= session.last_credited_round:  # a verdict was lost
-            self._verifiers.reopen(session, now)
+        if is_this_lease and session.round_id < fence.round_id <= session.max_credited_round:  # a verdict was lost
+            self._verifiers.reopen(session, now, release=True)
 
     def _on_resync(self, session: Session, verifier: Lease, reason: ResyncReason, now: float) -> None:
         if reason is ResyncReason.STALE_LEASE:

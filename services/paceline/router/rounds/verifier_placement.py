@@ -257,8 +257,11 @@ class VerifierPlacement:
         session.verifier = lease
         self._resume(session, now)
 
-    def reopen(self, session: Session, now: float) -> None:
-        """Reopen a session, on any verifier, after its verifier lost it or got out of sync."""
+    def reopen(self, session: Session, now: float, *, release: bool = False) -> None:
+        """Reopen a session, on any verifier, after its verifier lost it or got out of sync.
+
+        ``release`` stops a verifier that is still decoding it on credit.
+        """
         session.num_reopens += 1
         self._state.counters.verifier_resyncs += 1
-        self._fail_over(session, now, "failed to continue the session")
+        self._fail_over(session, now, "failed to continue the session", release=release)
