@@ -9,7 +9,7 @@ from functools import partial
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.membership import MembershipChange
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.session import Phase, SessionSpec
 from paceline.router.rounds.workers import Workers
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
@@ -54,6 +54,7 @@ class Cluster:
                 max_sessions=scenario.verifier_max_sessions,
                 projectors=projectors,
                 kv_tokens=scenario.kv_tokens,
+                max_credit=scenario.max_credits[index % len(scenario.max_credits)],
             )
             self._add(Side.VERIFIER, target)
         self.feature_drafters: list[CheckedDrafter] = []  # of every draft worker, across restarts
@@ -112,6 +113,8 @@ class Cluster:
             max_tokens=rng.randrange(*self.scenario.output),
             stop=rng.choice(((), (), ("ab",))),
         )
+        if self.scenario.full_length:
+            sampling = replace(sampling, stop=(), ignore_eos=True)
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
@@ -121,9 +124,24 @@ class Cluster:
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)
         if rng.random() < self.scenario.cancel_rate:
             self.world.after(rng.uniform(0, 0.4), partial(self._cancel, outcome))
+        if self.scenario.slow_client_rate and rng.random() < self.scenario.slow_client_rate:
+            self.world.after(rng.uniform(0, 0.1), partial(self._set_backpressure, outcome, True))
         model = self.rounds.workers.resolve("")
         self.rounds.submit(spec, model, self.world.now)
         self._flush()
+
+    def _set_backpressure(self, outcome: Outcome, backpressured: bool) -> None:
+        """Let a slow client fall behind and catch up in turns."""
+        if outcome.ended:
+            return
+        session_id = outcome.spec.session_id
+        self.world.log(f"{session_id} {'falls behind' if backpressured else 'catches up'}")
+        self.world.occurred.update(paused_session=self.rounds.sessions[session_id].phase is Phase.PAUSED)
+        outcome.unread_rounds = 0 if backpressured else None
+        self.rounds.set_backpressure(session_id, self.world.now, backpressured)
+        self._flush()
+        delay_s = self.world.rng.uniform(0, self.world.rng.choice((0.005, 0.2)))
+        self.world.after(delay_s, partial(self._set_backpressure, outcome, not backpressured))
 
     def _cancel(self, outcome: Outcome) -> None:
         if not outcome.ended:
@@ -135,6 +153,9 @@ class Cluster:
         outcome = self.outcomes[session_id]
         assert not outcome.ended, f"{session_id}: {event} after the end"
         self.world.log(f"{session_id} {_describe(event)}")
+        if isinstance(event, Committed) and outcome.unread_rounds is not None:
+            outcome.unread_rounds += 1
+            assert outcome.unread_rounds <= self.scenario.policy.credit, f"{session_id}: credit for a slow client"
         if isinstance(event, PacelineError):
             outcome.error, outcome.error_at = event, self.world.now
         else:

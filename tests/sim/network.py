@@ -19,7 +19,8 @@ class NetworkConditions:
     """Network delays and fault rates. Probabilities are per message."""
 
     delay_min_s: float = 0.0001
-    delay_max_s: float = 0.003  # drawn per message, so messages overtake each other
+    delay_max_s: float = 0.003
+    reorder: float = 0.0  # probability that a message may overtake others; gRPC streams never allow it
     drop: float = 0.0
     duplicate: float = 0.0
     call_loss: float = 0.0  # probability of losing a unary call's request, and likewise its response
@@ -43,6 +44,7 @@ class Connection:
         self.up = False
         self._router = router
         self._connects = 0
+        self._last_arrival = {"▶": 0.0, "◀": 0.0}  # by direction
 
     @property
     def router_id(self) -> str:
@@ -66,14 +68,14 @@ class Connection:
                 self.stream.name(router_id)
                 self.worker.receive(router_id, tasks)
 
-        self._transmit(f"▶ {self.worker.address} {len(tasks)}", arrive)
+        self._transmit("▶", f"{self.worker.address} {len(tasks)}", arrive)
 
     def to_router(self, router_id: str, action: Callable[[], None]) -> None:
         def arrive() -> None:
             if self.up and self.router_id == router_id:
                 action()
 
-        self._transmit(f"◀ {self.worker.address}", arrive)
+        self._transmit("◀", self.worker.address, arrive)
 
     def call(
         self,
@@ -107,11 +109,14 @@ class Connection:
     def _delay(self) -> float:
         return self.world.rng.uniform(self.network.delay_min_s, self.network.delay_max_s)
 
-    def _transmit(self, label: str, arrive: Callable[[], None]) -> None:
+    def _transmit(self, direction: str, label: str, arrive: Callable[[], None]) -> None:
         if self.world.rng.random() < self.network.drop:
-            self.world.log(f"{label} dropped")
+            self.world.log(f"{direction} {label} dropped")
             return
-        self.world.log(label)
-        self.world.after(self._delay(), arrive)
+        self.world.log(f"{direction} {label}")
+        at = self.world.now + self._delay()
+        if self.world.rng.random() >= self.network.reorder:
+            at = self._last_arrival[direction] = max(at, self._last_arrival[direction])
+        self.world.at(at, arrive)
         if self.world.rng.random() < self.network.duplicate:
-            self.world.after(self._delay(), arrive)
+            self.world.at(at + self._delay(), arrive)

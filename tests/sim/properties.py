@@ -10,7 +10,7 @@ from paceline.types.requests import Completed, Started
 
 from tests.sim.cluster import Cluster
 from tests.sim.scenario import Outcome
-from tests.sim.workers import decode_without_speculation
+from tests.sim.workers import SimVerifier, decode_without_speculation
 
 
 def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
@@ -22,10 +22,37 @@ def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
         poisoned = outcome.spec.session_id in cluster.world.poison and isinstance(outcome.error, InvalidRequest)
         assert outcome.error is None or poisoned, prefix + f"failed with {outcome.error!r}"
         _check_tokens(outcome, prefix)
+        _check_proposers(cluster, outcome, prefix)
         if not (outcome.cancelled or poisoned):
             _check_completed(outcome, prefix)
     assert not cluster.rounds.sessions, "sessions are left in the router"
     assert all(len(cohorts) == 0 for cohorts in cluster.rounds.cohorts.values()), "sessions are left in cohorts"
+    assert not any(cohorts.in_lockstep or cohorts.num_on_credit for cohorts in cluster.rounds.cohorts.values())
+
+
+def check_after_settling(cluster: Cluster) -> None:
+    """Check that verifiers stop and free everything, and that only faults cause a resync."""
+    cluster.settle()
+    scenario, network = cluster.scenario, cluster.scenario.network
+    for link in cluster.links.values():
+        if isinstance(worker := link.worker, SimVerifier) and worker.alive:
+            if network.call_loss or network.drop:  # a release may be missing
+                worker.verifier.expire(cluster.world.now, ttl_s=0.0)
+            assert (worker.sessions, worker.verifier.num_used_kv_tokens) == (0, 0), f"{worker.address} leaks"
+            worker.engine.check_integrity()
+    loses_sessions = scenario.session_losses or scenario.step_failure_rate or scenario.verifier_faults
+    if not (loses_sessions or network.drop or network.reorder):
+        assert cluster.rounds.counters.verifier_resyncs == 0, "a session was reopened without a fault"
+
+
+def _check_proposers(cluster: Cluster, outcome: Outcome, prefix: str) -> None:
+    """Check that the router attributes each round to the drafts that the verifier really used."""
+    for commit in outcome.commits:
+        if commit.verdict.verify_len:
+            _, used = cluster.world.proposals[id(commit.verdict)]
+            reported = commit.drafter, commit.proposer_model_id, commit.drafted, commit.confidence
+            expected = used.drafter, used.proposer_model_id, len(used.tokens), used.confidence
+            assert reported == expected, prefix + f"round {commit.round_id} verified {used}, not {reported}"
 
 
 def _check_tokens(outcome: Outcome, prefix: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from tests.sim.cluster import Cluster
-from tests.sim.properties import check
+from tests.sim.properties import check, check_after_settling
 from tests.sim.scenario import scenario_for_seed
 
 
@@ -14,6 +14,7 @@ def main(seed: int) -> None:
     cluster = Cluster(seed, scenario_for_seed(seed))
     try:
         check(cluster, cluster.run())
+        check_after_settling(cluster)
     finally:
         sys.stdout.write("\n".join(cluster.world.transcript) + "\n")
 

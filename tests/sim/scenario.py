@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import SessionSpec
 from paceline.types.errors import Overloaded, PacelineError, Unavailable
+from paceline.types.messages import MAX_CREDIT
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 
@@ -42,6 +44,7 @@ class Scenario:
     drains: int = 0  # number of times a worker drains and is replaced
     registry_updates: int = 0  # number of registry updates to a random subset; the final one lists all workers
     verifier_max_sessions: int = 64
+    max_credits: tuple[int, ...] = (MAX_CREDIT,)  # by verifier, repeating; 1 is a version without credit
     cost: StepCost = DEFAULT_STEP_COST
     kv_tokens: int = 65536  # KV cache capacity of each verifier
     step_failure_rate: float = 0.0  # fraction of verify steps that fail and lose their sessions
@@ -53,9 +56,11 @@ class Scenario:
     session_losses: int = 0  # number of times a worker silently loses all its sessions
     draft_run_s: tuple[float, float] = (0.0005, 0.004)  # range of a draft batch's duration
     output: tuple[int, int] = (1, 50)  # half-open range of a request's max_tokens
+    full_length: bool = False  # whether every output runs to its max_tokens
     speculation: tuple[SpeculationParams, ...] = ANY_SPECULATION  # each request picks one at random
     slow_draft_rate: float = 0.0  # fraction of draft batches that take far longer than the deadline
     cancel_rate: float = 0.0  # fraction of requests that the client cancels
+    slow_client_rate: float = 0.0  # fraction of clients that keep falling behind
     predict: Callable[[SessionSpec], tuple[int, ...]] = lambda _: ()  # gives a request's prediction
     fault_window_s: float = 1.0
     outage_max_s: float = 1.5  # longest downtime of a crashed worker
@@ -87,6 +92,7 @@ class Outcome:
     error: PacelineError | None = None
     error_at: float = 0.0
     cancelled: bool = False
+    unread_rounds: int | None = None  # committed since the client fell behind; None while it keeps up
 
     @property
     def refused(self) -> bool:
@@ -119,48 +125,68 @@ class Outcome:
         return max(later - earlier for earlier, later in pairwise(event_times))
 
 
+# Drafts take longer than a step, so waiting for them rarely pays.
+_LATE_DRAFTS = Scenario(
+    sessions=4,
+    output=(40, 100),
+    speculation=(SpeculationParams(), SpeculationParams(drafter="model")),
+    draft_run_s=(0.004, 0.009),
+    policy=replace(Scenario().policy, default_draft_tokens=8, draft_ahead="never"),
+)
+SCENARIOS: Sequence[Scenario] = (
+    Scenario(),
+    Scenario(verifiers=1, draft_faults=4, slow_draft_rate=0.1),
+    Scenario(verifier_faults=4, session_losses=3),
+    Scenario(network=NetworkConditions(delay_max_s=0.02, reorder=0.2, duplicate=0.3)),
+    Scenario(
+        network=NetworkConditions(drop=0.03, duplicate=0.1, call_loss=0.05), slow_draft_rate=0.05, cancel_rate=0.2
+    ),
+    Scenario(
+        verifiers=3,
+        sessions=10,
+        network=NetworkConditions(delay_max_s=0.01, reorder=0.2, drop=0.02, duplicate=0.1, call_loss=0.03),
+        verifier_faults=4,
+        draft_faults=4,
+        session_losses=4,
+        slow_draft_rate=0.1,
+        cancel_rate=0.1,
+    ),
+    Scenario(drafts=0, verifier_faults=2),
+    Scenario(verifiers=1, verifier_faults=2, draft_faults=2),
+    Scenario(verifiers=1, drafts=1, session_losses=12, step_failure_rate=0.05, fault_window_s=0.4),
+    Scenario(
+        features=True,
+        feature_break_rate=0.02,
+        feature_capacity=260,
+        draft_faults=3,
+        verifier_faults=2,
+        session_losses=2,
+    ),
+    Scenario(kv_tokens=512, sessions=12, output=(50, 250), verifier_faults=1, features=True, cancel_rate=0.1),
+    Scenario(verifiers=3, sessions=10, drains=6, verifier_max_sessions=5, verifier_faults=1, draft_faults=1),
+    Scenario(
+        verifiers=3,
+        sessions=10,
+        registry_updates=12,
+        drains=3,
+        verifier_faults=3,
+        draft_faults=2,
+        fault_window_s=0.4,
+    ),
+    Scenario(verifiers=3, sessions=10, startup_s=30, idle_s=60, drains=2, verifier_faults=2, draft_faults=1),
+    _LATE_DRAFTS,
+    replace(_LATE_DRAFTS, verifier_faults=2, draft_faults=2, drains=2, session_losses=2, step_failure_rate=0.01),
+)
+
+
 def scenario_for_seed(seed: int) -> Scenario:
-    """Return a seed's scenario. Scenarios range from fault-free to many kinds of fault at once."""
-    scenarios: Sequence[Scenario] = (
-        Scenario(),
-        Scenario(verifiers=1, draft_faults=4, slow_draft_rate=0.1),
-        Scenario(verifier_faults=4, session_losses=3),
-        Scenario(network=NetworkConditions(delay_max_s=0.02, duplicate=0.3)),
-        Scenario(
-            network=NetworkConditions(drop=0.03, duplicate=0.1, call_loss=0.05), slow_draft_rate=0.05, cancel_rate=0.2
-        ),
-        Scenario(
-            verifiers=3,
-            sessions=10,
-            network=NetworkConditions(delay_max_s=0.01, drop=0.02, duplicate=0.1, call_loss=0.03),
-            verifier_faults=4,
-            draft_faults=4,
-            session_losses=4,
-            slow_draft_rate=0.1,
-            cancel_rate=0.1,
-        ),
-        Scenario(drafts=0, verifier_faults=2),
-        Scenario(verifiers=1, verifier_faults=2, draft_faults=2),
-        Scenario(verifiers=1, drafts=1, session_losses=12, step_failure_rate=0.05, fault_window_s=0.4),
-        Scenario(
-            features=True,
-            feature_break_rate=0.02,
-            feature_capacity=260,
-            draft_faults=3,
-            verifier_faults=2,
-            session_losses=2,
-        ),
-        Scenario(kv_tokens=512, sessions=12, output=(50, 250), verifier_faults=1, features=True, cancel_rate=0.1),
-        Scenario(verifiers=3, sessions=10, drains=6, verifier_max_sessions=5, verifier_faults=1, draft_faults=1),
-        Scenario(
-            verifiers=3,
-            sessions=10,
-            registry_updates=12,
-            drains=3,
-            verifier_faults=3,
-            draft_faults=2,
-            fault_window_s=0.4,
-        ),
-        Scenario(verifiers=3, sessions=10, startup_s=30, idle_s=60, drains=2, verifier_faults=2, draft_faults=1),
+    """Return a seed's scenario, from fault-free to many kinds of fault at once, with random credits and clients."""
+    scenario, rng = SCENARIOS[seed % len(SCENARIOS)], random.Random(f"credit {seed}")
+    without_fixed_k = tuple(params for params in scenario.speculation if params.mode is not SpeculationMode.FIXED)
+    return replace(
+        scenario,
+        policy=replace(scenario.policy, credit=rng.choice((1, 2, 3, 8, 16, 64, 64))),
+        max_credits=tuple(rng.choice((1, 2, 5, *[MAX_CREDIT] * 4)) for _ in range(scenario.verifiers)),
+        slow_client_rate=rng.choice((0.0, 0.4)),
+        speculation=rng.choice((scenario.speculation, without_fixed_k)),  # a fixed K mostly means lockstep
     )
-    return scenarios[seed % len(scenarios)]

@@ -14,7 +14,7 @@ from paceline.types.workers import Side
 
 from tests.sim.cluster import DRAIN_TIMEOUT_S, HEARTBEAT_S, Cluster
 from tests.sim.network import NetworkConditions
-from tests.sim.properties import check
+from tests.sim.properties import check, check_after_settling
 from tests.sim.scenario import Outcome, Scenario, scenario_for_seed
 from tests.sim.workers import SimDraft, StepCost, decode_without_speculation
 
@@ -36,7 +36,7 @@ def run(seed: int, scenario: Scenario) -> tuple[Cluster, list[Outcome]]:
 
 def test_every_request_finishes_with_the_targets_own_tokens(seed: int) -> None:
     try:
-        run(seed, scenario_for_seed(seed))
+        check_after_settling(run(seed, scenario_for_seed(seed))[0])
     except AssertionError as error:
         pytest.fail(f"{error}\nreplay: .venv/bin/python -m tests.sim.replay {seed}")
 

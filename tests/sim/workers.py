@@ -24,6 +24,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
 from paceline.types.errors import Overloaded
 from paceline.types.messages import (
+    MAX_CREDIT,
     DraftResult,
     DraftTask,
     Resync,
@@ -35,14 +36,16 @@ from paceline.types.messages import (
 )
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
-from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
 
+from tests.sim.credit import CheckedVerifier
 from tests.sim.world import World
 
 TARGET_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
 DRAFT_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01, quality=0.8)
 CONTEXT_LENGTH = 512
+OUTDATED_FOLLOW_UP_RATE = 0.3  # the engine's thread may start a follow-up before the event loop has replanned it
 
 
 @functools.cache
@@ -111,12 +114,15 @@ class SimVerifier:
         max_sessions: int = 64,
         projectors: Sequence[Projector] = (),
         kv_tokens: int = 65536,
+        max_credit: int = MAX_CREDIT,
     ) -> None:
         """``max_sessions`` is the real limit. The verifier advertises 64, as if other routers used the rest."""
         self.world, self.address, self._send, self._cost = world, address, send, cost
         self._max_sessions, self._projectors, self._kv_tokens = max_sessions, tuple(projectors), kv_tokens
         self.pump: Callable[[], None] = lambda: None  # sends pending context features
         self._step_failure_rate = step_failure_rate
+        self._max_credit = max_credit
+        self.step_times: list[tuple[float, float]] = []  # start and end
         self.generation = 0  # changes on every start and crash, which cancels the events scheduled before
         self.alive = False
         self.start()
@@ -129,8 +135,14 @@ class SimVerifier:
         self.engine.poison = self.world.poison
         limits = VerifierLimits(max_sessions=self._max_sessions, step_tokens=128)
         incarnation = f"{self.address}#{self.generation}"
-        self.verifier = NativeVerifier(
-            self.engine, self.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec().detokenizer
+        self.verifier = CheckedVerifier(
+            self.world,
+            self._max_credit,
+            self.engine,
+            self.engine.info,
+            limits=limits,
+            incarnation=incarnation,
+            detokenizer=codec().detokenizer,
         )
 
     def crash(self) -> None:
@@ -151,6 +163,7 @@ class SimVerifier:
             max_sessions=64,
             max_draft_tokens=32,
             cost_curve=tuple((rows, self._cost.seconds(rows)) for rows in (1, 16, 64, 128)),
+            max_credit=self._max_credit,
             projectors=tuple(info.features),
             resources=ComputeResources(self.address),
         )
@@ -184,11 +197,25 @@ class SimVerifier:
             self._retry_scheduled = True  # a round waits for KV pages, which preempting idle sessions may free
             self.world.after(PREEMPT_IDLE_S, functools.partial(self._retry_step, self.generation))
         if plan is not None:
-            self._stepping = True
             spans = self.verifier.feeds.step_ranges(plan)
             located = [self.engine.locate_features(span.session_id, span.feed.projector, *span[2:]) for span in spans]
-            done = functools.partial(self._complete, self.generation, plan, list(zip(spans, located, strict=True)))
-            self.world.after(self._cost.seconds(plan.rows), done)
+            self._run(plan, list(zip(spans, located, strict=True)))
+
+    def _run(self, plan: StepPlan, feature_reads: Sequence[tuple[FeatureRange, FeatureRows]]) -> None:
+        self._stepping = True
+        end = self.world.now + self._cost.seconds(plan.rows)
+        self.step_times.append((self.world.now, end))
+        self.world.at(
+            end, functools.partial(self._complete, self.generation, plan, feature_reads, self.verifier.follow_up())
+        )
+
+    def _following(self, result: StepResult, planned_at_start: FollowUp | None) -> StepPlan | None:
+        current = self.verifier.follow_up()
+        follow_up = planned_at_start if self.world.rng.random() < OUTDATED_FOLLOW_UP_RATE else current
+        plan = follow_up.plan(result) if follow_up else None
+        if plan is not None:
+            self.world.occurred.update(follow_up=1, outdated_follow_up=follow_up != current)
+        return plan
 
     def _retry_step(self, generation: int) -> None:
         if generation == self.generation:
@@ -196,17 +223,24 @@ class SimVerifier:
             self._step()
 
     def _complete(
-        self, generation: int, plan: StepPlan, feature_reads: Sequence[tuple[FeatureRange, FeatureRows]]
+        self,
+        generation: int,
+        plan: StepPlan,
+        feature_reads: Sequence[tuple[FeatureRange, FeatureRows]],
+        follow_up: FollowUp | None,
     ) -> None:
         if generation != self.generation:
             return
         self._stepping = False
         broken = self.world.rng.random() < self._step_failure_rate
-        now = self.world.now
+        now, following = self.world.now, None
         if broken:
             served = self.verifier.fail(plan, now)
         else:
-            served = self.verifier.complete(plan, isolation.step(self.engine, plan), now)
+            result = isolation.step(self.engine, plan)
+            following = self._following(result, follow_up)
+            served = self.verifier.complete(plan, result, now, following)
+            self.world.occurred.update(discarded_row=len(plan.slices) - len(served))
             for rows, data in zip(
                 feature_reads, self.engine.read_features([located for _, located in feature_reads]), strict=True
             ):
@@ -216,12 +250,15 @@ class SimVerifier:
         by_router: dict[str, list[VerifyResult]] = {}
         for item in served:
             if item.result is not None:
+                self.verifier.check_credit(item.result)
                 outcome = item.result.outcome
                 if isinstance(outcome, Resync) and outcome.reason is ResyncReason.FAILED:
                     self.world.log(f"{item.result.fence.session_id} fails on {self.address}")
                 by_router.setdefault(item.router_id, []).append(item.result)
         for router_id, results in by_router.items():
             self._send(router_id, results, report)
+        if following is not None:
+            self._run(following, ())
         self._step()
         self.pump()
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import heapq
 import random
+from collections import Counter
 from collections.abc import Callable
+
+from paceline.types.messages import Proposal, Resync, Verdict
 
 
 class World:
@@ -18,13 +21,18 @@ class World:
         self.now = 0.0
         self.transcript: list[str] = []
         self.poison: dict[str, int] = {}  # by session id, the length beyond which the session makes its steps fail
+        self.occurred = Counter[str]()  # events of the credit protocol
+        self.proposals: dict[int, tuple[Verdict | Resync, Proposal]] = {}  # what was verified, by the verdict's id()
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
         """Schedule ``action`` to run ``delay_s`` virtual seconds from now."""
+        self.at(self.now + max(0.0, delay_s), action)
+
+    def at(self, time_s: float, action: Callable[[], None]) -> None:
         self._count += 1
-        heapq.heappush(self._heap, (self.now + max(0.0, delay_s), self._count, action))
+        heapq.heappush(self._heap, (time_s, self._count, action))
 
     def log(self, line: str) -> None:
         """Append a line to the transcript."""

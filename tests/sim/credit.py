@@ -1,0 +1,52 @@
+"""A verifier core that checks its use of credit against the tasks it received, and records whose drafts it verified."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from paceline.engine.interface import SliceResult
+from paceline.types.messages import Resync, Verdict, VerifyResult, VerifyTask
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.sessions import PendingRound, VerifierSession
+
+from tests.sim.world import World
+
+
+class CheckedVerifier(NativeVerifier):
+    def __init__(self, world: World, max_credit: int, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._world, self._max_credit = world, max_credit
+        self._granted: dict[tuple[str, int], range] = {}  # round ids, by session and lease epoch
+
+    def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
+        assert task.credit <= self._max_credit, task
+        assert self._max_credit > 1 or not task.is_update, f"an older verifier would run {task} as a round"
+        fence = task.fence
+        lease, end = (fence.session_id, fence.lease_epoch), fence.round_id + task.credit
+        granted = self._granted.get(lease, range(0))
+        if task.is_update and fence.round_id >= granted.start:
+            self._world.occurred.update(renewal=end > granted.stop, recall=end < granted.stop)
+            self._granted[lease] = range(granted.start, end)
+        elif fence.round_id > granted.start:
+            self._granted[lease] = range(fence.round_id, end)
+        return super().submit(router_id, task, now)
+
+    def check_credit(self, result: VerifyResult) -> None:
+        """Check that a session decodes on after a step exactly if it has credit left."""
+        fence = result.fence
+        if isinstance(result.outcome, Verdict) and result.outcome.finish is None:
+            granted = self._granted[fence.session_id, fence.lease_epoch]
+            assert result.continues == (fence.round_id + 1 in granted), f"{result} with credit for {granted}"
+            self._world.occurred.update(
+                round_on_credit=result.continues,
+                spent_credit=len(granted) == self._max_credit > 1 and fence.round_id == granted[-1],
+                accepted_late_draft=fence.round_id > granted.start and result.outcome.accepted > 0,
+                older_verifier=self._max_credit == 1,
+            )
+
+    def _commit(
+        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
+    ) -> Verdict | Resync:
+        outcome = super()._commit(session, pending, num_drafts, result, now)
+        self._world.proposals[id(outcome)] = outcome, pending.task.proposal
+        return outcome
