@@ -62,9 +62,11 @@ class Overheads:
         Delivery starts when the verdict reaches the router. It hides the messages up to the next use of the cores.
         """
         message_s, delivery_s = self.message(num_sessions), self.delivery(num_sessions, num_tokens)
+        if draft_s is None:  # the verifier decodes on credit
+            return delivery_s
         if draft_s:
             return message_s + max(delivery_s, message_s) + draft_s + 2 * message_s
-        return message_s + max(delivery_s, (1 if draft_s is None else 3) * message_s)
+        return message_s + max(delivery_s, 3 * message_s)
 
 
 # Fitted to serving over HTTP on two Zen 5 cores, which the services share with the models and the client.

@@ -160,3 +160,11 @@ def test_a_sweep_writes_valid_helm_values(tmp_path: Path, autoscale: bool) -> No
 def test_an_invalid_scenario_names_the_key(setting: str, message: str) -> None:
     invocation = CliRunner().invoke(paceline, ["simulate", f"--set={setting}"])
     assert (invocation.exit_code, message in invocation.stderr) == (2, True), invocation.stderr
+
+
+@both_modes
+@pytest.mark.parametrize(("k", "round_s"), [(0, 0.1), (4, 0.1 + 0.006 + 0.05)])
+def test_only_rounds_with_drafts_pay_the_round_trip(fluid, k, round_s) -> None:
+    arrivals = replace(identical_requests([0.0], 1, 2001), duration_s=200)
+    result = run(arrivals, profile=FLAT | {"network_ms": 50, "k": k}, fixed_k=True, fluid=fluid, verifiers=1)
+    assert result.total("itl_sum_s") / result.total("rounds") == pytest.approx(round_s, rel=0.02)

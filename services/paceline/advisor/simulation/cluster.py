@@ -62,6 +62,7 @@ class VirtualCluster:
         self._draft_device = self._target_device if shares_device else Device(self._events)
         self._verifying = False
         self._hold_until: float | None = None
+        self._last_arrival: dict[tuple[str, str], float] = {}  # by sender and receiver
         self._tick_at: float | None = None
         policy = RoundPolicy(
             heartbeat_timeout_s=_NEVER_S,
@@ -92,15 +93,18 @@ class VirtualCluster:
             self._events.run_next()
             self._flush()
 
-    def _send(self, num_sessions: int, receive: Callable[[], None]) -> None:
-        self._events.after(self._overheads.message(num_sessions), receive)
+    def _send(self, stream: tuple[str, str], num_sessions: int, receive: Callable[[], None]) -> None:
+        """Deliver a message in order: a small one must not overtake a large one."""
+        arrival = max(self._last_arrival.get(stream, 0.0), self.now + self._overheads.message(num_sessions))
+        self._last_arrival[stream] = arrival
+        self._events.at(arrival, receive)
 
     def _flush(self) -> None:
         while actions := self.rounds.take_actions():
             for drafts in actions.drafts.values():
-                self._send(len(drafts), partial(self._receive_drafts, drafts))
+                self._send((ROUTER, DRAFT), len(drafts), partial(self._receive_drafts, drafts))
             for verifies in actions.verifies.values():
-                self._send(len(verifies), partial(self._receive_verifies, verifies))
+                self._send((ROUTER, VERIFIER), len(verifies), partial(self._receive_verifies, verifies))
             for call in actions.opens:
                 worker = self._verifier if call.side is Side.VERIFIER else self._draft
                 worker.open(call.opening, self.now)
@@ -157,7 +161,7 @@ class VirtualCluster:
         outputs = self._verifier.complete(plan, replace(result, duration_s=duration_s), self.now)
         results = [output.result for output in outputs if output.result is not None]
         report = self._verifier.report(plan, duration_s)
-        self._send(len(results), partial(self._receive_verdicts, results, report))
+        self._send((VERIFIER, ROUTER), len(results), partial(self._receive_verdicts, results, report))
         self._start_step()
 
     def _receive_verdicts(self, results: Sequence[VerifyResult], report: StepReport) -> None:
@@ -194,4 +198,4 @@ class VirtualCluster:
 
     def _send_drafts(self, results: Sequence[DraftResult]) -> None:
         if results:
-            self._send(len(results), lambda: self.rounds.on_drafts(DRAFT, results, self.now))
+            self._send((DRAFT, ROUTER), len(results), lambda: self.rounds.on_drafts(DRAFT, results, self.now))

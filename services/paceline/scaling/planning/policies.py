@@ -82,7 +82,7 @@ def steady_state(perf: PerfModel, demand: Demand, verifiers: float, drafts: int,
         if sessions > 1 + profile.max_sessions or num_tokens >= profile.step_tokens:
             return None
         overhead_s = draft_wait_s(perf, k, rounds_per_s * verifiers, sessions, verifiers=verifiers, drafts=drafts)
-        overhead_s += perf.network_s(sessions)
+        overhead_s += perf.network_s(sessions, k)
         previous_s = cycle_s
         cycle_s = overhead_s + perf.step_s(num_tokens, sessions * demand.context_tokens)
         if cycle_s < 1.002 * previous_s:

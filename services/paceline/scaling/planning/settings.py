@@ -31,7 +31,7 @@ class Profile(StrictConfig):
     draft_token_ms: float = Field(0.04, ge=0)
     """Extra time of a drafter run per draft token in the batch."""
     network_ms: float = Field(1.0, ge=0)
-    """Time that a round spends in the network and the router."""
+    """Time that a round with drafts spends in the network and the router."""
     session_ms: float = Field(0.0, ge=0)
     """Extra network and router time per session in the step."""
     acceptance: tuple[Annotated[float, Field(ge=0, le=1)], ...] = Field((0.8, 0.75, 0.7), min_length=1)
@@ -141,5 +141,6 @@ class PerfModel:
         fits = self.draft_s(k + 1, AHEAD_OUTCOMES * max(1.0, sessions_per_draft_worker)) <= step_s
         return self.profile.ahead_hit_rate if fits else 0.0
 
-    def network_s(self, num_sessions: float) -> float:
-        return (self.profile.network_ms + self.profile.session_ms * num_sessions) / 1e3
+    def network_s(self, num_sessions: float, k: int) -> float:
+        round_trip_ms = self.profile.network_ms if k else 0.0  # without drafts, verifiers decode on credit
+        return (round_trip_ms + self.profile.session_ms * num_sessions) / 1e3

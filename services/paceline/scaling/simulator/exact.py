@@ -191,7 +191,7 @@ class ExactCluster:
             num_tokens = verifier.batch_size * (1 + k) + verifier.prefill_tokens / REPLAN_STEPS
             wait_s = k and others_s / 2 + max(others_s, perf.draft_s(k, verifier.batch_size / self._drafts))
             wait_s *= 1 - self._hit_rate(verifier, k) ** verifier.batch_size
-            return wait_s + perf.network_s(verifier.batch_size) + perf.step_s(num_tokens, verifier.context_tokens)
+            return wait_s + perf.network_s(verifier.batch_size, k) + perf.step_s(num_tokens, verifier.context_tokens)
 
         verifier.planned_k = best_k(self._scenario, perf, cycle_s)
         verifier.prefill_tokens = 0
@@ -223,7 +223,7 @@ class ExactCluster:
         activity.steps += 1
         activity.step_tokens += num_tokens + verifier.prefill_chunk
         activity.step_s += step_s
-        end_time = self._now + step_s + perf.network_s(verifier.batch_size)
+        end_time = self._now + step_s + perf.network_s(verifier.batch_size, min(verifier.k, verifier.planned_k))
         heapq.heappush(self._events, (end_time, next(self._order), verifier))
 
     def _finish_step(self, verifier: _Verifier) -> None:

@@ -125,7 +125,7 @@ class FluidCluster:
         mean_step_s = (1 - full_share) * step_s(num_tokens) + full_share * step_s(num_tokens + prefill_budget)
         rounds_per_s = self._sessions / self._cycle_s
         wait_s = draft_wait_s(perf, k, rounds_per_s, batch_size, verifiers=max(1.0, num_active), drafts=self._drafts)
-        return wait_s * self._waiting_share(k, batch_size, num_active), perf.network_s(batch_size), mean_step_s
+        return wait_s * self._waiting_share(k, batch_size, num_active), perf.network_s(batch_size, k), mean_step_s
 
     def _hit_rate(self, k: int, batch_size: float, num_active: float) -> float:
         if not (k and self._drafts and self._perf.profile.ahead_hit_rate):
