@@ -3,7 +3,7 @@
 import pytest
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from tests.sim.whole_requests import PLAIN, Request, Run, speedup
+from tests.sim.whole_requests import GPU_DRAFT, PLAIN, Request, Run, speedup
 
 BAR = 0.97
 USELESS = Request(30, 32, acceptance=0.02)
@@ -31,6 +31,23 @@ def test_a_useless_draft_model_costs_little(target, streams, one):
 @pytest.mark.parametrize(("target", "drafter"), [("8 ms", "lookups"), ("8 ms", "model"), ("360M", "block")])
 def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams):
     assert speedup(target, [CONFIDENTLY_WRONG] * 12, streams, drafter=drafter) >= BAR
+
+
+@pytest.mark.parametrize("streams", [1, 4, 16])
+@pytest.mark.parametrize("drafter", ["lookups", "model"])
+def test_a_useless_drafter_on_its_own_device_costs_fast_steps_little(drafter, streams):
+    assert speedup("8 ms", [USELESS] * 16, streams, drafter=drafter, shared=False) >= BAR
+
+
+@pytest.mark.parametrize(("streams", "bar"), [(1, 1.5), (4, 1.3), (16, BAR)])
+def test_fast_steps_wait_for_a_fast_drafter_where_that_pays(streams, bar):
+    requests = [Request(30, 96)] * min(16, 3 * streams)
+    assert speedup("8 ms", requests, streams, closed_loop=True, shared=False, draft_times=GPU_DRAFT) >= bar
+
+
+def test_one_speculating_request_does_not_delay_a_plain_batch():
+    requests = [Request(30, 96), *[Request(30, 96, is_plain=True)] * 7]
+    assert speedup("8 ms", requests, 8, shared=False, draft_times=GPU_DRAFT) >= BAR
 
 
 def test_one_stream_keeps_its_gain():

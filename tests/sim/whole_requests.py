@@ -24,6 +24,7 @@ TARGETS = {
     "8 ms": StepTimes(((1, 0.008), (128, 0.0092), (1024, 0.032))),
 }
 DRAFT = StepTimes(((1, 0.01), (6, 0.011), (128, 0.128)))
+GPU_DRAFT = StepTimes(((1, 0.0015), (128, 0.0018), (1024, 0.005)))
 CONTENTION = 3.0  # two teams of compute threads on the same cores stall each other at every barrier
 KV_TOKENS = 1 << 15
 PLAIN = SpeculationParams(SpeculationMode.OFF)
@@ -38,6 +39,7 @@ class Request:
     confidence: float | None = None  # that the draft claims on average; None if it is calibrated
     max_tokens: int | None = None  # if set, the output ends with a stop token
     copies_prompt: bool = False
+    is_plain: bool = False  # the client turns speculation off
     system_len: int = 0  # of a prefix that all requests share
 
 
@@ -82,11 +84,20 @@ class Run:
     """Serves the requests in bursts of ``streams``, or replaces each at once in a ``closed_loop``."""
 
     def __init__(
-        self, target, requests, streams=1, speculation=DEFAULT, *, closed_loop=False, shared=True, drafter="model"
+        self,
+        target,
+        requests,
+        streams=1,
+        speculation=DEFAULT,
+        *,
+        closed_loop=False,
+        shared=True,
+        drafter="model",
+        draft_times=DRAFT,
     ):
         exchanges, predictions = zip(*(_record(*item) for item in enumerate(requests)), strict=True)
         clock = StepClock()
-        self.draft = CountingDraftModel(Recording(exchanges, predictions, True), DRAFT, KV_TOKENS, clock)
+        self.draft = CountingDraftModel(Recording(exchanges, predictions, True), draft_times, KV_TOKENS, clock)
         model = ModelDrafter(self.draft) if drafter == "model" else None
         if drafter == "block":
             blocks = Recording(exchanges, [_blocks(answer) for answer in predictions], False)
@@ -105,7 +116,8 @@ class Run:
             if len(running) == streams:
                 self.cluster.run_until(lambda: len(running) < (streams if closed_loop else 1))
             self.answers.append(Answer(self.cluster.now))
-            self.cluster.submit(SessionSpec(str(index), exchange.prompt, exchange.sampling, speculation))
+            params = PLAIN if requests[index].is_plain else speculation
+            self.cluster.submit(SessionSpec(str(index), exchange.prompt, exchange.sampling, params))
         self.cluster.run_until(lambda: not running)
         self.seconds = self.cluster.now
         for answer, exchange in zip(self.answers, exchanges, strict=True):

@@ -9,7 +9,8 @@ Short requests cannot each afford a prior for a drafter that loses on average. T
 of ``PROBE_SHARE`` of their time. Rounds in which a draft model deferred its prefill are accounted separately.
 
 Where the drafter can work while the verifier decodes on, none of this is risked. A request that does not wait still
-requests drafts, and they show what waiting would have gained. It waits only if that beats using them late.
+requests drafts, and they show what waiting would have gained. It waits only if that beats using them late. A batch
+decides together and on measurements alone, since a few waiting requests delay it as much as all of them would.
 
 Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
 confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
@@ -40,7 +41,9 @@ STALL_LOSS = 1.0  # a round that loses more tokens is a stall
 STALL_PRIOR_SHARE = 0.8  # the most that an isolated stall is charged, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
+MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; recalling its credit has a cost too
 MIN_LATE_GAIN = 0.25  # tokens per late draft that justify requesting the next one at once
+LATE_YIELD = 0.5  # of the ideal gain of late drafts, since they queue and pause after a miss; fitted in simulation
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 64  # rounds between other late drafts; within these, one per step
 PRICED_POSITIONS = 8  # priced one by one
 LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
@@ -105,6 +108,7 @@ class SharedGain:
 
     def __init__(self, initial: float) -> None:
         self.mean = initial  # tokens per round
+        self.measured = 0.0  # the part of ``mean`` that is not due to ``initial``
         self.probe_budget = 0.0  # plain steps; negative after a failed probe
         self._num_rounds = INITIAL_GAIN_ROUNDS
 
@@ -115,6 +119,7 @@ class SharedGain:
     def add(self, gain: float, batch_size: float) -> None:
         self._num_rounds = min(GAIN_WINDOW_ROUNDS, self._num_rounds + 1)
         self.mean += (gain - self.mean) / self._num_rounds
+        self.measured += (gain - self.measured) / self._num_rounds
         self.fund_probes(gain / batch_size)
 
     def fund_probes(self, steps: float) -> None:
@@ -174,6 +179,8 @@ class SpeculationController:
 
     @property
     def _expects_gain(self) -> bool:
+        if self.uses_late_drafts and self._load > 1:
+            return self._shared.measured > MIN_BATCH_GAIN or self._gain > MAX_PRIOR
         if self.uses_late_drafts and self._shared.losing:
             return self._gain > 0
         if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
@@ -269,7 +276,7 @@ class SpeculationController:
         if not self.uses_late_drafts:
             return gain
         steps_late = _steps_late(drafted, costs)
-        late_gain_per_step = max(0.0, drafted.accepted - rows_cost - steps_late) / (1 + steps_late)
+        late_gain_per_step = LATE_YIELD * max(0.0, drafted.accepted - rows_cost - steps_late) / (1 + steps_late)
         return gain - late_gain_per_step * (1 + costs.plain.cost(drafted.wait_s / costs.batch_size))
 
     def _add(self, drafted: DraftedRound, gain: float, costs: StepCosts) -> None:
@@ -282,7 +289,8 @@ class SpeculationController:
         own_share = 1 / costs.batch_size
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)
-        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self._shared.mean)
+        mean = self._shared.measured if self.uses_late_drafts else self._shared.mean
+        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * mean)
 
 
 def probe_interval(costs: StepCosts) -> int:

@@ -81,6 +81,7 @@ class Cohorts:
         self._prefills = _Cohort()
         self._on_credit = _Cohort()  # its members are always verifying
         self._holding: set[str] = set()  # the sessions that keep the verifier in lockstep
+        self._with_drafter: set[str] = set()
         self._recall_due = False
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
@@ -135,6 +136,14 @@ class Cohorts:
         else:
             self._holding.discard(session_id)
 
+    def add_drafter(self, session_id: str) -> None:
+        self._with_drafter.add(session_id)
+
+    @property
+    def share_with_drafter(self) -> float:
+        """The share of the sessions that could gain from lockstep."""
+        return max(1, len(self._with_drafter)) / max(1, len(self))
+
     def end_credit(self) -> None:
         self.credit, self._recall_due, self._costs = 1, True, None
 
@@ -166,6 +175,7 @@ class Cohorts:
     def remove(self, session_id: str) -> None:
         cohort = self._cohort_of.pop(session_id, None)
         self._holding.discard(session_id)
+        self._with_drafter.discard(session_id)
         self._costs = None
         if cohort is not None:
             cohort.discard(session_id)

@@ -49,16 +49,20 @@ class Drafting:
         cohorts = state.cohorts[verifier]
         task, waits, holds = None, False, False
         if lease is not None and session.controller is not None:
+            cohorts.add_drafter(session.session_id)
             shared = state.workers.share_processor(verifier, lease.worker)
             must_wait = shared or lease.feed is not None or session.spec.sampling.rejects
             session.controller.uses_late_drafts = session.is_auto and cohorts.credit > 1 and not must_wait
+            is_tentative = session.controller.uses_late_drafts and not session.rounds_on_verifier
+            if is_tentative:  # the load may grow during the prefill, so nobody else waits yet
+                session.controller.update_load(len(cohorts) + 1)
             task = request_drafts(session, cohorts, state.workers, state.policy, now)
             if task is not None:
                 state.actions.drafts[lease.worker].append(task)
             waits = session.num_requested_tokens > 0 or self._will_wait(session, lease, cohorts)
             # In ``auto`` mode, a session that waits is already charged for the delay of its whole batch.
             pays = waits and (session.is_auto or shared or _pays_for_batch(session, cohorts))
-            holds = pays and bool(lease.incarnation)  # a frozen draft worker never opens the session
+            holds = pays and not is_tentative and bool(lease.incarnation)  # a frozen draft worker opens nothing
         session.waits_for_drafts = waits
         cohorts.set_holding(session.session_id, holds)
         return task
@@ -141,7 +145,12 @@ class Drafting:
         assert session.controller is not None, "a session with drafts has a controller"
         session.late_draft = None
         wait_s = session.late_draft_s + cohorts.lockstep_s
-        drafted = DraftedRound(wait_s, len(draft.proposal.tokens), draft.num_matching(session.tokens))
+        drafted = DraftedRound(
+            wait_s,
+            len(draft.proposal.tokens),
+            draft.num_matching(session.tokens),
+            drafting_share=cohorts.share_with_drafter,
+        )
         interval = session.controller.observe_late(drafted, cohorts.costs)
         if not interval or session.controller.speculates:
             session.next_draft_round = 0

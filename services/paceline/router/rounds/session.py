@@ -137,8 +137,7 @@ class Session:
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
         # Credit, and drafts that no round waits for.
         self.waits_for_drafts = False
-        self.last_credited_round = self.renewal_round = 0
-        self.max_credited_round = 0  # not lowered by a recall, which the verifier may receive many rounds later
+        self.last_credited_round = self.renewal_round = self.max_credited_round = 0  # recalls keep the maximum
         self.next_draft_round = 0  # the first that may request drafts without waiting for them
         self.late_draft: LateDraft | None = None  # kept until it no longer fits, since the verifier may use it
         self.late_draft_s = 0.0  # its latency
