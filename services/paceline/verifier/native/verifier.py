@@ -5,6 +5,7 @@ Only ``plan`` allocates KV pages and preempts; the pages of sessions outside the
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -16,7 +17,8 @@ from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
-from paceline.verifier.sessions import PendingRound, VerifierLimits, VerifierSession, to_us
+from paceline.verifier.native.step_share import StepShare
+from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import RoundOutput, Verifier
 
 _ONE_TOKEN = TokenAllocation(1, 0, num_scheduled_tokens=1)
@@ -45,6 +47,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
         self._kv = kv
         self._pacer = PrefillPacer(self._curve, limits.max_itl_s)
+        self._share = StepShare(self._curve, limits.max_itl_s)
+        self._planned_at = 0.0
         self._admission = KvAdmission(
             kv,
             self._table,
@@ -91,13 +95,17 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
     def plan(self, now: float) -> StepPlan | None:
         assert self._plan is None, f"step {self._plan.step_id} is still running"
         sessions = [self._table[session_id] for session_id in self._schedulable()]
+        self._planned_at = now
+        token_budget = self._share.token_budget(self._rows_by_tenant(now), self.limits.step_tokens)
+        if light := self._share.light_tenants:
+            sessions.sort(key=lambda session: session.ledger.opening.tenant not in light)
         self._admission.reserve_or_preempt(sessions, now)
         entries = [self._batch_entry(session, now) for session in sessions]
         num_queued, num_in_flight = self._admission.count_decode_tokens(now)
         max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
         allocations = [entry.allocation for entry in entries]
         select_drafts = partial(self._draft_scheduler.select, now=now)
-        schedule_step(allocations, self.limits.step_tokens, max_prefill_tokens, select_drafts)
+        schedule_step(allocations, token_budget, max_prefill_tokens, select_drafts)
         self._batch = {entry.session.session_id: entry for entry in entries if entry.allocation.total_tokens}
         if not self._batch:
             return None
@@ -159,6 +167,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         num_prefill_tokens = sum(prefill.total_tokens for prefill in prefills)
         self._pacer.observe(plan.rows - num_prefill_tokens, num_prefill_tokens, result.duration_s)
         self._draft_scheduler.step_ended(now)
+        self._share.observe(plan.rows, now - self._planned_at)
         outputs = []
         for entry, slice_result in zip(entries, result.by_slice(), strict=True):
             if entry is None:
@@ -213,6 +222,13 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _schedulable(self) -> list[str]:
         return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
+
+    def _rows_by_tenant(self, now: float) -> Counter[str]:
+        rows: Counter[str] = Counter()
+        for session in self._table:
+            if session.round is not None or session.last_active_s > now - PREEMPT_IDLE_S:
+                rows[session.ledger.opening.tenant] += session.num_uncomputed_tokens
+        return rows
 
     def _batch_entry(self, session: VerifierSession, now: float) -> _BatchEntry:
         assert session.round is not None, session.session_id
@@ -271,7 +287,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
         """Record a follow-up step as running, for those sessions of the previous step that did continue."""
-        self._plan, self._num_steps = plan, plan.step_id
+        self._plan, self._num_steps, self._planned_at = plan, plan.step_id, now
         sessions = {entry.session.session_id: entry.session for entry in previous if entry is not None}
         for piece in plan.slices:
             session = sessions[piece.session_id]
