@@ -141,6 +141,7 @@ SINGLE_SESSION = Scenario(
     drafts=1,
     sessions=1,
     output=(300, 301),
+    full_length=True,
     network=NetworkConditions(delay_min_s=0.0001, delay_max_s=0.0003),
 )
 OFF, AUTO = SpeculationParams(SpeculationMode.OFF), SpeculationParams(drafter="model")
@@ -156,7 +157,7 @@ def run_single_session(seed: int, speculation: SpeculationParams, draft_run_s: f
 
 @pytest.mark.parametrize("draft_run_s", [0.0004, 0.002, 0.02])
 def test_auto_speculation_speeds_up_with_fast_drafters_and_backs_off_from_slow_ones(draft_run_s: float) -> None:
-    seeds = (1, 2, 4, 8)  # seeds with long outputs
+    seeds = (1, 2, 4, 8)
     plain = [run_single_session(seed, OFF, draft_run_s)[0] for seed in seeds]
     auto = [run_single_session(seed, AUTO, draft_run_s) for seed in seeds]
     assert min(plain_s / seconds for plain_s, (seconds, _) in zip(plain, auto, strict=True)) > 0.95

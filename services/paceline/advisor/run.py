@@ -136,11 +136,11 @@ def _note_caveats(
     capacities = (*plain, *(load.capacity for item in predictions for load in item.loads))
     if memory_bytes is not None and any(capacity.memory_bytes > memory_bytes for capacity in capacities):
         note(f"settings that need more than the {format_bytes(memory_bytes)} available will be slower than shown")
-    delivery_s = deployment.overheads.of_round(1, 1)
-    if (share := delivery_s / (delivery_s + deployment.target_times.seconds(1))) > _NOTABLE_ROUTER_SHARE:
+    overhead_s = deployment.overheads.of_round(1, 1, draft_s=0.0)
+    if (share := overhead_s / (overhead_s + deployment.target_times.seconds(1))) > _NOTABLE_ROUTER_SHARE:
         note(
-            f"the target is so fast that delivering its tokens takes {share:.0%} of a plain round; part of every "
-            "gain comes from making fewer deliveries, so other systems will gain less"
+            f"the target is so fast that the trip through the router takes up to {share:.0%} of a round with drafts, "
+            "so the gains of other systems will differ"
         )
     has_rounds = any(len(exchange.output) > MAX_DRAFT_TOKENS for exchange in deployment.exchanges)
     for item in predictions:
