@@ -155,3 +155,14 @@ def test_no_well_formed_response_causes_an_internal_error(
         if "s" in sessions and sessions["s"].draft is not None and not sessions["s"].draft.incarnation:
             router.play("opened s draft")
     assert "internal error" not in "".join(router.play("phases"))
+
+
+def test_a_late_draft_is_not_charged_for_delaying_its_batch():
+    router = Router()
+    router.play("verifier v credit=8 step=0.008")
+    router.play("drafter d")
+    for name in "abcdefgh":
+        for step in (f"submit {name} mode=auto", f"opened {name} draft", f"opened {name}"):
+            router.play(step)
+    router.play("verdict h 4 on")
+    assert router.draft_requests["h"][1].token_us == pytest.approx(8000, abs=1)  # a whole step, not an eighth

@@ -43,6 +43,7 @@ def request_drafts(
         num_tokens = controller.next_round(max_tokens, prices)
         if controller.uses_late_drafts and not waits:
             num_tokens = controller.draft_length(max_tokens, prices) if _take_late_turn(session, cohorts, now) else 0
+            prices = prices.for_batch(cohorts.costs.batch_size)
         max_tokens = num_tokens
     timeout_s = cohorts.draft_deadline_s
     if not max_tokens or (waits and session.on_credit) or not worker.breaker.allows(session.session_id, now, timeout_s):
