@@ -45,6 +45,7 @@ MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; rec
 MIN_LATE_GAIN = 0.25  # tokens per late draft that justify requesting the next one at once
 LATE_YIELD = 0.5  # of the ideal gain of late drafts, since they queue and pause after a miss; fitted in simulation
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 64  # rounds between other late drafts; within these, one per step
+SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
 LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
 INITIAL_ACCEPTANCE = 0.6
@@ -169,6 +170,7 @@ class SpeculationController:
         self._accepted = Ema(0.1, stats.accepted.get(0.0))
         self._verified = Ema(0.1, stats.verified.get(0.0))
         self._batch_size = 0.0  # of the last round with drafts
+        self._slow_interval = MIN_PROBE_INTERVAL  # grows while drafts take more steps than they have tokens
         self._load = 1.0  # the current batch size
         self._skips_round = False  # decided one round early, since the verifier then holds back the context features
 
@@ -266,6 +268,10 @@ class SpeculationController:
         self._gain = max(self._gain, -(prior + STALL_LOSS) / costs.batch_size)
         accepted_late = max(0, drafted.accepted - _steps_late(drafted, costs))
         self.stats.accepted_late.add(accepted_late)
+        if _steps_late(drafted, costs) > max(MIN_PROBE_INTERVAL, drafted.verified):
+            self._slow_interval = min(MAX_PROBE_INTERVAL, SLOW_BACKOFF * self._slow_interval)
+            return max(self._slow_interval, probe_interval(costs))
+        self._slow_interval = MIN_PROBE_INTERVAL
         return 0 if accepted_late or self.stats.accepted_late.get(0.0) >= MIN_LATE_GAIN else probe_interval(costs)
 
     def _net_gain(self, drafted: DraftedRound, costs: StepCosts) -> float:

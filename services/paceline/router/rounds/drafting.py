@@ -18,7 +18,7 @@ from paceline.router.rounds.records import network_us
 from paceline.router.rounds.session import Lease, Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.speculation.calibration import RunningCalibration
-from paceline.speculation.controller import DraftedRound
+from paceline.speculation.controller import DraftedRound, probe_interval
 from paceline.speculation.late_draft import LateDraft
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
@@ -154,6 +154,8 @@ class Drafting:
         interval = session.controller.observe_late(drafted, cohorts.costs)
         if not interval or session.controller.speculates:
             session.next_draft_round = 0
+        elif interval > probe_interval(cohorts.costs):  # the usual interval was set with the request
+            session.next_draft_round = session.round_id + interval
 
     def observe(self, session: Session, verdict: Verdict, cohorts: Cohorts) -> None:
         """Learn from a committed round."""
