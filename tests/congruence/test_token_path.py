@@ -16,7 +16,7 @@ from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster
 
-PACKAGE = Path(paceline.__file__).parent
+PACKAGE = f"{Path(paceline.__file__).parent}/"
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
 MODEL_SPECIFIC = ("engine/", "sampling/", "drafters/")  # not traced
 # Only speed decides whether a timer fires during the traced rounds, or a follow-up step is planned in time.
@@ -45,9 +45,9 @@ def tracing(calls: CallsByFile) -> Iterator[None]:
     """Record every call of a Paceline function, in this thread and in threads started meanwhile."""
 
     def record(frame: FrameType, event: str, _: object) -> None:
-        file = Path(frame.f_code.co_filename)
-        if event == "call" and PACKAGE in file.parents:
-            name = file.relative_to(PACKAGE).as_posix()
+        file = frame.f_code.co_filename
+        if event == "call" and file.startswith(PACKAGE):
+            name = file.removeprefix(PACKAGE)
             if not name.startswith(MODEL_SPECIFIC + TIMING_DEPENDENT):
                 calls.setdefault(name, set()).add(frame.f_code.co_qualname)
 
