@@ -136,7 +136,7 @@ DRAFT_TOKENS = _counter(
 )
 LATE_DRAFT_TOKENS = _counter(
     "paceline_late_draft_tokens_total",
-    "Draft tokens that arrived after their round had stopped waiting for them.",
+    "Draft tokens that arrived while no round was waiting for them.",
     "rate(paceline_late_draft_tokens_total[5m])",
 )
 DRAFT_POSITIONS = _counter(
