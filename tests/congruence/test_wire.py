@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -186,6 +187,9 @@ verify_tasks = st.builds(VerifyTask, fences, sent_proposals, traces, st.none() |
 verify_tasks |= st.builds(
     VerifyTask, fences, proposals().filter(lambda proposal: proposal.confidence), trimmable=st.just(True)
 )
+verify_tasks |= st.builds(
+    VerifyTask, fences, credit=st.integers(2, 999), is_update=st.booleans(), round_spans=st.booleans()
+)
 resources = st.builds(ComputeResources, st.text(min_size=1), st.frozensets(u32), u32, st.frozensets(names))
 
 
@@ -198,6 +202,9 @@ def chunks(draw: st.DrawFn) -> FeatureChunk:
 
 
 verify_results = st.builds(VerifyResult, fences, verdicts() | resyncs, timings)
+plain_verdicts = st.builds(Verdict, st.tuples(u32), st.just((TokenSource.TARGET_ONLY,)), st.just(0), st.just(0), names)
+continuing = st.builds(VerifyResult, fences, verdicts() | plain_verdicts, st.just(Timing()) | timings, st.just(True))
+verify_results |= continuing
 
 PAIRS: list[Any] = [
     pytest.param(samplings, wire.to_sampling, wire.from_sampling, id="sampling"),
@@ -253,7 +260,18 @@ def test_every_converter_pair_is_tested() -> None:
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
     nested = {"trace", "grammar", "distributions", "logprobs", "leaves"}  # tested as parts of the others
-    assert pairs - nested == {str(pair.id) for pair in PAIRS}
+    assert pairs - nested - {"plain_results"} == {str(pair.id) for pair in PAIRS}
+
+
+@given(st.lists(continuing, max_size=4))
+def test_the_compact_form_and_the_remaining_results_lose_nothing(results):
+    of_one_verifier = [
+        replace(one, fence=replace(one.fence, incarnation="i"), outcome=replace(one.outcome, verifier_model_id="m"))
+        for one in results
+    ]
+    message = verifier.PlainResults()
+    others = wire.to_plain_results(of_one_verifier, message)
+    assert Counter(wire.from_plain_results(message) + others) == Counter(of_one_verifier)
 
 
 @given(st.builds(Trace, st.text(min_size=1), names))

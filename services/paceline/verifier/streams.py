@@ -104,7 +104,7 @@ class VerdictStreams(Streams):
                 continue
             message = pb.VerifyBatchResult(step=wire.to_step(step))
             num_bytes = 0
-            for result in wire.to_plain_results(results, message.plain):
+            for result in _encode_plain(results, message):
                 encoded = self.encode(result)
                 num_bytes += encoded.ByteSize()
                 if num_bytes > SPLIT_MESSAGE_BYTES and message.results:
@@ -116,6 +116,15 @@ class VerdictStreams(Streams):
                 stream.send_with_later_steps(message)
             else:
                 stream.send(message)
+
+
+def _encode_plain(results: Sequence[VerifyResult], message: pb.VerifyBatchResult) -> Sequence[VerifyResult]:
+    """Return the results that remain to be encoded: all of them if one is invalid, so that it fails alone."""
+    try:
+        return wire.to_plain_results(results, message.plain)
+    except (TypeError, ValueError):
+        message.ClearField("plain")
+        return results
 
 
 class Heartbeats:

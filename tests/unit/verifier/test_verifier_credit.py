@@ -170,3 +170,14 @@ async def test_a_lagging_router_gets_the_same_results_in_fewer_messages(lagging,
         adapter.receive("v", pb.VerifyBatchResult.FromString(message.SerializeToString()), 0)
     assert list(map(len, messages)) == sizes
     assert [result for steps in messages for [result], _ in steps] == results
+
+
+async def test_a_plain_result_that_cannot_be_encoded_fails_alone():
+    (_, good, bad, _), streams = run_until_idle(*started(4)), VerdictStreams()
+    stream = streams.add()
+    stream.name("r1")
+    streams.deliver({"r1": [good, replace(bad, outcome=replace(bad.outcome, text="\ud800"))]}, StepReport())
+    stream.close()
+    [message] = [message async for message in stream]
+    assert [result.WhichOneof("outcome") for result in message.results] == ["verdict", "resync"]
+    assert not message.HasField("plain")
