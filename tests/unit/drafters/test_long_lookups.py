@@ -64,7 +64,8 @@ def test_a_request_that_stopped_speculating_uses_its_prediction():
     preamble = range(500, 560)
     served = serve([80], [*preamble, *FILE], FILE, steps=FLAT_STEPS, overheads=Overheads(message_s=0.3))
     assert not any(round_.drafter for round_ in served.rounds[50:60]), "it had stopped"
-    assert next(round_.index for round_ in served.rounds if round_.drafted) == len(preamble) + 3
+    # Three tokens show the match, and the verifier commits two more while its credit is being recalled.
+    assert next(round_.index for round_ in served.rounds if round_.drafted) == len(preamble) + 5
 
 
 def test_an_operators_k_limits_lookups_unless_they_have_their_own():

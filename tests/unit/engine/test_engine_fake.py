@@ -92,7 +92,8 @@ def test_step_time_is_configurable() -> None:
     engine = FakeEngine(options, sleep=slept.append)
     engine.reserve("s", 4)
     assert engine.step(step).duration_s == pytest.approx(0.004)
-    assert slept == [pytest.approx(0.004)]
+    [remainder_s] = slept
+    assert 0 <= remainder_s < 0.004  # its own computing is part of the step
     assert engine.cost_curve()[0][1] == pytest.approx(0.0035)
     virtual = FakeEngine(sleep=None, duration=lambda plan: 7.0 * plan.rows)
     virtual.reserve("s", 4)

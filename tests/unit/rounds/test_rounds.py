@@ -166,3 +166,14 @@ def test_a_late_draft_is_not_charged_for_delaying_its_batch():
             router.play(step)
     router.play("verdict h 4 on")
     assert router.draft_requests["h"][1].token_us == pytest.approx(8000, abs=1)  # a whole step, not an eighth
+
+
+def test_a_fixed_k_gets_its_features_although_the_drafter_loses_in_auto_mode():
+    router = Router()
+    for step in ("verifier v", "drafter d", "submit s", "opened s draft", "opened s"):
+        router.play(step)
+    controller = router.rounds.sessions["s"].controller
+    controller.stats.gain.add(-100, 1)
+    assert not controller.speculates
+    router.play("drafts s 4")
+    assert not router.tasks["s"][1].features_later

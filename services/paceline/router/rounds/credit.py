@@ -63,7 +63,7 @@ def _credit(session: Session, cohorts: Cohorts) -> int:
 
 def _defers_features(session: Session, cohorts: Cohorts) -> bool:
     lease = session.draft
-    if session.controller is not None and not session.controller.speculates:
+    if session.is_auto and session.controller is not None and not session.controller.speculates:
         return True
     if lease is None:
         return False

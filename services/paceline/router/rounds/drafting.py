@@ -68,8 +68,8 @@ class Drafting:
         return task
 
     def _will_wait(self, session: Session, lease: Lease, cohorts: Cohorts) -> bool:
-        """Predict whether the next round waits. A draft worker has until the end of the prefill to open the session."""
-        is_open = bool(lease.incarnation) or not session.rounds_on_verifier
+        """Predict whether the next round waits. In ``auto`` mode, the draft lease must open during the prefill."""
+        is_open = bool(lease.incarnation) or not session.rounds_on_verifier or not session.is_auto
         responds = session.pending_draft.on_time and self._state.workers.draft_workers[lease.worker].breaker.closed
         if not (is_open and responds and lease.limits.max_k and session.controller):
             return False

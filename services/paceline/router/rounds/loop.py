@@ -88,7 +88,8 @@ class RoundLoop:
             session.on_credit = True
             cohorts.decode_on_credit(session.session_id)
         self._next_round(session, verifier, now)
-        if session.waits_for_drafts or (session.draft is not None and session.round_id >= session.next_draft_round):
+        is_due = session.round_id >= session.next_draft_round or session.prediction_watch is not None
+        if session.waits_for_drafts or (is_due and session.draft is not None):
             self._drafting.request(session, verifier.worker, now)
         if session.round_id >= session.renewal_round or session.waits_for_drafts or session.backpressured:
             self._grants.review(session, cohorts)
