@@ -16,7 +16,6 @@ from paceline.router.rounds.session import Lease, Session
 from paceline.router.rounds.workers import Workers
 from paceline.speculation.controller import PrefillState
 from paceline.types.messages import VerifierLoad
-from paceline.types.params import SpeculationMode
 
 SOLO_WAIT_DEADLINES = 4.0  # draft deadlines that a round may wait for a prefill if it delays no other request; else 1
 MAX_UNSYNCED_TOKENS = 16  # after more tokens without a draft request, the model may have to catch up
@@ -24,7 +23,7 @@ MAX_UNSYNCED_TOKENS = 16  # after more tokens without a draft request, the model
 
 def defers_prefill(session: Session, draft_worker: str, cohorts: Mapping[str, Cohorts], workers: Workers) -> bool:
     """Whether a new draft lease must not start its prefill at once."""
-    if session.spec.speculation.mode is not SpeculationMode.AUTO:
+    if not session.is_auto:
         return False
     if session.verifier is None or (session.controller is not None and session.controller.stats.gain.losing):
         return True
