@@ -25,7 +25,9 @@ from collections.abc import Sequence
 from functools import cache
 from typing import TypeVar
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 BLOCK = 128  # tokens per block; a power of two
@@ -103,6 +105,28 @@ def target_exponentials(seed: int, choice: int, position: int, tokens: Sequence[
             value -= math.log1p(-((words[token & 3] >> (shift + 64) & _MASK) + 0.5) * 2.0**-32)
         values.append(value)
     return values
+
+
+def dense_exponentials(coordinates: Sequence[tuple[int, int, int]], vocab_size: int) -> NDArray[np.float64]:
+    """Return every token's noise in the target's stream, as [R, V] for R tuples of seed, choice and position."""
+    seeds, choices, positions = np.array(coordinates, np.uint64).T
+    num_blocks, num_quads = -(-vocab_size // BLOCK), -(-vocab_size // 4)
+    even, odd = np.empty((2, 2, num_blocks + num_quads, len(seeds)), np.uint64)  # level 0, then level 1
+    even[0], even[1] = np.concatenate((np.arange(num_blocks), np.arange(num_quads)))[:, None], choices
+    odd[0], odd[1, :num_blocks], odd[1, num_blocks:] = positions, 2 * STREAM_TARGET, 2 * STREAM_TARGET + 1
+    multipliers, weyl = np.array((_MULTIPLIERS, _WEYL), np.uint64)[..., None, None]
+    rounds = np.arange(_ROUNDS, dtype=np.uint64)[:, None, None, None]
+    for round_key in np.array((seeds, seeds >> 32))[:, None] + rounds * weyl:
+        products = (even * multipliers)[::-1]
+        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
+    words = np.array((even[0], odd[0], even[1], odd[1])).astype(np.uint32)
+    high, low, offsets, _ = words[:, :num_blocks].astype(np.int64)
+    minima = -np.log1p(-np.minimum((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
+    excess = np.log1p((words[:, num_blocks:].T.reshape(len(seeds), -1) + 0.5) * -(2.0**-32))
+    values: NDArray[np.float64] = minima.T.repeat(BLOCK, axis=1)
+    values[:, : 4 * num_quads] -= excess
+    values[np.arange(len(seeds)), np.arange(num_blocks)[:, None] * BLOCK + offsets % BLOCK] = minima
+    return values[:, :vocab_size]
 
 
 def _uniform32(words: Tensor) -> Tensor:

@@ -230,7 +230,7 @@ def race(logits: Tensor, temperature: Tensor, noise: Noise) -> Tensor:
     row_ids, block = torch.nonzero(rest, as_tuple=True)
     if len(row_ids):
         found.append((row_ids, *evaluate(row_ids, block)))
-    row_ids, compute_logprobs, token = (torch.cat(parts) for parts in zip(*found, strict=True))
-    best_scores.scatter_reduce_(0, row_ids, compute_logprobs, "amax")
-    winner = torch.where(compute_logprobs == best_scores[row_ids], token, vocab_size)
+    row_ids, scores, token = (torch.cat(parts) for parts in zip(*found, strict=True))
+    best_scores.scatter_reduce_(0, row_ids, scores, "amax")
+    winner = torch.where(scores == best_scores[row_ids], token, vocab_size)
     return torch.full((num_rows,), vocab_size, device=device).scatter_reduce_(0, row_ids, winner, "amin").cpu()

@@ -28,6 +28,7 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.leaves import draw_with_leaves
 from paceline.runtime.resources import local_resources
+from paceline.sampling.dense_sampler import sample_dense
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
@@ -223,7 +224,7 @@ class FakeEngine:
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
-        drawn = draw_with_leaves(plan, logits)
+        drawn = draw_with_leaves(plan, logits, sample_dense)
         for index in drawn.accepted_leaves:
             if index is not None:
                 owner, leaf = plan.leaves[index]
