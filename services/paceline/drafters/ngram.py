@@ -12,7 +12,7 @@ A match may run past the end of the text into the draft itself, so "abab" contin
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import sys
 from collections.abc import Sequence
 from itertools import cycle, islice
 from operator import itemgetter
@@ -25,12 +25,10 @@ from paceline.types.messages import Proposal
 
 MODEL_ID = "ngram"
 WINDOW_TOKENS = 65_536  # per session; older occurrences are dropped
-MAX_INDEXED_TOKENS = 524_288  # across all sessions; about 150 bytes per token and n-gram size
 MAX_MATCH_TOKENS = 128  # longer matches are no stronger evidence
 MIN_COPY_TOKENS = 24  # a match this long means that the output is copying a passage
 MAX_EDIT_TOKENS = 160  # how far a copy's continuation is looked for, in both its source and the output
 MAX_NEARBY_MATCHES = 16  # compared per round
-CATCH_UP_TOKENS = 16_384  # indexed per call (about 20 ms), so that a long prompt does not stall the batch
 
 
 class _Copy(NamedTuple):
@@ -41,47 +39,45 @@ class _Copy(NamedTuple):
 
 
 class NgramIndex:
-    """Maps each n-gram of a growing sequence to the end of its latest occurrence, excluding the current suffix.
+    """Finds the latest earlier occurrence of a growing sequence's suffix.
+
+    Tokens are kept as the characters of a string, which ``str.rfind`` scans at about a token per nanosecond. A hash
+    table would take a thousand such scans to build, and a hundred times the memory.
 
     Args:
-        min_n, max_n: the n-gram sizes indexed, inclusive.
-        window: older occurrences than this many tokens are dropped, which bounds memory.
+        min_n, max_n: the suffix lengths searched, inclusive.
+        window: older occurrences than this many tokens are dropped, which bounds memory and time.
     """
 
     def __init__(self, min_n: int, max_n: int, window: int) -> None:
-        self._lengths = range(min_n, max_n + 1)
+        self._min_n = min_n
+        self._max_n = max_n
         self._window = window
-        self._ends: dict[int, dict[tuple[int, ...], int]] = {n: {} for n in self._lengths}
+        self._text = ""
         self.length = 0  # tokens seen
 
     def extend(self, tokens: Sequence[int], length: int) -> None:
-        """Index ``tokens[self.length : length]`` in O(new tokens)."""
-        for end in range(self.length, length):
-            # An n-gram is indexed only once its next token is known, so the suffix never matches itself.
-            old = end - self._window
-            for n in self._lengths:
-                if end >= n:
-                    self._ends[n][tuple(tokens[end - n : end])] = end
-                if old >= n:
-                    self._remove(n, tuple(tokens[old - n : old]), old)
+        """Add ``tokens[self.length : length]``."""
+        kept = self._window + self._max_n
+        self._text = (self._text + _characters(tokens[max(self.length, length - kept) : length]))[-kept:]
         self.length = max(self.length, length)
 
-    def _remove(self, n: int, ngram: tuple[int, ...], end: int) -> None:
-        if self._ends[n].get(ngram) == end:
-            del self._ends[n][ngram]
-
     def find(self, tokens: Sequence[int], length: int) -> int | None:
-        """Return the end of the latest indexed occurrence of the longest suffix of ``tokens[:length]``, if any."""
-        for n in reversed(self._lengths):
-            if n < length:
-                end = self._ends[n].get(tuple(tokens[length - n : length]))
-                if end is not None:
-                    return end
-        return None
+        """Return the end of the latest occurrence of the longest suffix of ``tokens[:length]`` that a token follows."""
+        text, suffix = self._text, _characters(tokens[max(1, length - self._max_n) : length])
+        end, found = len(text) - 1, None
+        for n in range(self._min_n, len(suffix) + 1):  # a longer match ends no later, so the text is scanned once
+            start = text.rfind(suffix[-n:], max(0, len(text) - self._window - n), end)
+            if start < 0:
+                break
+            end = start + n
+            found = end + self.length - len(text)
+        return found
 
-    @property
-    def num_entries(self) -> int:
-        return sum(len(ends) for ends in self._ends.values())
+
+def _characters(tokens: Sequence[int]) -> str:
+    """Ids beyond Unicode's 1.1 million share a character, which at worst costs a rejected draft."""
+    return "".join([chr(token % sys.maxunicode) for token in tokens])
 
 
 class NgramDrafter:
@@ -90,8 +86,6 @@ class NgramDrafter:
     Args:
         min_n, max_n: the shortest and longest suffix matched.
         window: the number of trailing tokens searched per session.
-        max_indexed_tokens: limit across sessions. The least recently used index is evicted, and rebuilt on demand.
-        catch_up_tokens: indexed per ``propose`` call. A session gets empty proposals until its index has caught up.
 
     Raises:
         InvalidRequest: ``min_n`` is not between 1 and ``max_n``.
@@ -101,52 +95,37 @@ class NgramDrafter:
     model_id = MODEL_ID
     needs_features = False
 
-    def __init__(
-        self,
-        min_n: int = 2,
-        max_n: int = 5,
-        *,
-        window: int = WINDOW_TOKENS,
-        max_indexed_tokens: int = MAX_INDEXED_TOKENS,
-        catch_up_tokens: int = CATCH_UP_TOKENS,
-    ) -> None:
+    def __init__(self, min_n: int = 2, max_n: int = 5, *, window: int = WINDOW_TOKENS) -> None:
         if not 1 <= min_n <= max_n:
             raise InvalidRequest("ngram_min", expected=f"1 to ngram_max ({max_n})", got=min_n)
         assert window > max_n, (window, max_n)
         self._min_n = min_n
         self._max_n = max_n
         self._window = window
-        self._max_indexed_tokens = max_indexed_tokens
-        self._catch_up_tokens = catch_up_tokens
         self._sessions: dict[str, DraftSession] = {}
         self._copies: dict[str, _Copy] = {}
-        self._indexes: OrderedDict[str, NgramIndex] = OrderedDict()  # least recently used first
-        self._num_indexed = 0  # over all indexes, each capped at the window
+        self._indexes: dict[str, NgramIndex] = {}
 
     def open(self, session: DraftSession) -> None:
         self.close(session.session_id)
         self._sessions[session.session_id] = session
+        self._indexes[session.session_id] = NgramIndex(self._min_n, self._max_n, self._window)
 
     def close(self, session_id: str) -> None:
         self._sessions.pop(session_id, None)
         self._copies.pop(session_id, None)
-        self._drop_index(session_id)
+        self._indexes.pop(session_id, None)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         return [found.proposal for found in self.look_up(requests)]
 
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
-        token_budget = self._catch_up_tokens
         found = []
         for request in requests:
             session = self._sessions[request.session_id]
             tokens = session.tokens
-            index = self._index(request.session_id)
-            old_length = index.length
-            old_size = self._size(index)
-            index.extend(tokens, min(request.base_len, old_length + token_budget))
-            token_budget -= index.length - old_length
-            self._num_indexed += self._size(index) - old_size
+            index = self._indexes[request.session_id]
+            index.extend(tokens, request.base_len)
             draft: tuple[int, ...] = ()
             match_len = 0
             if index.length == request.base_len:
@@ -157,7 +136,6 @@ class NgramDrafter:
             found.append(
                 Lookup(Proposal(draft, self.name, self.model_id, distributions=session.one_hot(draft)), match_len)
             )
-        self._evict()
         return found
 
     def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
@@ -168,25 +146,6 @@ class NgramDrafter:
         end, match_len = _find_match(text, len(text), index, self._copies.get(session_id))
         draft = _draft_after(text, end, len(text), max_tokens)
         return Lookup(Proposal(draft, self.name, self.model_id), match_len)
-
-    def _index(self, session_id: str) -> NgramIndex:
-        index = self._indexes.get(session_id)
-        if index is None:
-            index = self._indexes[session_id] = NgramIndex(self._min_n, self._max_n, self._window)
-        self._indexes.move_to_end(session_id)
-        return index
-
-    def _size(self, index: NgramIndex) -> int:
-        return min(index.length, self._window)
-
-    def _drop_index(self, session_id: str) -> None:
-        index = self._indexes.pop(session_id, None)
-        if index is not None:
-            self._num_indexed -= self._size(index)
-
-    def _evict(self) -> None:
-        while self._num_indexed > self._max_indexed_tokens and len(self._indexes) > 1:
-            self._drop_index(next(iter(self._indexes)))
 
 
 def _find_match(tokens: Sequence[int], length: int, index: NgramIndex, copy: _Copy | None) -> tuple[int, int]:

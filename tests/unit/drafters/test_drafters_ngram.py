@@ -78,33 +78,18 @@ def test_tokens_beyond_the_base_are_not_looked_at() -> None:
     assert drafter.propose([DraftRequest("s", 5, 2)])[0].tokens == (3, 1)
 
 
-def test_memory_is_bounded_by_the_window() -> None:
+def test_only_the_window_is_searched() -> None:
     index = NgramIndex(2, 4, window=50)
-    tokens = list(range(5000))
-    index.extend(tokens, 5000)
-    assert index.num_entries == 3 * 50
+    index.extend(range(5000), 5000)
+    assert index.find([0, 4948, 4949], 3) == 4950
+    assert index.find([0, 4947, 4948], 3) is None
 
 
-def test_the_least_recently_used_index_is_evicted_and_rebuilt() -> None:
-    drafter = NgramDrafter(2, 3, window=100, max_indexed_tokens=150)
-    tokens = [*range(60), 0, 1]
-    for name in ("a", "b", "c"):
-        drafter.open(session(name, tokens))
-        assert propose(drafter, tokens, 2, name) == [2, 3]
-    assert list(drafter._indexes) == ["b", "c"]
-    assert drafter._num_indexed == 124
-    assert propose(drafter, tokens, 2, "a") == [2, 3]
-    for name in ("a", "b", "c"):
-        drafter.close(name)
-    assert drafter._num_indexed == 0
-
-
-def test_a_long_prompt_is_indexed_over_several_calls() -> None:
-    drafter = NgramDrafter(2, 3, catch_up_tokens=40)
-    tokens = [*range(90), 0, 1]
-    drafter.open(session("long", tokens))
-    proposals = [propose(drafter, tokens, 2, "long") for _ in range(3)]
-    assert proposals == [[], [], [2, 3]]
+def test_a_long_prompt_is_searched_from_the_first_round_with_any_ids() -> None:
+    drafter = NgramDrafter(2, 3)
+    tokens = [2**31, 0xD800, *range(60_000), 2**31, 0xD800]
+    drafter.open(session("long", [7, *tokens]))
+    assert propose(drafter, [7, *tokens], 2, "long") == [0, 1]
 
 
 def test_reopening_forgets_the_old_text() -> None:
