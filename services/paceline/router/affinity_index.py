@@ -57,7 +57,7 @@ class AffinityIndex:
 
 def _indexed_prefixes(tenant: str, prompt: Sequence[int]) -> dict[bytes, int]:
     """Map the hash of each indexed prefix to its length in tokens, shortest first."""
-    hashes = prefix_hashes(tenant, prompt)
+    hashes = prefix_hashes(tenant, tuple(prompt))
     prefixes = {}
     num_blocks = MIN_PREFIX_BLOCKS
     while num_blocks <= len(hashes):

@@ -24,6 +24,7 @@ from paceline.types.facts import RequestFact
 from paceline.types.requests import Committed, Completed, Event, Request, Started
 
 MIN_TIMEOUT_S = 0.001  # a request's timeout of 0 would mean the default
+MAX_OPENING_PAUSE_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +50,7 @@ class Generation:
         self._clock = context.preparation.clock
         self._refused_models: set[str] = set()
         self._openings = asyncio.Semaphore()
+        self._last_opening_s = 0.0
 
     async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[Event, None]:
         """Route a choice, and return the generator of its events."""
@@ -76,7 +78,7 @@ class Generation:
         try:
             await self._admit(choice, attempt, deadline)
             fact.admitted_s = self._clock() - arrived_at
-            async with self._turn_to_open():
+            async with self._turn_to_open(request.tenant):
                 queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
                 attempt.on_submitted()
                 first: Event | None = await queue.get()
@@ -108,15 +110,22 @@ class Generation:
             context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
 
     @asynccontextmanager
-    async def _turn_to_open(self) -> AsyncIterator[None]:
-        """Let one choice at a time open its session. A burst would stall the router's and the workers' event loops."""
+    async def _turn_to_open(self, tenant: str) -> AsyncIterator[None]:
+        """Let one choice at a time open its session. A burst would stall the router's and the workers' event loops.
+
+        While other tenants are being served, they get those loops for as long as each opening took.
+        """
         async with self._openings:
+            if self._last_opening_s and self._context.sessions.serves_other_than(tenant):
+                await asyncio.sleep(min(self._last_opening_s, MAX_OPENING_PAUSE_S))
+            started_at = self._clock()
             try:
                 yield
             except BaseException:
                 for _ in self._meter.requests:  # the others must not wait for a stalled verifier one after another
                     self._openings.release()
                 raise
+            self._last_opening_s = self._clock() - started_at
 
     async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: float) -> None:
         request, metering = attempt.request, self._context.metering

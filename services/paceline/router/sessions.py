@@ -39,6 +39,9 @@ class Sessions:
         self._queues: dict[str, EventQueue] = {}
         self._facts: dict[str, RequestFact] = {}
 
+    def serves_other_than(self, tenant: str) -> bool:
+        return any(fact.request.tenant != tenant for fact in self._facts.values())
+
     def bind(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
         """Bind the request to its session id. Another tenant must not take over a running session and its records."""
         fact.prompt_tokens = len(spec.prompt)

@@ -26,6 +26,7 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_RETRY = 75  # EX_TEMPFAIL: a supervisor may restart the process
 EXIT_INTERRUPTED = 130  # 128 + SIGINT
+GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
@@ -112,6 +113,7 @@ def loading() -> Iterator[None]:
         yield
         gc.collect()
         gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
     finally:
         gc.enable()
 

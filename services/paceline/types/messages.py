@@ -334,7 +334,7 @@ class Verdict:
     finish: Finish | None = None
     verifier_model_id: str = ""
     logprobs: tuple[TokenLogprobs, ...] = ()  # one for each committed token, if asked for
-    prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # from the second prompt token on; sent with the first output
+    prompt_logprobs: Sequence[TokenLogprobs] = ()  # from the second prompt token on; sent with the first output
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output

@@ -33,6 +33,8 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
+from paceline.types.wire.common import EncodedLogprobs, to_logprobs
+from paceline.v1 import common_pb2
 from paceline.verifier.credit import Credit
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
@@ -218,7 +220,7 @@ class VerifierSession:
         self.num_cached_tokens = 0  # prefix cache hits at admission
         self.num_preempted_tokens = 0  # num_computed_tokens at preemption
         # None if they were not requested or have been reported.
-        self.prompt_logprobs: list[TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
+        self.prompt_logprobs: list[common_pb2.TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
         self.last_active_s = now
         self.round: PendingRound | None = None
 
@@ -280,7 +282,7 @@ class VerifierSession:
             raise result.error
         self.num_computed_tokens += num_tokens
         if self.prompt_logprobs is not None:
-            self.prompt_logprobs += result.scores.prompt
+            self.prompt_logprobs += to_logprobs(result.scores.prompt)
 
     def commit(self, pending: PendingRound, num_nodes: int, result: SliceResult, model_id: str) -> Verdict | Resync:
         """Decide acceptance, and commit the target's samples until the output ends or no token is allowed.
@@ -296,6 +298,9 @@ class VerifierSession:
             return Resync(ResyncReason.DEAD_END, len(self.ledger.tokens))
         text, num_committed = self.output.extend(candidates)
         prompt_len = self.ledger.opening.prompt_len
+        prompt_logprobs: Sequence[TokenLogprobs] = result.scores.prompt
+        if self.prompt_logprobs:
+            prompt_logprobs = EncodedLogprobs([*self.prompt_logprobs, *to_logprobs(prompt_logprobs)])
         verdict = Verdict(
             tokens=agreement.tokens[:num_committed],
             sources=agreement.sources[:num_committed],
@@ -306,7 +311,7 @@ class VerifierSession:
             finish=self.output.finish,
             verifier_model_id=model_id,
             logprobs=result.scores.samples[:num_committed],
-            prompt_logprobs=(*(self.prompt_logprobs or ()), *result.scores.prompt),
+            prompt_logprobs=prompt_logprobs,
             lossy=any(result.relaxed[:num_committed]),
             drafter=GRAMMAR if pending.from_grammar else "",
             cached=min(self.num_cached_tokens, prompt_len) if len(self.ledger.tokens) == prompt_len else 0,

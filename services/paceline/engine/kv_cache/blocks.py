@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix, SessionPages
-from paceline.engine.kv_cache.prefix import hash_pages, make_salt
+from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 
 KV = ""  # name of the segment that every block has; feature segments are named after their projector
@@ -97,7 +97,8 @@ class Blocks:
     def page_hashes(self, tenant: str, tokens: Sequence[int]) -> list[bytes]:
         """Hash the pages of a prompt's full blocks, excluding the last token, which is always computed."""
         salt = make_salt(self._numerics_class, tenant, page=PAGE)
-        return list(hash_pages(salt, tokens[: (len(tokens) - 1) // self.tokens * self.tokens], page=PAGE))
+        hashes = hash_prompt(salt, tuple(tokens[:-1]), PAGE)
+        return list(hashes[: len(hashes) // self.pages * self.pages])
 
     def split(self, hashes: Sequence[bytes]) -> list[Block]:
         """Group a prefix's page hashes into blocks."""

@@ -14,6 +14,7 @@ import hashlib
 import struct
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from itertools import takewhile
 
 SCHEMA = 1  # increment when the meaning of a hash changes
@@ -34,6 +35,12 @@ def hash_pages(salt: bytes, tokens: Sequence[int], *, page: int) -> Iterator[byt
     for start in range(0, len(tokens) - page + 1, page):
         page_hash = hash_page(page_hash, tokens[start : start + page])
         yield page_hash
+
+
+@lru_cache(maxsize=8)
+def hash_prompt(salt: bytes, tokens: tuple[int, ...], page: int) -> tuple[bytes, ...]:
+    """Return ``hash_pages``. The cache tiers and admission both need them, for each choice of a request."""
+    return tuple(hash_pages(salt, tokens, page=page))
 
 
 class PrefixIndex:
@@ -57,7 +64,7 @@ class PrefixIndex:
 
     def match(self, salt: bytes, tokens: Sequence[int], *, page: int) -> tuple[list[int], list[bytes]]:
         """Return the pages and hashes of the longest cached prefix."""
-        hashes = list(takewhile(self._pages.__contains__, hash_pages(salt, tokens, page=page)))
+        hashes = list(takewhile(self._pages.__contains__, hash_prompt(salt, tuple(tokens), page)))
         return self.lookup(hashes), hashes
 
     def lookup(self, hashes: Sequence[bytes]) -> list[int]:

@@ -38,7 +38,7 @@ class _Choice:
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
     pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
     pending_logprob_tokens: list[int] = field(default_factory=list)  # parallel to ``pending_logprobs``
-    prompt_logprobs: tuple[TokenLogprobs, ...] = ()
+    prompt_logprobs: Sequence[TokenLogprobs] = ()
     logprob_cursor: TokenCursor | None = None  # at the first pending token
     prompt_cursor: TokenCursor | None = None  # only if the prompt's log probabilities are returned
     echo_reader: TokenReader | None = None

@@ -11,6 +11,7 @@ import hashlib
 import struct
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from itertools import takewhile
 
 from paceline.router.rounds.workers import NO_CACHED_TOKENS
@@ -20,7 +21,8 @@ MAX_PREFIXES = 65_536
 MAX_VERIFIERS_PER_PREFIX = 4
 
 
-def prefix_hashes(tenant: str, prompt: Sequence[int]) -> tuple[bytes, ...]:
+@lru_cache(maxsize=8)  # the choices of a request share their prompt
+def prefix_hashes(tenant: str, prompt: tuple[int, ...]) -> tuple[bytes, ...]:
     """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the tenant."""
     key, hashes = tenant.encode(), []
     for start in range(0, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):

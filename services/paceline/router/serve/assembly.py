@@ -20,6 +20,7 @@ from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys
 from paceline.router.tenants.storage import durability_warning
 from paceline.runtime.certificates import Certificates
+from paceline.runtime.command import GC_THRESHOLD
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import metrics_token
 from paceline.telemetry.provider import setup
@@ -29,8 +30,6 @@ from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
-
-_GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
 
 
 def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning) -> RouterConfig:
@@ -82,5 +81,5 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
         )
 
     gc.freeze()  # Ray's modules are permanent, and scanning them would stall every request
-    gc.set_threshold(_GC_THRESHOLD)
+    gc.set_threshold(GC_THRESHOLD)
     return Replica(config, grpc_port, http_port, connect, metrics, keys=keys, on_stop=tracing.shutdown)

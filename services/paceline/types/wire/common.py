@@ -180,7 +180,33 @@ def _distribution(message: common_pb2.SparseDistribution, token: int) -> SparseD
     return SparseDistribution(ids, probabilities)
 
 
-def to_logprobs(logprobs: Sequence[TokenLogprobs]) -> list[common_pb2.TokenLogprobs]:
+class EncodedLogprobs(Sequence[TokenLogprobs]):
+    """A prompt's log probabilities, which stay encoded until they are read.
+
+    Converting thousands at once would stall an event loop. A verifier encodes them chunk by chunk, and a router either
+    passes them on or reads them in a thread.
+    """
+
+    def __init__(self, messages: Sequence[common_pb2.TokenLogprobs]) -> None:
+        self.messages = messages
+
+    def __len__(self) -> int:
+        return len(self.messages)
+
+    def __getitem__(self, index: Any) -> Any:
+        found = self.messages[index]
+        return from_logprobs(found) if isinstance(index, slice) else from_logprobs([found])[0]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and self[:] == tuple(other)
+
+    def __hash__(self) -> int:
+        return hash(self[:])
+
+
+def to_logprobs(logprobs: Sequence[TokenLogprobs]) -> Sequence[common_pb2.TokenLogprobs]:
+    if isinstance(logprobs, EncodedLogprobs):
+        return logprobs.messages
     return [
         common_pb2.TokenLogprobs(
             logprob=item.logprob, rank=item.rank, top_ids=item.top_ids, top_logprobs=item.top_logprobs

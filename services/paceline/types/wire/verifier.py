@@ -9,6 +9,7 @@ from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Fence, Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
 from paceline.types.wire.common import (
+    EncodedLogprobs,
     check_protocol,
     from_confidence,
     from_distributions,
@@ -190,7 +191,7 @@ def _verdict(message: verifier_pb2.Verdict) -> Verdict:
         sources=sources,  # type: ignore[arg-type]  # None was excluded above
         finish=from_finish(message.finish) if message.HasField("finish") else None,
         logprobs=from_logprobs(logprobs),
-        prompt_logprobs=from_logprobs(message.prompt_logprobs),
+        prompt_logprobs=EncodedLogprobs(message.prompt_logprobs) if message.prompt_logprobs else (),
         **{name: getattr(message, name) for name in _VERDICT_FIELDS},
     )
 

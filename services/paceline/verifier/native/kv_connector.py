@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
-from functools import partial
+from functools import lru_cache, partial
 
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
@@ -48,12 +48,13 @@ class KvConnector(KvConnectorBase):
         self._blocks = blocks
         self._thread = thread
         self._layout = make_layout_digest(*blocks.facts)
+        self._prompt_keys = lru_cache(8)(lambda hashes: self._keys(blocks.split(hashes)))  # choices share a prompt
 
     async def _load_prefix(self, opening: SessionOpen) -> None:
         page_hashes = self._blocks.page_hashes(opening.tenant, opening.tokens)
         await self._load_missing(
             opening.tenant,
-            self._keys(self._blocks.split(page_hashes)),
+            self._prompt_keys(tuple(page_hashes)),
             partial(self._blocks.count_resident, page_hashes),
             partial(self._load_blocks, opening.tenant, page_hashes),
         )
