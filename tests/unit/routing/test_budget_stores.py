@@ -85,6 +85,24 @@ async def test_a_router_restores_the_evicted_usage_of_a_tenant_that_it_never_ser
         assert await spend(pod("new", redis.url).ledger) == 10
 
 
+async def test_foreign_members_in_redis_do_not_make_it_unavailable(pod):
+    async with redis_server() as redis, redis_client(redis.url) as client:
+        await spend(pod("old", redis.url).ledger, 10)
+        members = (
+            "inf",
+            f"tokens {'a' * 12}",
+            "-inf",
+            f"tokens {'b' * 12}",
+            "2.5",
+            f"tokens {'c' * 12}",
+            "7",
+            "tokens",
+        )
+        for key in await run_command(client, "KEYS", "*"):
+            assert await run_command(client, "ZADD", key, *members) == 4
+        assert await spend(pod("new", redis.url).ledger, 1) == 11
+
+
 def change(path, statement):
     with closing(sqlite3.connect(path)) as database, database:
         database.execute(statement)

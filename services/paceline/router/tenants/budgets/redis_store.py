@@ -44,17 +44,14 @@ class RedisCounters:
         replies = await self._client.execute([*commands, *(("ZRANGE", k, 0, -1, "WITHSCORES") for k in keys.values())])
         if None in replies:
             return None
-        try:
-            return {account: _parse(reply) for account, reply in zip(keys, replies[len(commands) :], strict=True)}
-        except (ValueError, OverflowError):  # not written by a router
-            return None
+        return {account: _parse(reply) for account, reply in zip(keys, replies[len(commands) :], strict=True)}
 
     async def close(self) -> None:
         await self._client.close()
 
 
 def _parse(reply: list[Any]) -> dict[str, int]:
-    """RESP3 replies with pairs, and RESP2 with a flat list."""
+    """RESP3 replies with pairs, and RESP2 with a flat list. Members that no router wrote are left out."""
     flat = [part for item in reply for part in ((item,) if isinstance(item, bytes) else item)]
-    pairs = ((os.fsdecode(name), int(float(value))) for name, value in zip(flat[::2], flat[1::2], strict=True))
-    return {name: value for name, value in pairs if is_counter(name, value)}
+    pairs = ((os.fsdecode(name), float(value)) for name, value in zip(flat[::2], flat[1::2], strict=True))
+    return {name: int(score) for name, score in pairs if score.is_integer() and is_counter(name, int(score))}
