@@ -1,8 +1,9 @@
 """A real resume is billed once. An invented, altered or replayed one pays for what it computes."""
 
 import asyncio
+import sqlite3
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 
 import pytest
@@ -124,13 +125,31 @@ def test_resumes_that_creep_forward_repeat_no_more_than_was_paid_for():
     assert num_free == 100
 
 
-async def test_the_receipt_file_is_replaced_if_corrupt_and_its_receipts_expire(tmp_path):
+def database_with(table):
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute(f"CREATE TABLE {table}")
+        return database.serialize()
+
+
+BAD_FILES = {
+    "text": b"not a database" * 100,
+    "empty": b"",
+    "truncated": database_with("receipts (key PRIMARY KEY, value, expires_at)")[:5000],
+    "other columns": database_with("receipts (shop, total)"),
+    "other types": database_with("receipts (key INTEGER PRIMARY KEY, value, expires_at)"),
+    "other constraints": database_with("receipts (key, value CHECK (value = 1), expires_at)"),
+}
+
+
+@pytest.mark.parametrize("content", BAD_FILES)
+async def test_the_receipt_file_is_replaced_if_corrupt_and_its_receipts_expire(tmp_path, content):
     now = 0
-    (tmp_path / "receipts-v1.sqlite").write_bytes(b"not a database" * 100)
+    (tmp_path / "receipts-v1.sqlite").write_bytes(BAD_FILES[content])
     first, second = (SqliteReceipts(tmp_path, PATIENCE_S, clock=lambda: now) for _ in range(2))
     await first.put({"key": b"receipt"})
     assert await second.get("key") == b"receipt"
     assert sorted(await asyncio.gather(first.claim("stream"), second.claim("stream"))) == [False, True]
     now += RESUME_WINDOW_S + 1
     assert await second.get("key") == b""
+    assert not list(tmp_path.glob("*corrupt*"))
     await asyncio.gather(first.close(), second.close())

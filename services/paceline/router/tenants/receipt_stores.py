@@ -10,14 +10,12 @@ import logging
 import sqlite3
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
-from urllib.parse import quote
 
 from paceline.audit.resumes import RESUME_WINDOW_S
 from paceline.redis_client.client import RedisClient
-from paceline.runtime.bounded_thread import BoundedThread
+from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile, file_name
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
@@ -25,10 +23,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _CLAIM_RETENTION_S = 86_400  # a stream that was resumed elsewhere may go on renewing its receipt
-_RETRY_S = 0.05
 _SCHEMA = """
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = NORMAL;
 CREATE TABLE IF NOT EXISTS receipts (key TEXT PRIMARY KEY, value BLOB, expires_at REAL);
 CREATE INDEX IF NOT EXISTS by_expiry ON receipts (expires_at);
 """
@@ -98,14 +93,10 @@ class SqliteReceipts:
     """``host`` gives this machine a file of its own in a network folder. ``clock`` returns Unix time."""
 
     def __init__(self, folder: Path, timeout_s: float, host: str = "", clock: Callable[[], float] = time.time) -> None:
-        self._path = folder / ".".join(filter(None, ("receipts-v1", quote(host, safe=""), "sqlite")))
-        self._timeout_s = timeout_s
+        self._path = folder / file_name("receipts-v1", host)
+        self._file = SqliteFile(self._path, _SCHEMA, timeout_s, keep_corrupt=False)  # too short-lived to recover
         self._clock = clock
-        self._thread = BoundedThread("receipts")
         self._warn = RateLimitedLogger(log)
-        self._closed = False
-        self._database: sqlite3.Connection | None = None  # this and the inode are used only by the thread
-        self._inode = 0
 
     async def put(self, receipts: Mapping[str, bytes]) -> None:
         now = self._clock()
@@ -127,48 +118,11 @@ class SqliteReceipts:
         return await self._run(lambda database: database.execute(query, row).rowcount == 1)
 
     async def close(self) -> None:
-        if self._database is not None and not self._closed:
-            with suppress(TimeoutError):
-                await self._thread.run(self._disconnect, self._timeout_s)
-        self._closed = True
-        self._thread.close()
+        await self._file.close()
 
     async def _run(self, work: Callable[[sqlite3.Connection], T]) -> T | None:
-        def with_retry() -> T:
-            with suppress(sqlite3.Error):  # the file was corrupt, or another router was creating it
-                return self._transact(work)
-            time.sleep(_RETRY_S)
-            return self._transact(work)
-
         try:
-            return None if self._closed else await self._thread.run(with_retry, self._timeout_s)
-        except (OSError, ValueError, sqlite3.Error) as error:
+            return await self._file.run(work)
+        except FILE_ERRORS as error:
             self._warn("cannot use %s, so resumes may be charged as new requests: %r", self._path, error)
             return None
-
-    def _transact(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        try:
-            with self._connect() as database:
-                return work(database)
-        except sqlite3.Error as error:
-            self._disconnect()
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                for suffix in ("-shm", "-wal", ""):  # receipts are too short-lived to be worth recovering
-                    Path(f"{self._path}{suffix}").unlink(missing_ok=True)
-            raise
-
-    def _connect(self) -> sqlite3.Connection:
-        with suppress(FileNotFoundError):
-            if self._database is not None and self._path.stat().st_ino == self._inode:
-                return self._database
-        self._disconnect()
-        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        database = self._database = sqlite3.connect(self._path, self._timeout_s)
-        database.executescript(_SCHEMA)
-        self._inode = self._path.stat().st_ino
-        return database
-
-    def _disconnect(self) -> None:
-        if self._database is not None:
-            self._database.close()
-            self._database = None
