@@ -94,7 +94,8 @@ class SessionRecords:
             "resumed": request.resume is not None,
             **({} if request.route is None else {"route": asdict(request.route)}),
             "billed": {
-                "prompt_tokens": len(fact.prompt) if request.bills_prompt else 0,
+                # Used only if there is no end record with the meter's count.
+                "prompt_tokens": 0 if request.repeats_prompt else len(fact.prompt),
                 "output": request.bills_output,
                 **({"buffered": True} if fact.buffered else {}),
             },

@@ -171,7 +171,7 @@ class Request:
     baggage: Mapping[str, str] = field(default_factory=dict)  # W3C baggage from the caller
     content: ContentPolicy = "ids"  # the tenant's
     route: RouteChoice | None = None  # set by the router, together with ``model``
-    bills_prompt: bool = True  # false for a prompt's further choices; a log without the meter's count uses it
+    repeats_prompt: bool = False  # an earlier choice of the same client request has this prompt
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
 

@@ -33,7 +33,7 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
         first = replace(
             base, prompt_index=index, text=text, tokens=tokens, sampling=sampling, bills_output=not parsed.echo_only
         )
-        requests += [first, *(replace(first, choice=i, bills_prompt=False) for i in range(1, parsed.n))]
+        requests += [first, *(replace(first, choice=i, repeats_prompt=True) for i in range(1, parsed.n))]
     return requests
 
 
