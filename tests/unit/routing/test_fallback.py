@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 from paceline.audit.reading import find_responses
@@ -13,9 +14,9 @@ from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.types.errors import Unavailable
+from paceline.types.errors import NotFound, Unavailable
 from paceline.types.facts import RequestFact
-from paceline.types.requests import Committed, FailedModel, Request, Resume, RouteChoice, Started
+from paceline.types.requests import Committed, FailedModel, Quota, Request, Resume, RouteChoice, Started
 from paceline_client import Speculation
 
 from tests.unit.provenance.kit import run
@@ -130,6 +131,8 @@ async def test_a_route_named_after_its_model_does_not_reroute_a_resume_or_an_adm
         for model, group in requests.items():
             assert [(await collect(served.router, request))[0].model for request in group] == [model] * len(group)
         assert [model.id for model in await served.sdk.models()].count("big") == 1
+        with pytest.raises(NotFound):  # a resume skips the rules, but not the permissions
+            await collect(served.router, replace(requests["big"][-1], quota=Quota(models=frozenset({"small"}))))
 
 
 async def test_an_edit_applies_without_a_restart_and_an_invalid_one_is_ignored(tmp_path):
