@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NamedTuple
 
+import uvloop
 from paceline.draft import service as draft_service
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.runtime.server import WorkerServer
@@ -97,7 +98,7 @@ def _run_worker(recording: Path, curve: Curve, pipe: Connection, *, is_draft: bo
             pipe.send(address)
             await asyncio.Event().wait()
 
-    asyncio.run(serve())
+    uvloop.run(serve())
 
 
 def _run_proxy(address: str, delay_s: float, pipe: Connection) -> None:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import grpc
+import uvloop
 
 from paceline.config.common import WorkerConfig
 from paceline.config.loading import load
@@ -353,7 +354,8 @@ def run(service: str, description: str, kind: type[WorkerConfig], module: str, a
             process.announce_address(reservation.address)
             with command.loading():
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
-            return asyncio.run(serve(config, reservation, progress))
+            # Waking asyncio's own loop from the engine's thread gives up the GIL, which delays the next step.
+            return uvloop.run(serve(config, reservation, progress))
     except (PacelineError, OSError) as error:
         progress(str(error))
         return command.EXIT_USAGE
