@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from paceline.v1 import generation_pb2
 
 from paceline_client._chat_assembly import MessageAssembler
 from paceline_client._errors import ServerError
 from paceline_client._types import Chunk, Finish, SpeculationMetrics, Started, Token, TokenLogprobs, TokenSource, Usage
 from paceline_client._wire import parse_finish, parse_logprobs, parse_metrics, parse_source, parse_started, parse_usage
+
+
+class _RoundCounts(NamedTuple):
+    drafted: int
+    verified: int
+    accepted: int
 
 
 class OutputAssembler:
@@ -32,7 +40,7 @@ class OutputAssembler:
         self.metrics: SpeculationMetrics | None = None
         self._text_parts: list[str] = []
         self._text_index: dict[int, int] = {}  # A chunk's first token index -> its index in _text_parts.
-        self._rounds: list[generation_pb2.Tokens] = []  # The current stream's rounds, counts only.
+        self._rounds: list[_RoundCounts] = []  # Of the current stream.
         self._earlier_metrics = SpeculationMetrics()  # Counted from the rounds of failed streams.
         self._stream_started = False
 
@@ -95,9 +103,8 @@ class OutputAssembler:
         self._text_index[num_received] = len(self._text_parts)
         self._text_parts.append(text)
         self.tokens.extend(tokens)
-        self._rounds.append(
-            generation_pb2.Tokens(drafted=message.drafted, verified=message.verified, accepted=message.accepted)
-        )
+        num_rounds = len(tokens) if _is_merged(message) else 1
+        self._rounds += [_RoundCounts(message.drafted, message.verified, message.accepted)] * num_rounds
         return Chunk(
             index=num_received,
             tokens=tokens,
@@ -126,18 +133,19 @@ class OutputAssembler:
     def _parse_tokens(self, message: generation_pb2.Tokens, skip: int) -> tuple[Token, ...]:
         tokens = []
         logprobs = parse_logprobs(message.logprobs)
-        for offset in range(skip, len(message.token_ids)):
-            source = parse_source(message.sources[offset])
-            accepted = source is TokenSource.ACCEPTED
+        index, round_id, is_merged = message.index, message.round_id, _is_merged(message)
+        verifier, drafter = message.verifier_model_id, message.drafter
+        pairs = zip(message.token_ids[skip:], map(parse_source, message.sources[skip:]), strict=True)
+        for offset, (token_id, source) in enumerate(pairs, skip):
             tokens.append(
                 Token(
-                    id=message.token_ids[offset],
-                    index=message.index + offset,
+                    id=token_id,
+                    index=index + offset,
                     source=source,
-                    proposer_model_id=message.proposer_model_id if accepted else None,
-                    verifier_model_id=message.verifier_model_id,
-                    round_id=message.round_id,
-                    drafter=message.drafter,
+                    proposer_model_id=message.proposer_model_id if source is TokenSource.ACCEPTED else None,
+                    verifier_model_id=verifier,
+                    round_id=round_id + offset if is_merged else round_id,
+                    drafter=drafter,
                     logprobs=logprobs[offset] if logprobs else None,
                 )
             )
@@ -168,9 +176,12 @@ class OutputAssembler:
         return ServerError(f"{problem}; the server violated the protocol; report this with request {request_id}")
 
 
-def _count_rounds(
-    before: SpeculationMetrics, rounds: list[generation_pb2.Tokens], tokens: list[Token]
-) -> SpeculationMetrics:
+def _is_merged(message: generation_pb2.Tokens) -> bool:
+    """Return whether each of several tokens is a round of its own."""
+    return len(message.sources) > 1 and parse_source(message.sources[0]) is TokenSource.TARGET_ONLY
+
+
+def _count_rounds(before: SpeculationMetrics, rounds: list[_RoundCounts], tokens: list[Token]) -> SpeculationMetrics:
     verify_rounds = [round_ for round_ in rounds if round_.verified]
     sources = [token.source for token in tokens]  # Committed tokens are final, so these counts are totals.
     return SpeculationMetrics(

@@ -180,7 +180,7 @@ class AsyncClient:
     ) -> Generation:
         """Generate a completion and return it once it is finished. Raises ``PacelineError``.
 
-        The server sends 16 rounds per message, so an error's ``received`` may lack the last few. Use ``stream`` to
+        The server sends 16 to 80 rounds at once, so an error's ``received`` may lack the last. Use ``stream`` to
         get every round immediately.
 
         Args:

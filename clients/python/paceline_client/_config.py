@@ -15,12 +15,12 @@ from paceline_client._errors import InvalidRequestError
 from paceline_client._options import RequestOptions, baggage_metadata, check_timeout, check_traceparent
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
-from paceline_client.transport import ROUNDS_KEY
+from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
 DEFAULT_TIMEOUT_S = 600.0
 MODELS_TIMEOUT_S = 10.0
-BATCHED_ROUNDS = ((ROUNDS_KEY, "16"),)  # For non-streaming requests.
+BATCHED_ROUNDS = ((ROUNDS_KEY, "16"), (MERGED_ROUNDS_KEY, "true"))  # For non-streaming requests.
 
 Metadata = tuple[tuple[str, str], ...]
 

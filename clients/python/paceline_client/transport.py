@@ -6,6 +6,7 @@ import re
 from urllib.parse import unquote
 
 ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
+MERGED_ROUNDS_KEY = "paceline-merged-rounds"
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.
 _TEMPLATES: tuple[tuple[str, str], ...] = (

@@ -159,7 +159,8 @@ class Generation:
         context, fact = self._context, choice.fact
         prompt = await self._preparation.check(fact.request)
         spec, finish = await self._preparation.resolve(fact.request, deadline)
-        spec = replace(spec, deadline=deadline, trace=fact.trace, arrived_at=arrived_at)
+        merges = fact.buffered or fact.request.merges_rounds
+        spec = replace(spec, deadline=deadline, trace=fact.trace, arrived_at=arrived_at, merges_rounds=merges)
         turn = prompt.turn
         if prompt.codec is not None:
             make_reader = partial(prompt.codec.detokenizer, special=True)

@@ -112,17 +112,17 @@ class RouterMetrics:
             self._lost_rounds.inc()
             return
         verdict = committed.verdict
-        num_tokens = len(verdict.tokens)
+        num_tokens, num_rounds = len(verdict.tokens), verdict.num_rounds
         shape = (
             verdict.verifier_model_id,
             committed.drafter,
             committed.drafted,
             verdict.verify_len,
             verdict.accepted,
-            num_tokens,
+            num_tokens // num_rounds,
             verdict.sources[-1] if num_tokens else TokenSource.TARGET_ONLY,
         )
-        self._pending_rounds[shape] = self._pending_rounds.get(shape, 0) + 1
+        self._pending_rounds[shape] = self._pending_rounds.get(shape, 0) + num_rounds
         if num_tokens:
             model = self._model(verdict.verifier_model_id)
             if committed.index:
@@ -133,8 +133,9 @@ class RouterMetrics:
         verify_s = fact.waits.verify_us / 1e6
         if committed.drafted or fact.missed_draft:
             self._draft_wait.observe(draft_s)
-        self._batch_wait.observe(max(0.0, fact.lasted_s - draft_s - verify_s))  # rounding must not decrease the sum
-        self._verify_wait.observe(verify_s)
+        batch_s = max(0.0, fact.lasted_s - draft_s - verify_s)  # rounding must not decrease the sum
+        self._batch_wait.observe(batch_s / num_rounds, num_rounds)
+        self._verify_wait.observe(verify_s / num_rounds, num_rounds)
 
     def _render(self, *, native: bool, vllm: bool) -> str:
         self._refresh()

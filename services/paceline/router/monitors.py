@@ -13,7 +13,7 @@ from paceline.router.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.router.spans import RouterSpans
 from paceline.speculation.steering import Steering
 from paceline.text.codec import TextCodec
-from paceline.types.facts import RequestFact
+from paceline.types.facts import RequestFact, RoundFact
 
 
 class Monitors:
@@ -36,7 +36,8 @@ class Monitors:
         self._guard: GuardrailMonitor | None = None
         if config.guardrails_file:
             self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision)
-        self.observers = [monitor.round_ended for monitor in (self.auditor, self._guard) if monitor is not None]
+        self._monitors = [monitor for monitor in (self.auditor, self._guard) if monitor is not None]
+        self.observers = [self._round_ended] if self._monitors else []
 
     async def start(self) -> None:
         if self._guard is not None:
@@ -78,6 +79,11 @@ class Monitors:
             await self._guard.close()
         if self.auditor is not None:
             await self.auditor.writer.close()
+
+    def _round_ended(self, merged: RoundFact) -> None:
+        for fact in merged.unmerged():
+            for monitor in self._monitors:
+                monitor.round_ended(fact)
 
     def _on_decision(self, decision: GuardrailDecision, session_id: str) -> None:
         self._spans.record_decision(session_id, str(decision), decision.guardrails)

@@ -180,6 +180,11 @@ class SpeculationController:
         return not self._skips_round and self._expects_gain
 
     @property
+    def only_probes(self) -> bool:
+        """Whether late drafts gain so little that they are requested only now and then."""
+        return self.uses_late_drafts and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
+
+    @property
     def _expects_gain(self) -> bool:
         if self.uses_late_drafts and self._load > 1:
             return self._shared.measured > MIN_BATCH_GAIN or self._gain > MAX_PRIOR

@@ -316,6 +316,7 @@ class VerifyTask:
     credit: int = 1  # rounds that the verifier may run without another task, starting with the fence's
     is_update: bool = False  # that round has been started; this only brings new credit, a new feed or late drafts
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
+    max_merged_rounds: int = 1  # consecutive rounds without drafts that may share a verdict
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -324,6 +325,7 @@ class Verdict:
 
     Invariant: sources reads ACCEPTED* then at most one of CORRECTED | BONUS | TARGET_ONLY, which is missing only
     when a stop or the length limit ended the output inside the accepted run, or the options leave no token after it.
+    A verdict of *merged rounds* has one TARGET_ONLY token for each.
     """
 
     tokens: tuple[int, ...]
@@ -344,7 +346,18 @@ class Verdict:
         assert len(self.tokens) == len(self.sources), (self.tokens, self.sources)
         assert not self.logprobs or len(self.logprobs) == len(self.tokens), (len(self.logprobs), len(self.tokens))
         assert 0 <= self.accepted <= self.verify_len, (self.accepted, self.verify_len)
-        assert self.sources[:-1].count(TokenSource.ACCEPTED) == len(self.sources[:-1]), self.sources
+        assert are_valid_sources(self.sources, self.verify_len), self.sources
+
+    @property
+    def num_rounds(self) -> int:
+        return self.sources.count(TokenSource.TARGET_ONLY) or 1
+
+
+def are_valid_sources(sources: Sequence[int], verify_len: int) -> bool:
+    if len(sources) <= 1:
+        return True
+    is_merged = not verify_len and sources.count(TokenSource.TARGET_ONLY) == len(sources)
+    return is_merged or sources[:-1].count(TokenSource.ACCEPTED) == len(sources) - 1
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -383,8 +396,8 @@ class RoundStats:
     cached: int = 0  # prompt tokens served from the prefix cache
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
-        """Count one round: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
-        self.rounds += 1
+        """Count a verdict: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
+        self.rounds += verdict.num_rounds
         self.drafted += drafted
         self.missed_drafts += missed
         self.lossy |= verdict.lossy

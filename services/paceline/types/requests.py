@@ -172,6 +172,7 @@ class Request:
     content: ContentPolicy = "ids"  # the tenant's
     route: RouteChoice | None = None  # set by the router, together with ``model``
     repeats_prompt: bool = False  # an earlier choice of the same client request has this prompt
+    merges_rounds: bool = False  # an event may cover several rounds; see ``Verdict``
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
 

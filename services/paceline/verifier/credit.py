@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.speculation.late_draft import LateDraft
-from paceline.types.messages import EMPTY_PROPOSAL, MAX_CREDIT, Fence, Trace, VerifyTask, round_trace
+from paceline.types.messages import EMPTY_PROPOSAL, MAX_CREDIT, Fence, Proposal, Trace, VerifyTask, round_trace
 
 LAG_DIVISOR = 4  # routers renew at half the credit, so one that leaves a quarter has fallen behind
 
@@ -13,7 +13,7 @@ LAG_DIVISOR = 4  # routers renew at half the credit, so one that leaves a quarte
 class Credit:
     """Granted by the task that starts a round, and replaced by the next such task."""
 
-    __slots__ = ("_first_round", "_round_spans", "lag_round", "last_round", "late_draft")
+    __slots__ = ("_first_round", "_round_spans", "lag_round", "last_round", "late_draft", "max_merged_rounds")
 
     def __init__(self, task: VerifyTask) -> None:
         self._first_round = task.fence.round_id
@@ -32,15 +32,19 @@ class Credit:
     def next_trace(self, trace: Trace) -> Trace:
         return round_trace(trace, 1) if self._round_spans else trace
 
-    def task(self, fence: Fence, trace: Trace, text: Sequence[int]) -> VerifyTask:
-        """Return a round that continues ``text``, with the late drafts that still fit."""
+    def drafts_after(self, text: Sequence[int]) -> Proposal:
+        """Return the late drafts that still continue ``text``."""
         proposal = EMPTY_PROPOSAL if self.late_draft is None else self.late_draft.remainder(text)
         if not proposal.tokens:
             self.late_draft = None
-        return VerifyTask(fence, proposal, trace, trimmable=True)
+        return proposal
+
+    def task(self, fence: Fence, trace: Trace, text: Sequence[int]) -> VerifyTask:
+        return VerifyTask(fence, self.drafts_after(text), trace, trimmable=True)
 
     def _grant(self, task: VerifyTask) -> None:
         rounds = min(task.credit, MAX_CREDIT)
         self.last_round = task.fence.round_id + rounds - 1
         self.lag_round = self.last_round - rounds // LAG_DIVISOR
         self._round_spans = task.round_spans
+        self.max_merged_rounds = task.max_merged_rounds

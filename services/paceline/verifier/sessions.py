@@ -30,6 +30,7 @@ from paceline.types.messages import (
     SparseDistribution,
     Timing,
     TokenLogprobs,
+    TokenSource,
     Verdict,
     VerifyTask,
 )
@@ -60,7 +61,7 @@ FRESH = Fresh()
 class SessionLedger:
     """The committed tokens and last verdict of one lease, against which rounds are fenced (docs/design/protocol.md).
 
-    Invariant: ``tokens`` starts with ``opening.tokens`` and grows only by ``commit``; ``digest`` covers all of it.
+    Invariant: ``tokens`` starts with ``opening.tokens`` and never shrinks. ``digest`` covers all that have a verdict.
     """
 
     __slots__ = ("_digest", "_last", "opening", "tokens")
@@ -91,7 +92,7 @@ class SessionLedger:
 
     @property
     def last_round_id(self) -> int | None:
-        return self._last[0].round_id if self._last else None
+        return self._last[0].round_id + self._last[1].num_rounds - 1 if self._last else None
 
     def admit(self, fence: Fence, incarnation: str) -> Fresh | Repeat | Resync:
         """Check a fence against this ledger and the verifier's ``incarnation``. A Resync asks the router to reopen."""
@@ -103,15 +104,16 @@ class SessionLedger:
         reason = self._mismatch(fence, incarnation)
         return FRESH if reason is None else Resync(reason, len(self.tokens))
 
-    def fence_after(self, last: Fence) -> Fence:
+    def fence_after(self, last: Fence, num_rounds: int) -> Fence:
         """Return the fence of the round that follows the last committed one."""
-        digest = self._digest.value
-        return Fence(last.session_id, last.incarnation, last.lease_epoch, last.round_id + 1, len(self.tokens), digest)
+        round_id, digest = last.round_id + num_rounds, self._digest.value
+        return Fence(last.session_id, last.incarnation, last.lease_epoch, round_id, len(self.tokens), digest)
 
     def commit(self, fence: Fence, verdict: Verdict) -> None:
-        assert fence.base_len == len(self.tokens), (fence, len(self.tokens))
+        """Record a verdict. If it merges rounds, ``tokens`` already has those of all but the last."""
+        assert fence.base_len + verdict.num_rounds - 1 == len(self.tokens), (fence, len(self.tokens))
         assert self._last is None or fence.round_id > self._last[0].round_id, (fence, self._last)
-        self.tokens += verdict.tokens
+        self.tokens[fence.base_len :] = verdict.tokens
         self._digest.extend(verdict.tokens)
         self._last = (fence, verdict)
 
@@ -145,6 +147,9 @@ class PendingRound:
     tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
     step_s: float = 0.0  # total time in steps
+    may_merge: bool = False  # it yields one token and nothing else
+    num_held: int = 0  # rounds from the fence's on that have run, and will share the next one's verdict
+    held_text: str = ""
 
     @property
     def fence(self) -> Fence:
@@ -152,7 +157,7 @@ class PendingRound:
 
     @property
     def is_last_on_credit(self) -> bool:
-        return self.task.fence.round_id >= self.credit.last_round
+        return self.task.fence.round_id + self.num_held >= self.credit.last_round
 
     @property
     def num_nodes(self) -> int:
@@ -325,6 +330,26 @@ class VerifierSession:
         if self.logits_processor is not None:
             self.logits_processor.commit(verdict.tokens)
         return verdict
+
+    def commit_merged(self, pending: PendingRound, token: int, model_id: str, *, hold: bool) -> Verdict | None:
+        """Commit a round that ``may_merge``. With ``hold``, it gets no verdict yet unless the output ends."""
+        tokens = self.ledger.tokens
+        pending.held_text += self.output.push(token)
+        self.num_computed_tokens = len(tokens)
+        if hold and self.output.finish is None:
+            tokens.append(token)
+            pending.num_held += 1
+            return None
+        merged = (*tokens[pending.fence.base_len :], token)
+        sources = (TokenSource.TARGET_ONLY,) * len(merged)
+        verdict = Verdict(merged, sources, 0, 0, pending.held_text, self.output.finish, model_id)
+        self.ledger.commit(pending.fence, verdict)
+        return verdict
+
+    def token_before_drafts(self, pending: PendingRound) -> int | None:
+        """Return the token that the running step must sample for late drafts to join the next one."""
+        drafts = pending.credit.drafts_after(self.ledger.tokens).tokens
+        return drafts[0] if len(drafts) > 1 else None
 
     def trace_part(self, pending: PendingRound, num_rows: int, verdict: Verdict | None) -> StepPart:
         opening = self.ledger.opening

@@ -23,6 +23,7 @@ from typing import Generic, TypeVar
 from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
+from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_scheduler import DraftScheduler
 from paceline.text.output_processor import Detokenizer
@@ -51,9 +52,12 @@ from paceline.verifier.sessions import (
 PlanT = TypeVar("PlanT")
 ResultT = TypeVar("ResultT")
 
+SESSIONS_PER_MERGED_ROUND = 2
+MAX_HOLD_S = 0.5
+
 
 class RoundOutput:
-    """What a step did for one round. ``result`` is None if the prefill continues or the session is gone."""
+    """What a step did for one round. ``result`` is None during a prefill, while held, or if the session is gone."""
 
     __slots__ = ("_num_rows", "_pending", "_session", "result")
 
@@ -231,6 +235,8 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         if router_id != session.router_id:  # another router holds the lease
             return _resync(session, fence, ResyncReason.STALE_LEASE)
         session.last_active_s = now
+        if session.round is not None and fence == session.round.fence:
+            return None
         admission = session.ledger.admit(fence, self.incarnation)
         if isinstance(admission, Resync):
             return VerifyResult(fence, admission)
@@ -246,8 +252,6 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         fence = task.fence
         pending = session.round
         if pending is not None:
-            if fence == pending.fence:
-                return None
             if fence.round_id <= pending.fence.round_id:
                 return _resync(session, fence, ResyncReason.OLD_ROUND)
             if self._may_commit(session):
@@ -286,6 +290,12 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         )
         forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
         pending = PendingRound(task, drafts or forced, now, credit, from_grammar=bool(forced))
+        pending.may_merge = (
+            not proposal.tokens
+            and session.logits_processor is None
+            and session.ledger.opening.sampling.logprobs is None
+            and session.ledger.last_round_id is not None
+        )
         if proposal.leaves and task.trimmable and self.info.capabilities.tree_drafts:
             pending.tree = session.usable_tree(proposal.prefix(len(drafts)), self.info, max_drafts)
         return pending
@@ -296,21 +306,34 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
 
     def _commit(
         self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
-    ) -> Verdict | Resync:
+    ) -> Verdict | Resync | None:
+        """Commit a round's samples, and begin the next if there is credit. Return None if its verdict is held."""
+        outcome: Verdict | Resync | None
+        if pending.may_merge and (token := result.samples[0]) != NO_TOKEN:
+            hold = self._may_hold(pending, now) and token != session.token_before_drafts(pending)
+            outcome = session.commit_merged(pending, token, self.info.model_id, hold=hold)
+        else:
+            outcome = session.commit(pending, num_drafts, result, self.info.model_id)
+        if outcome is None:
+            self._on_round(session)
+            return None
         session.round = None
-        outcome = session.commit(pending, num_drafts, result, self.info.model_id)
         if session.output.finish is None:
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
             if isinstance(outcome, Verdict) and not pending.is_last_on_credit:
                 credit, ledger = pending.credit, session.ledger
-                task = credit.task(
-                    ledger.fence_after(pending.fence), credit.next_trace(pending.task.trace), ledger.tokens
-                )
+                fence = ledger.fence_after(pending.fence, outcome.num_rounds)
+                task = credit.task(fence, credit.next_trace(pending.task.trace), ledger.tokens)
                 session.round = self._make_round(session, task, credit, now)
                 self._on_round(session)
         else:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)
         return outcome
+
+    def _may_hold(self, pending: PendingRound, now: float) -> bool:
+        """Merging rounds saves CPU time that only a large batch of short steps lacks, and it delays late drafts."""
+        limit = min(pending.credit.max_merged_rounds, len(self._table) // SESSIONS_PER_MERGED_ROUND)
+        return pending.num_held + 1 < limit and not pending.is_last_on_credit and now - pending.arrived_s < MAX_HOLD_S
 
     def _is_open(self, session: VerifierSession) -> bool:
         return self._table.get(session.session_id) is session

@@ -99,6 +99,38 @@ def test_rounds_on_credit_are_traced_under_the_routers_round_spans():
         assert output.part.trace == round_trace(request, round_id)
 
 
+def open_idle_sessions(verifier):
+    for index in range(8):
+        verifier.open(opening(f"idle {index}"), 0)
+
+
+@pytest.mark.parametrize(
+    ("busy", "source", "lengths"),
+    [
+        (True, SOURCE, [1, 3, 3, 2]),
+        (False, SOURCE, [1] * 9),
+        (True, replace(SOURCE, sampling=replace(SOURCE.sampling, logprobs=0)), [1] * 9),
+    ],
+)
+def test_a_busy_verifier_merges_plain_rounds_after_the_first(busy, source, lengths):
+    verifier, engine = started(9, source, max_merged_rounds=3)
+    if busy:
+        open_idle_sessions(verifier)
+    results = run_until_idle(verifier, engine)
+    assert [result.outcome.num_rounds for result in results] == lengths
+    assert sum((result.outcome.tokens for result in results), ()) == OUTPUT[:9]
+    assert verifier.submit("r1", task(source, OUTPUT[:9], round_id=10), 0) is None
+
+
+def test_held_rounds_end_where_a_late_draft_fits():
+    verifier, engine = started(9, max_merged_rounds=4)
+    open_idle_sessions(verifier)
+    run_step(verifier, engine)
+    assert not run_step(verifier, engine)
+    verifier.submit("r1", replace(update(9, OUTPUT[:6]), max_merged_rounds=4), 0)
+    assert [verdict_of(run_step(verifier, engine)).tokens for _ in range(2)] == [OUTPUT[1:3], OUTPUT[3:7]]
+
+
 def run_overlapped(rng, counts):
     """Run sessions whose inputs arrive at any time, also between planning a follow-up step and committing."""
     verifier, engine = make_verifier(ScriptedEngine(kv_tokens=rng.choice([96, 4096])))
@@ -109,10 +141,16 @@ def run_overlapped(rng, counts):
     received = {name: [] for name in sources}
     running, stopped = set(), list(sources)
 
+    open_idle_sessions(verifier)
+
+    def next_round(name):
+        return 1 + sum(verdict.num_rounds for verdict in received[name])
+
     def send(name, **changes):
         done = [token for verdict in received[name] for token in verdict.tokens]
         drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 0, 4])]
-        next_task = task(sources[name], done, drafts, round_id=len(received[name]) + 1)
+        next_task = task(sources[name], done, drafts, round_id=next_round(name))
+        next_task = replace(next_task, max_merged_rounds=rng.choice([1, 4]))
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
 
     plan = None
@@ -134,6 +172,8 @@ def run_overlapped(rng, counts):
         counts.update(followed=following is not None, discarded=len(plan.slices) - len(outputs))
         for result in filter(None, (output.result for output in outputs)):
             name = result.fence.session_id
+            assert result.fence.round_id == next_round(name)
+            counts["merged"] += result.outcome.num_rounds > 1
             verdicts = received[name] = [*received[name], result.outcome]
             if result.outcome.finish:
                 assert (sum((v.tokens for v in verdicts), ()), "".join(v.text for v in verdicts)) == plain(
@@ -153,7 +193,7 @@ def test_overlapped_steps_give_the_plain_output_and_leak_no_pages():
     counts = Counter()
     for seed in range(150):
         run_overlapped(random.Random(seed), counts)
-    assert min(counts[name] for name in ("followed", "discarded", "finished")) > 20, counts
+    assert min(counts[name] for name in ("followed", "discarded", "merged", "finished")) > 20, counts
 
 
 @pytest.mark.parametrize(("lagging", "sizes"), [((), [1] * 12), (("r1",), [MAX_STEPS_PER_MESSAGE, 3, 1])])

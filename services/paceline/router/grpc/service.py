@@ -7,7 +7,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from paceline_client.transport import ROUNDS_KEY
+from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
@@ -89,7 +89,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
             self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
             raise
-        return replace(request, baggage=parse_baggage(headers)), meter
+        merges_rounds = headers.get(MERGED_ROUNDS_KEY) == "true"
+        return replace(request, baggage=parse_baggage(headers), merges_rounds=merges_rounds), meter
 
 
 def grpc_ingress(
@@ -143,7 +144,8 @@ async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: 
                 event = replace(event, parsed=event.deltas)  # noqa: PLW2901
             if batching and isinstance(event, Committed):
                 batch.append(event)
-                if len(batch) == rounds_per_message:
+                num_rounds = event.round_id + event.verdict.num_rounds - batch[0].round_id
+                if len(batch) == rounds_per_message or num_rounds >= MAX_ROUNDS_PER_MESSAGE:
                     await flush()
             else:
                 await flush()

@@ -14,6 +14,8 @@ from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
 
+MERGES_PER_CREDIT = 4  # so that a renewal at half the credit is in time
+
 
 class CreditGrants:
     """``round_spans`` tells verifiers that every round has a span of its own."""
@@ -53,12 +55,21 @@ class CreditGrants:
             credit=credit,
             is_update=is_update,
             round_spans=self._round_spans,
+            max_merged_rounds=max(1, credit // MERGES_PER_CREDIT) if _may_merge(session) else 1,
         )
         self._state.actions.verifies[session.verifier.worker].append(task)
 
 
 def _credit(session: Session, cohorts: Cohorts) -> int:
     return 1 if session.waits_for_drafts or session.backpressured or cohorts.in_lockstep else cohorts.credit
+
+
+def _may_merge(session: Session) -> bool:
+    """Whether the client, the trace and the drafter can all do without a verdict for each round."""
+    if not session.spec.merges_rounds or session.trace.traceparent:
+        return False
+    controller = session.controller
+    return controller is None or (controller.only_probes and session.prediction_watch is None)
 
 
 def _defers_features(session: Session, cohorts: Cohorts) -> bool:

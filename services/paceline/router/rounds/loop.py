@@ -31,7 +31,6 @@ from paceline.types.messages import (
     EMPTY_PROPOSAL,
     Fence,
     Finish,
-    Proposal,
     Resync,
     ResyncReason,
     Timing,
@@ -133,7 +132,7 @@ class RoundLoop:
         else:
             if outcome.verify_len and not outcome.drafter:
                 _use_late_draft(session)
-            if not _is_valid_verdict(outcome, session.proposal):
+            if not _is_valid_verdict(outcome, session):
                 self._verifiers.reopen(session, now, release=result.continues)
                 return
             cohorts = self._state.cohorts[verifier.worker]
@@ -183,6 +182,7 @@ class RoundLoop:
         session.rounds_on_verifier += 1
         self._state.actions.events.append((session.session_id, committed))
         self._records.round_committed(session, committed, timing, now)
+        session.round_id += verdict.num_rounds - 1
         if not session.on_credit:
             cohorts.network_s.add(network_us(now - session.sent_at, timing) / 1e6)
         self._drafting.observe(session, verdict, cohorts)
@@ -205,7 +205,10 @@ def _use_late_draft(session: Session) -> None:
         session.proposal = session.late_draft.remainder(session.tokens)
 
 
-def _is_valid_verdict(verdict: Verdict, proposal: Proposal) -> bool:
+def _is_valid_verdict(verdict: Verdict, session: Session) -> bool:
     """Check a verdict against its proposal. An empty verdict is invalid, since it could be retried forever."""
-    fits = bool(verdict.drafter) or verdict.verify_len <= len(proposal.tokens)
-    return fits and len(verdict.tokens) <= verdict.verify_len + 1 and bool(verdict.tokens or verdict.finish)
+    fits = bool(verdict.drafter) or verdict.verify_len <= len(session.proposal.tokens)
+    max_tokens = verdict.verify_len + 1
+    if session.spec.merges_rounds and verdict.num_rounds > 1:
+        max_tokens += session.max_credited_round - session.round_id
+    return fits and len(verdict.tokens) <= max_tokens and bool(verdict.tokens or verdict.finish)

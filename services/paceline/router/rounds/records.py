@@ -32,7 +32,7 @@ class RoundRecords:
         session.total_verify_us += verify_us
         session.total_network_us += session.network_us
         counters, verdict = self._state.counters, committed.verdict
-        counters.rounds += 1
+        counters.rounds += verdict.num_rounds
         counters.committed_tokens += len(verdict.tokens)
         counters.drafted_tokens += committed.drafted
         counters.verified_tokens += verdict.verify_len

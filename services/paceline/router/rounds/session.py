@@ -64,6 +64,7 @@ class SessionSpec:
     cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
     domain: str = ""
     prediction: tuple[int, ...] = ()  # the output that the client expects
+    merges_rounds: bool = False  # the client does not need each token at once
 
 
 @dataclass(slots=True)

@@ -7,7 +7,17 @@ from operator import attrgetter
 
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Fence, Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
+from paceline.types.messages import (
+    Fence,
+    Proposal,
+    Resync,
+    StepReport,
+    TokenSource,
+    Verdict,
+    VerifyResult,
+    VerifyTask,
+    are_valid_sources,
+)
 from paceline.types.wire.common import (
     EncodedLogprobs,
     check_protocol,
@@ -68,6 +78,7 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.features_later = task.features_later
     if task.credit > 1 or task.is_update:
         message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
+        message.max_merged_rounds = task.max_merged_rounds
     if task.trimmable:
         message.confidence.extend(proposal.confidence)
         if proposal.leaves:
@@ -97,6 +108,7 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.credit or 1,
         message.is_update,
         message.round_spans,
+        message.max_merged_rounds or 1,
     )
 
 
@@ -181,7 +193,7 @@ def _verdict(message: verifier_pb2.Verdict) -> Verdict:
     if (
         None in sources
         or len(sources) != count
-        or sources[:-1].count(TokenSource.ACCEPTED) != len(sources[:-1])
+        or not are_valid_sources(message.sources[:], message.verify_len)
         or message.accepted > message.verify_len
         or len(logprobs) not in (0, count)
     ):

@@ -130,7 +130,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         if self._plan is None or self._queue:
             return None
         stop_tokens: list[Container[int] | None] = []
-        for piece in self._plan.slices:
+        before_drafts: dict[int, int | None] = {}
+        for index, piece in enumerate(self._plan.slices):
             entry = self._batch.get(piece.session_id)
             if not piece.samples:
                 return None
@@ -145,13 +146,14 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 return None
             else:
                 stop_tokens.append(entry.session.output.stop_tokens)
-        return FollowUp(self._plan, stop_tokens)
+                if entry.round.credit.late_draft is not None:
+                    before_drafts[index] = entry.session.token_before_drafts(entry.round)
+        return FollowUp(self._plan, stop_tokens, before_drafts)
 
     def _needs_planning(self, entry: _BatchEntry) -> bool:
-        session, pending, allocation = entry
+        session, _, allocation = entry
         return (
             allocation.num_scheduled_drafts > 0
-            or pending.credit.late_draft is not None
             or session.logits_processor is not None
             or len(session.ledger.tokens) >= session.num_reserved_tokens
             or self.feeds.is_sending(session.session_id)
@@ -293,7 +295,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             session = sessions[piece.session_id]
             if session.round is not None and self._is_open(session):
                 self._queue.remove(session.router_id, session.session_id)
-                session.round.started_s = now
+                if session.round.started_s is None:
+                    session.round.started_s = now
                 self._batch[piece.session_id] = _BatchEntry(session, session.round, _ONE_TOKEN)
 
     def _end_step(
