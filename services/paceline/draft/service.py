@@ -274,6 +274,7 @@ def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int
 
 def _part(pending: PendingTask, drafted: int) -> DraftPart:
     fence = pending.task.fence
+    drafted = max(0, drafted - pending.num_streamed)
     asked = pending.max_lookup_tokens if drafted > pending.max_tokens else pending.max_tokens
     return DraftPart(pending.task.trace, fence.session_id, fence.round_id, asked, drafted)
 

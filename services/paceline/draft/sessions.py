@@ -32,10 +32,12 @@ class PendingTask:
     arrived_s: float
     max_tokens: int  # K, capped by the worker's and the session's limits
     max_lookup_tokens: int = 0  # capped likewise
+    max_streamed_tokens: int = 0  # capped likewise
+    num_streamed: int = 0  # tokens already sent
 
     @property
     def max_proposal_tokens(self) -> int:
-        return max(self.max_tokens, self.max_lookup_tokens)
+        return max(self.max_tokens, self.max_lookup_tokens, self.max_streamed_tokens)
 
     @property
     def deadline_s(self) -> float:
@@ -57,6 +59,8 @@ class PendingTask:
             max_leaves=task.max_leaves,
             max_lookup_tokens=self.max_lookup_tokens,
             load=task.load,
+            max_streamed_tokens=self.max_streamed_tokens,
+            num_streamed=self.num_streamed,
         )
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:

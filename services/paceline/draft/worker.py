@@ -3,7 +3,7 @@
     submit ──▶ PendingTask ──plan──▶ DrafterBatch ──run (drafter's thread)──▶ BatchOutcome ──complete──▶ results
 
 A task may ask to draft ahead. That work starts once its proposal is sent, yields to every other task, and ends in a
-second result with candidates.
+second result with candidates. A streamed task is queued again after each chunk, until a newer task replaces it.
 
 Each drafter has its own lane with at most one batch running, so an n-gram lookup never waits for a model. All methods
 except ``run`` are called from one thread. Times are seconds on a single monotonic clock.
@@ -12,11 +12,13 @@ except ``run`` are called from one thread. Times are seconds on a single monoton
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
 from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter
+from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
@@ -174,6 +176,8 @@ class DraftWorker:
         limit = min(self.max_draft_tokens, leased.num_remaining_tokens - 1)
         max_tokens = min(task.max_draft_tokens, limit)
         pending = PendingTask(leased, task, router_id, now, max_tokens, min(task.max_lookup_tokens, limit))
+        if lane.ahead_drafter is not None:  # a draft model that can continue its own drafts
+            pending.max_streamed_tokens = min(task.max_streamed_tokens, limit)
         if candidate is not None and max_tokens > 0:
             proposal = candidate.proposal.prefix(pending.max_proposal_tokens)
             self._queue_ahead(pending, proposal, now, was_candidate=True)
@@ -353,4 +357,17 @@ class DraftWorker:
         timing = pending.timing(outcome.started_s, outcome.ended_s, now)
         prefill_us = round(outcome.prefill.duration_s * US_PER_S)
         deferred = fence.session_id in outcome.prefill.deferred
-        return pending.router_id, leased.finish_round(DraftResult(fence, proposal, timing, prefill_us, deferred))
+        continues = self._queue_next_chunk(pending, proposal, now)
+        result = DraftResult(fence, proposal, timing, prefill_us, deferred, continues)
+        return pending.router_id, result if continues else leased.finish_round(result)
+
+    def _queue_next_chunk(self, pending: PendingTask, proposal: Proposal, now: float) -> bool:
+        """Continue a streamed draft if the model found its whole last chunk worth drafting."""
+        leased, length = pending.leased, len(proposal.tokens)
+        if not pending.num_streamed + STREAM_CHUNK_TOKENS <= length < pending.max_streamed_tokens:
+            return False
+        lane = self._lane(leased.session.drafter)
+        if proposal.proposer_model_id != lane.drafter.model_id or self._num_queued() >= self.max_queue:
+            return False
+        leased.pending = lane.queue[leased.session.session_id] = replace(pending, arrived_s=now, num_streamed=length)
+        return True

@@ -108,7 +108,7 @@ class ChoiceDrafter:
                 lookup.close(session_id)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
-        guesses = self._look_up(requests)
+        guesses = self._look_up([request for request in requests if not request.num_streamed])
         if self._model is None:
             return [guess.proposal.prefix(guess.length) for guess in guesses.values()]
         allowed = [

@@ -35,6 +35,7 @@ from paceline.drafters.prefill_policy import PrefillPolicy
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, Engine, ForkingEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
 
@@ -74,6 +75,7 @@ class ModelDrafter:
         self._cache = DraftKvCache(engine, reclaim=self._ahead.cancel_all if self._ahead else lambda: False)
         self._lengths = LengthPolicy()
         self._states: dict[str, ModelSession] = {}
+        self._streams: dict[str, ModelDraft] = {}  # drafts that the next request may extend
         self._prefill_queue: dict[str, ModelSession] = {}
         self._prefill_budget_s = math.inf
         self._prefill_policy = PrefillPolicy(self._step_budget.measured_step_s, step_tokens)
@@ -96,6 +98,7 @@ class ModelDrafter:
     def close(self, session_id: str) -> None:
         self._forget_ahead(session_id)
         self._states.pop(session_id, None)
+        self._streams.pop(session_id, None)
         self._prefill_queue.pop(session_id, None)
         self._prefill_policy.close(session_id)
         self._cache.release(session_id)
@@ -154,20 +157,22 @@ class ModelDrafter:
         prepared = [
             (request, run)
             for request in timely
-            if (run := self._begin(request, batch, has_drafts=bool(drafted.get(request.session_id))))
+            if not request.num_streamed
+            and (run := self._begin(request, batch, has_drafts=bool(drafted.get(request.session_id))))
         ]
-        with self._discarding_failures([run for _, run in prepared]):
+        extended = {request.session_id: run for request in timely if (run := self._extend(request))}
+        with self._discarding_failures([*extended.values(), *(run for _, run in prepared)]):
             # Sessions outside the batch may have another router, whose rounds do not expect to wait.
             max_wait_s = self._prefill_budget_s if len(self._states) > len(batch) else math.inf
             self._prefill_report = self._catch_up(prepared, max_wait_s)
-            runs = {
+            runs = extended | {
                 request.session_id: self._start(request, run, drafted.get(request.session_id, ()))
                 for request, run in prepared
                 if request.session_id not in self._prefill_report.deferred
             }
             if not timely:
                 self._step_budget.refuse()
-            elif not prepared:
+            elif not (prepared or extended):
                 self._step_budget.skip()
             self._draft(list(runs.values()), budget_s)
         proposals = {session_id: run.proposal(self.name, self.model_id) for session_id, run in runs.items()}
@@ -246,7 +251,20 @@ class ModelDrafter:
         token_s = self._step_budget.per_row_s(len(batch))
         if not has_drafts and not state.length.worth_starting(request.max_tokens, token_s=token_s):
             return None
-        return self._prepare(state, request.base_len, request.max_tokens, protected=batch)
+        run = self._prepare(state, request.base_len, request.max_streamed_tokens or request.max_tokens, protected=batch)
+        if run is not None and request.max_streamed_tokens:
+            run.max_tokens = min(run.max_tokens, STREAM_CHUNK_TOKENS)
+            self._streams[request.session_id] = run
+        return run
+
+    def _extend(self, request: DraftRequest) -> ModelDraft | None:
+        """Return the streamed draft that a request continues, with room for another chunk."""
+        run = self._streams.get(request.session_id) if request.num_streamed else None
+        if run is None or not self._cache.holds(request.session_id, run.computed):
+            return None
+        limit = min(request.max_streamed_tokens, self._info.context_length - request.base_len)
+        run.max_tokens = min(limit, len(run.drafts) + STREAM_CHUNK_TOKENS)
+        return run
 
     def _catch_up(self, prepared: Sequence[tuple[DraftRequest, ModelDraft]], max_wait_s: float) -> PrefillReport:
         """Run or queue the prefills that pay, shortest first."""
@@ -289,6 +307,7 @@ class ModelDrafter:
     ) -> ModelDraft | None:
         """Return None if the session has failed, exceeds the context or vocabulary, or does not fit the KV cache."""
         session = state.session
+        self._streams.pop(session.session_id, None)  # its pages are rolled back
         remaining_context = self._info.context_length - base_len
         if state.error is not None or remaining_context <= 0:
             return None
@@ -335,7 +354,7 @@ class ModelDrafter:
         budget = self._step_budget
         token_s = budget.per_row_s(len(runs))
         # A step on a GPU takes hardly longer for more rows, so every session uses the steps that any one needs.
-        steps = max(run.state.length.planned_length(run.max_tokens, token_s) for run in runs)
+        steps = max(run.state.length.planned_length(run.max_tokens - len(run.drafts), token_s) for run in runs)
         first_rows = sum(len(run.sequence.pending) for run in runs)
         while steps > 1 and budget.step_s(first_rows) + (steps - 1) * budget.step_s(len(runs)) > budget_s:
             steps -= 1
@@ -347,7 +366,7 @@ class ModelDrafter:
         return result.duration_s
 
     def _draft_steps(self, runs: Sequence[ModelDraft], budget_s: float, stepper: DraftStepper | None) -> None:
-        steps = max((run.max_tokens for run in runs), default=0)
+        steps = max((run.max_tokens - len(run.drafts) for run in runs), default=0)
         # Sessions that are up to date go first, and must not wait for those catching up.
         active = sorted(runs, key=lambda run: len(run.sequence.pending))
         for step in range(max((run.max_steps for run in runs), default=0)):

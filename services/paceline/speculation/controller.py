@@ -44,6 +44,7 @@ MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; recalling its credit has a cost too
 MIN_LATE_GAIN = 0.25  # tokens per late draft that justify requesting the next one at once
 LATE_YIELD = 0.5  # of the ideal gain of late drafts, since they queue and pause after a miss; fitted in simulation
+STREAM_YIELD = 0.8  # likewise for streams, which can fall behind the text
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 64  # rounds between other late drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
@@ -135,6 +136,8 @@ class DrafterStats:
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
         self.accepted_late = Ema(0.1, 0.0)
+        self.first_chunk_s = Ema(0.1)  # until the first tokens of a stream reach the verifier
+        self.rejected = Ema(0.1, 1.0)  # the share of drafts that end in a rejection
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
@@ -153,6 +156,14 @@ class DrafterStats:
         self.wait_s.add(drafted.wait_s)
         self.verified.add(drafted.verified)
         self.accepted.add(drafted.accepted)
+        self.rejected.add(drafted.accepted < max(1, drafted.verified))
+
+    def stream_gain(self, costs: StepCosts) -> float:
+        """Return the tokens per step that streams gain. After each rejection, plain steps run until a chunk arrives."""
+        accepted = self.accepted.get(0.0)
+        rate = min(BEST_ACCEPTANCE, accepted / (accepted + self.rejected.get(1.0)))
+        survival = rate ** (1 + _steps_late(self.first_chunk_s.get(self.wait_s.get(0.0)), costs))
+        return STREAM_YIELD * survival / (1 - survival) * max(0.0, 1 - 2 * costs.plain.row_cost(0))
 
 
 class SpeculationController:
@@ -161,6 +172,7 @@ class SpeculationController:
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
         self.uses_late_drafts = False  # set by the caller, which knows the workers
+        self.may_stream = False  # likewise
         self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
         self._shared = stats.gain  # of rounds like its last one
         self._gain = 0.0
@@ -183,6 +195,11 @@ class SpeculationController:
     def only_probes(self) -> bool:
         """Whether late drafts gain so little that they are requested only now and then."""
         return self.uses_late_drafts and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
+
+    @property
+    def streams(self) -> bool:
+        """Whether late drafts are streamed. A lone request gains more from drafting ahead."""
+        return self.may_stream and self._load > 1 and not self.only_probes
 
     @property
     def _expects_gain(self) -> bool:
@@ -271,9 +288,12 @@ class SpeculationController:
         # Nothing was really lost, so a long run of poor drafts must not outweigh good ones that follow.
         prior = 0.0 if self._shared.losing else self._initial_prior
         self._gain = max(self._gain, -(prior + STALL_LOSS) / costs.batch_size)
-        accepted_late = max(0, drafted.accepted - _steps_late(drafted, costs))
+        steps_late = _steps_late(
+            self.stats.first_chunk_s.get(drafted.wait_s) if self.streams else drafted.wait_s, costs
+        )
+        accepted_late = max(0, drafted.accepted - steps_late)
         self.stats.accepted_late.add(accepted_late)
-        if _steps_late(drafted, costs) > max(MIN_PROBE_INTERVAL, drafted.verified):
+        if steps_late > max(MIN_PROBE_INTERVAL, drafted.verified):
             self._slow_interval = min(MAX_PROBE_INTERVAL, SLOW_BACKOFF * self._slow_interval)
             return max(self._slow_interval, probe_interval(costs))
         self._slow_interval = MIN_PROBE_INTERVAL
@@ -286,8 +306,10 @@ class SpeculationController:
         gain = drafted.accepted - rows_cost - wait_cost
         if not self.uses_late_drafts:
             return gain
-        steps_late = _steps_late(drafted, costs)
+        steps_late = _steps_late(drafted.wait_s, costs)
         late_gain_per_step = LATE_YIELD * max(0.0, drafted.accepted - rows_cost - steps_late) / (1 + steps_late)
+        if self.may_stream and costs.batch_size > 1:
+            late_gain_per_step = self.stats.stream_gain(costs)
         return gain - late_gain_per_step * (1 + costs.plain.cost(drafted.wait_s / costs.batch_size))
 
     def _add(self, drafted: DraftedRound, gain: float, costs: StepCosts) -> None:
@@ -308,9 +330,9 @@ def probe_interval(costs: StepCosts) -> int:
     return min(MAX_PROBE_INTERVAL, max(MIN_PROBE_INTERVAL, round(costs.batch_size)))
 
 
-def _steps_late(drafted: DraftedRound, costs: StepCosts) -> int:
+def _steps_late(latency_s: float, costs: StepCosts) -> int:
     """Return the steps that a verifier begins before the drafts reach it, if it does not wait."""
-    return 1 + int(drafted.wait_s / costs.plain_step_s) if costs.plain_step_s else 1
+    return 1 + int(latency_s / costs.plain_step_s) if costs.plain_step_s else 1
 
 
 def _buckets(num_tokens: int) -> list[int]:

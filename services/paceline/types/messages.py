@@ -194,6 +194,7 @@ class DraftTask:
     max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than max_draft_tokens, the limit for the confident lookups of `auto`
     load: VerifierLoad | None = None  # None = prefill whatever it costs
+    max_streamed_tokens: int = 0  # if set, a draft model may send a growing proposal of up to this many tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +302,7 @@ class DraftResult:
     timing: Timing = Timing()
     prefill_us: int = 0  # time that the task's batch waited for prefills
     prefill_deferred: bool = False  # the draft model took no part, because it has not prefilled the session
+    continues: bool = False  # the proposal is streamed, and another result will follow
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

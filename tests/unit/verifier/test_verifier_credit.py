@@ -131,6 +131,10 @@ def test_held_rounds_end_where_a_late_draft_fits():
     assert [verdict_of(run_step(verifier, engine)).tokens for _ in range(2)] == [OUTPUT[1:3], OUTPUT[3:7]]
 
 
+def next_round(verdicts):
+    return 1 + sum(verdict.num_rounds for verdict in verdicts)
+
+
 def run_overlapped(rng, counts):
     """Run sessions whose inputs arrive at any time, also between planning a follow-up step and committing."""
     verifier, engine = make_verifier(ScriptedEngine(kv_tokens=rng.choice([96, 4096])))
@@ -143,13 +147,10 @@ def run_overlapped(rng, counts):
 
     open_idle_sessions(verifier)
 
-    def next_round(name):
-        return 1 + sum(verdict.num_rounds for verdict in received[name])
-
     def send(name, **changes):
         done = [token for verdict in received[name] for token in verdict.tokens]
         drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 0, 4])]
-        next_task = task(sources[name], done, drafts, round_id=next_round(name))
+        next_task = task(sources[name], done, drafts, round_id=next_round(received[name]))
         next_task = replace(next_task, max_merged_rounds=rng.choice([1, 4]))
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
 
@@ -172,7 +173,7 @@ def run_overlapped(rng, counts):
         counts.update(followed=following is not None, discarded=len(plan.slices) - len(outputs))
         for result in filter(None, (output.result for output in outputs)):
             name = result.fence.session_id
-            assert result.fence.round_id == next_round(name)
+            assert result.fence.round_id == next_round(received[name])
             counts["merged"] += result.outcome.num_rounds > 1
             verdicts = received[name] = [*received[name], result.outcome]
             if result.outcome.finish:

@@ -9,6 +9,7 @@ from paceline.router.rounds.session import Lease, Session
 from paceline.router.rounds.workers import KnownDraftWorker, Workers
 from paceline.speculation.ahead import MAX_AHEAD_BATCH
 from paceline.speculation.controller import SpeculationController, probe_interval
+from paceline.speculation.late_draft import MAX_STREAMED_TOKENS
 from paceline.speculation.pricing import FREE
 from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal
 
@@ -49,7 +50,8 @@ def request_drafts(
     if not max_tokens or (waits and session.on_credit) or not worker.breaker.allows(session.session_id, now, timeout_s):
         return None
     fence = session.fence(lease)
-    pending.max_tokens = max(max_tokens, max_lookup_tokens)
+    max_streamed_tokens = 0 if waits or not controller.streams else min(MAX_STREAMED_TOKENS, lease.limits.max_k)
+    pending.max_tokens = max(max_tokens, max_lookup_tokens, max_streamed_tokens)
     ahead_us = 0
     if waits:
         session.num_requested_tokens = pending.max_tokens
@@ -70,6 +72,7 @@ def request_drafts(
         append_from=lease.num_synced_tokens,
         max_draft_tokens=max_tokens,
         max_lookup_tokens=max_lookup_tokens,
+        max_streamed_tokens=max_streamed_tokens,
         deadline_us=int(timeout_s * DRAFT_BUDGET_FRACTION * 1e6),
         token_us=int(prices.token_s * 1e6),
         row_us=sum(rows_us) // len(rows_us),

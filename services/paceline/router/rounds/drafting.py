@@ -31,6 +31,8 @@ from paceline.types.messages import (
     Verdict,
 )
 
+STREAM_TIMEOUT_S = 1.0  # for the next chunk
+
 
 class Drafting:
     def __init__(self, state: RoundsState, placement: DraftPlacement, grants: CreditGrants) -> None:
@@ -53,6 +55,7 @@ class Drafting:
             shared = state.workers.share_processor(verifier, lease.worker)
             must_wait = shared or lease.feed is not None or session.spec.sampling.rejects
             session.controller.uses_late_drafts = session.is_auto and cohorts.credit > 1 and not must_wait
+            session.controller.may_stream = session.controller.uses_late_drafts and _may_stream(session, lease)
             is_tentative = session.controller.uses_late_drafts and not session.rounds_on_verifier
             if is_tentative:  # the load may grow during the prefill, so nobody else waits yet
                 session.controller.update_load(len(cohorts) + 1)
@@ -105,13 +108,12 @@ class Drafting:
             session.draft_prefill_s = prefill_s
             session.network_us += network_us(elapsed_s + prefill_s, result.timing)
             self._state.finish_drafting(session, usable_proposal(session, lease, result.outcome), now)
-            return
-        self._count_late_drafts(result.outcome)
-        controller, verifier, position = session.controller, session.verifier, result.fence.base_len
-        if controller and controller.uses_late_drafts and verifier and not session.late_draft:
-            session.late_draft_s = elapsed_s
+        else:
+            if result.continues:
+                session.pending_draft.start(result.fence, now, STREAM_TIMEOUT_S)
+            position = result.fence.base_len
             draft = LateDraft(position, usable_proposal(session, lease, result.outcome, position))
-            self._offer_late(session, draft, self._state.cohorts[verifier.worker])
+            self._on_late(session, draft, elapsed_s, now)
 
     def expire(self, now: float) -> None:
         for cohorts in self._state.cohorts.values():
@@ -132,18 +134,30 @@ class Drafting:
         if isinstance(outcome, Proposal):
             self._state.counters.late_draft_tokens += len(outcome.tokens)
 
-    def _offer_late(self, session: Session, draft: LateDraft, cohorts: Cohorts) -> None:
+    def _on_late(self, session: Session, draft: LateDraft, elapsed_s: float, now: float) -> None:
+        controller, verifier, earlier = session.controller, session.verifier, session.late_draft
+        is_new = earlier is None or earlier.is_extended_by(draft)
+        num_counted = len(earlier.proposal.tokens) if earlier and is_new else 0
+        self._state.counters.late_draft_tokens += len(draft.proposal.tokens) - num_counted
+        if not (controller and controller.uses_late_drafts and verifier and is_new):
+            return
         session.late_draft = draft
-        remainder = draft.remainder(session.tokens)
+        session.late_draft_s = elapsed_s + (session.late_draft_s if earlier else 0.0)
+        cohorts, remainder = self._state.cohorts[verifier.worker], draft.remainder(session.tokens)
+        if earlier is None and session.pending_draft.is_outstanding(now):
+            controller.stats.first_chunk_s.add(elapsed_s + cohorts.lockstep_s)
         decodes_on = session.phase is Phase.VERIFYING and session.last_credited_round > session.round_id
-        if not remainder.tokens:
+        if _is_spent(session, draft, now):
             self._score_late(session, draft, cohorts)
+            if decodes_on and session.on_credit and controller.streams and len(session.tokens) > draft.position:
+                self.request(session, verifier.worker, now)
         elif decodes_on and len(remainder.tokens) > 1:  # the running step already samples the first
             self._grants.forward(session, cohorts, remainder)
 
     def _score_late(self, session: Session, draft: LateDraft, cohorts: Cohorts) -> None:
         assert session.controller is not None, "a session with drafts has a controller"
         session.late_draft = None
+        session.pending_draft.abandon()
         wait_s = session.late_draft_s + cohorts.lockstep_s
         drafted = DraftedRound(
             wait_s,
@@ -157,9 +171,9 @@ class Drafting:
         elif interval > probe_interval(cohorts.costs):  # the usual interval was set with the request
             session.next_draft_round = session.round_id + interval
 
-    def observe(self, session: Session, verdict: Verdict, cohorts: Cohorts) -> None:
+    def observe(self, session: Session, verdict: Verdict, cohorts: Cohorts, now: float) -> None:
         """Learn from a committed round."""
-        if (late := session.late_draft) is not None and not late.remainder(session.tokens).tokens:
+        if (late := session.late_draft) is not None and _is_spent(session, late, now):
             self._score_late(session, late, cohorts)
         if session.controller is None or not session.num_requested_tokens or not session.is_auto:
             return
@@ -179,6 +193,18 @@ class Drafting:
             proposal, last = session.proposal, min(accepted, len(verdict.tokens)) - 1
             accepted -= last >= 0 and verdict.tokens[last] != proposal.tokens[last]  # a leaf, not the chain's token
             self._calibration[proposal.drafter].add(proposal.confidence, verified, accepted)
+
+
+def _is_spent(session: Session, draft: LateDraft, now: float) -> bool:
+    """Whether no part of a late draft can be used any more. The next chunk of a stream may overtake the text again."""
+    has_ended = len(session.tokens) >= draft.position + len(draft.proposal.tokens)
+    return draft.is_refuted(session.tokens) or (has_ended and not session.pending_draft.is_outstanding(now))
+
+
+def _may_stream(session: Session, lease: Lease) -> bool:
+    """A stream would exceed a draft length that the client or a guardrail set."""
+    is_limited = session.spec.speculation.max_draft_tokens is not None or bool(lease.limits.by_proposer)
+    return lease.drafter is not None and lease.drafter.drafts_ahead and not is_limited
 
 
 def _pays_for_batch(session: Session, cohorts: Cohorts) -> bool:

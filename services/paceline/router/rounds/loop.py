@@ -185,7 +185,7 @@ class RoundLoop:
         session.round_id += verdict.num_rounds - 1
         if not session.on_credit:
             cohorts.network_s.add(network_us(now - session.sent_at, timing) / 1e6)
-        self._drafting.observe(session, verdict, cohorts)
+        self._drafting.observe(session, verdict, cohorts, now)
 
     def _complete(self, session: Session, finish: Finish) -> None:
         self._state.counters.answers_completed += 1

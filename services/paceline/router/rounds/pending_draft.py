@@ -43,6 +43,9 @@ class PendingDraft:
         self.on_time = now - prefill_s <= self.deadline
         return now - prefill_s - self.started_at
 
+    def abandon(self) -> None:
+        self._fence = None
+
     def time_out(self) -> None:
         """End the call without a reply."""
         self._fence = None

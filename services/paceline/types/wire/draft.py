@@ -49,6 +49,7 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.rows_us.extend(task.rows_us)
     message.max_leaves = task.max_leaves
     message.max_lookup_tokens = task.max_lookup_tokens
+    message.max_streamed_tokens = task.max_streamed_tokens
     if task.ahead_us or task.used_candidate:
         message.ahead_us = task.ahead_us
         message.used_candidate = task.used_candidate
@@ -79,6 +80,7 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         max_leaves=message.max_leaves,
         load=_from_load(message.load) if message.HasField("load") else None,
         max_lookup_tokens=message.max_lookup_tokens,
+        max_streamed_tokens=message.max_streamed_tokens,
     )
 
 
@@ -94,7 +96,9 @@ def _from_load(message: draft_pb2.VerifierLoad) -> VerifierLoad:
 
 
 def to_draft_result(result: DraftResult) -> draft_pb2.DraftResult:
-    message = draft_pb2.DraftResult(prefill_us=result.prefill_us, prefill_deferred=result.prefill_deferred)
+    message = draft_pb2.DraftResult(
+        prefill_us=result.prefill_us, prefill_deferred=result.prefill_deferred, continues=result.continues
+    )
     outcome = result.outcome
     to_fence(result.fence, message.fence)
     to_timing(result.timing, message.timing)
@@ -133,8 +137,8 @@ def from_draft_result(message: draft_pb2.DraftResult) -> DraftResult:
         )
     else:
         outcome = from_resync(message.resync)
-    timing = from_timing(message.timing)
-    return DraftResult(from_fence(message.fence), outcome, timing, message.prefill_us, message.prefill_deferred)
+    fence, timing = from_fence(message.fence), from_timing(message.timing)
+    return DraftResult(fence, outcome, timing, message.prefill_us, message.prefill_deferred, message.continues)
 
 
 def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
