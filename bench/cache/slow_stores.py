@@ -19,7 +19,7 @@ from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.prefix_cache.blocks import Buffer, Record
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
@@ -144,7 +144,7 @@ async def measure(
     spec = EngineSpec(model=model, threads=threads, kv_tokens=kv_tokens)
     verifier = await thread.run(lambda: StandaloneVerifier(thread, load_engine(spec)))
     stores: dict[str, Store] = {
-        "redis": RedisStore(RedisClient(url)),
+        "redis": RedisBlockStore(RedisClient(url)),
         "folder": DiskStore([SegmentFolder(Path(folder), budget_bytes=BUDGET_BYTES)]),
     }
     slow_stores = {name: SlowStore(store) for name, store in stores.items()}

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from itertools import product
 
 from paceline.prefix_cache.blocks import seal, unseal
-from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.local_server import LocalRedisServer
@@ -121,7 +121,7 @@ def redis_benchmark_transfer(program: str, url: str) -> Transfer:
 
 
 def raw_transfer(client: RedisClient) -> Transfer:
-    store = RedisStore(client)
+    store = RedisBlockStore(client)
 
     async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
         record = (os.urandom(value_bytes),)
@@ -138,7 +138,7 @@ def raw_transfer(client: RedisClient) -> Transfer:
 
 def sealed_transfer(client: RedisClient) -> Transfer:
     """Checksum each record when it is written, and verify it when it is read."""
-    store = RedisStore(client)
+    store = RedisBlockStore(client)
 
     async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
         pages = [os.urandom(value_bytes // PAGES_PER_BLOCK) for _ in range(PAGES_PER_BLOCK)]
@@ -170,7 +170,7 @@ def redis_py_transfer(client: Redis) -> Transfer:
 async def check_lookups(client: RedisClient) -> bool:
     keys = [os.urandom(32) for _ in range(LOOKUP_BLOCKS)]
     location = RecordLocation(1, 2, 3, 4)
-    store = RedisStore(client)
+    store = RedisBlockStore(client)
     index = RedisIndex(client)
     await asyncio.gather(*(store.put(key, seal(key, [b"state"]), None) for key in keys))
     await index.publish(dict.fromkeys(keys, location))

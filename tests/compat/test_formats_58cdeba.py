@@ -27,7 +27,7 @@ from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_eval_gate import Cluster
 from tests.unit.provenance.kit import run
-from tests.unit.routing.kit import complete, router, verifiers
+from tests.unit.router.routes.kit import complete, router, verifiers
 from tests.unit.scaling.test_autoscaler import FakeCluster
 from tests.waiting import PATIENCE_S
 

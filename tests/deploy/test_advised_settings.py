@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from paceline.advisor.advice import Candidate, Method, Target
+from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import expand_env, parse
 from paceline.config.verifier import VerifierConfig
@@ -73,7 +73,7 @@ def test_the_chart_serves_the_candidate(target: Target, method: Method | None, t
 def test_local_folders_are_read_from_a_claim(tmp_path: Path) -> None:
     folder = AWKWARD.replace("\x85", "")  # the chart's own conversions between JSON and YAML fold this line break
     target = Target(f"{tmp_path}/{folder}@layers=2", AWKWARD)
-    objects = render(emitted("helm", Candidate("draft", "model", f"{tmp_path}/b/{folder}"), target).text)
+    objects = render(emitted("helm", DrafterOption("draft", "model", f"{tmp_path}/b/{folder}"), target).text)
     for name, model in {"verifier-main": f"{folder}@layers=2", "draft-main": f"drafters/{folder}"}.items():
         assert config_of(objects, name)["engine"]["model"] == f"/models/{model}"
         volumes = named(objects, "Deployment")[name]["spec"]["template"]["spec"]["volumes"]
@@ -81,7 +81,7 @@ def test_local_folders_are_read_from_a_claim(tmp_path: Path) -> None:
 
 
 def test_the_shipped_drafter_comes_from_the_image() -> None:
-    text = emitted("helm", Candidate("shipped", "dspark", str(SHIPPED["demo"])), Target("demo", "demo")).text
+    text = emitted("helm", DrafterOption("shipped", "dspark", str(SHIPPED["demo"])), Target("demo", "demo")).text
     checkpoint = helm.values_of("cpu-demo")["pool"]["drafter"]["checkpoint"]
     assert config_of(render(text), "draft-main")["hidden"]["checkpoint"] == checkpoint
     assert "claim" not in text
@@ -114,7 +114,9 @@ def test_llama_cpp_gets_as_far_as_opening_the_model(method: Method | None, tmp_p
 
 
 def test_llama_cpp_accepts_files_on_the_hub(tmp_path: Path) -> None:
-    text = emitted("llama.cpp", Candidate("small", "model", "owner/small:Q8_0"), Target("owner/large:Q8_0", "id")).text
+    text = emitted(
+        "llama.cpp", DrafterOption("small", "model", "owner/small:Q8_0"), Target("owner/large:Q8_0", "id")
+    ).text
     assert "--spec-draft-hf" in text
     # Options are handled in order, so the last one ends the program before any download.
     assert llama_server(text, "--version", folder=tmp_path).returncode == 0

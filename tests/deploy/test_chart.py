@@ -301,7 +301,7 @@ def test_the_autoscaler_role_covers_scaling_leases_and_events() -> None:
     assert {resource for rule in rules for resource in rule["resources"]} == {"deployments/scale", "leases", "events"}
 
 
-# Pitfalls reported for other charts. Rollouts are in tests/unit/registry, and scale to zero among the invalid values.
+# Pitfalls reported for other charts. Rollouts are in tests/unit/discovery, and scale to zero among the invalid values.
 
 
 def test_grace_periods_cover_draining_and_routers_outlive_workers() -> None:

@@ -8,7 +8,7 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
-from paceline.advisor.advice import Candidate, Method, Target
+from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.advisor.emit import up_command
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.__main__ import main as drafter_command
@@ -49,7 +49,7 @@ def speculative_config(parser: FlexibleArgumentParser, text: str) -> Speculative
     return engine_args(parser, text).create_engine_config().speculative_config
 
 
-def make_candidate(method: Method, target: Target, folder: Path) -> Candidate:
+def make_candidate(method: Method, target: Target, folder: Path) -> DrafterOption:
     if method == "model":
         hidden_kit.write_target(folder, seed=1)
     elif method in CHECKPOINTS:
@@ -59,7 +59,7 @@ def make_candidate(method: Method, target: Target, folder: Path) -> Candidate:
         else:
             config = hidden_kit.dflash() if method == "dflash" else hidden_kit.CONFIG
             checkpoint.save(folder, hidden_kit.small_drafter(dataclasses.replace(config, **bound)))
-    return Candidate(method, method, "" if method == "ngram" else str(folder))
+    return DrafterOption(method, method, "" if method == "ngram" else str(folder))
 
 
 # vLLM starts a process to inspect each drafter's architecture, which is too slow for the quick tests.
@@ -86,11 +86,11 @@ def test_plain_serving(parser: FlexibleArgumentParser, target: Target) -> None:
 
 
 def test_revisions(parser: FlexibleArgumentParser, target: Target, tmp_path: Path) -> None:
-    args = engine_args(parser, emitted("vllm", Candidate("small", "model", "owner/small@v1")).text)
+    args = engine_args(parser, emitted("vllm", DrafterOption("small", "model", "owner/small@v1")).text)
     assert (args.model, args.revision) == ("owner/large", "v2")
     # A local folder replaces the repository, so that nothing is downloaded.
     draft = make_candidate("model", target, tmp_path / "draft").model
-    text = emitted("vllm", Candidate("small", "model", "owner/small@v1"), target).text.replace("owner/small", draft)
+    text = emitted("vllm", DrafterOption("small", "model", "owner/small@v1"), target).text.replace("owner/small", draft)
     config = speculative_config(parser, text)
     assert config is not None
     assert config.revision == "v1"
@@ -110,5 +110,5 @@ def test_vllm_refuses_wrong_settings(parser: FlexibleArgumentParser, target: Tar
 
 
 def test_the_verifier_accepts_the_arguments_of_the_up_command() -> None:
-    words = shell_words(up_command(dataclasses.replace(TARGET, engine="vllm"), Candidate("small", "model", "a/b")))
+    words = shell_words(up_command(dataclasses.replace(TARGET, engine="vllm"), DrafterOption("small", "model", "a/b")))
     assert arguments.parse(words[words.index("--") + 1 :]) != arguments.parse([])

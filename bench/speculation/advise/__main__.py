@@ -28,7 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from paceline.advisor.advice import Candidate
+from paceline.advisor.advice import DrafterOption
 from paceline.local.spec import SHIPPED
 from paceline.types.errors import InvalidRequest
 
@@ -63,7 +63,7 @@ CASES = {
 
 
 async def serve(
-    servers: Mapping[Candidate, Server], case: LoadCase, split: Split, arguments: Namespace
+    servers: Mapping[DrafterOption, Server], case: LoadCase, split: Split, arguments: Namespace
 ) -> dict[Setting | None, list[Response]]:
     """Return the responses of each setting in the same order. None is plain decoding, on the n-gram cluster."""
     sides: dict[Setting | None, tuple[Server, Speculation]] = {None: (next(iter(servers.values())), client.PLAIN)}

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.advisor.advice import Advice, Candidate, Estimate, LoadPrediction, TrainingPlan
+from paceline.advisor.advice import Advice, DrafterOption, Estimate, LoadPrediction, TrainingPlan
 from paceline.advisor.recommendation import Constraints, recommend
 
 from bench.lib import stats
@@ -18,7 +18,7 @@ _NO_TRAINING = TrainingPlan(0.0, 0, 0)  # either way, a recommendation names wha
 
 
 class Setting(NamedTuple):
-    candidate: Candidate
+    candidate: DrafterOption
     k: int = 0  # 0 is the default, adaptive length
 
     def __str__(self) -> str:
@@ -31,13 +31,13 @@ class LoadCase:
     streams: int
 
     @property
-    def recommended(self) -> Candidate | None:
+    def recommended(self) -> DrafterOption | None:
         advice = self.advice
         return recommend(advice.target, advice.candidates, Constraints(self.streams), _NO_TRAINING).candidate
 
     def predictions(self) -> dict[Setting, Estimate]:
         """Every candidate with default settings, and the best one also at and around its best fixed K."""
-        loads: dict[Candidate, LoadPrediction] = {
+        loads: dict[DrafterOption, LoadPrediction] = {
             item.candidate: load
             for item in self.advice.candidates
             for load in item.loads

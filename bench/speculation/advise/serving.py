@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from paceline.advisor.advice import Candidate
+from paceline.advisor.advice import DrafterOption
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import NO_MODEL
@@ -80,7 +80,7 @@ def _api_key(tenant: int) -> str:
 
 
 @asynccontextmanager
-async def start_server(model: str, candidate: Candidate) -> AsyncIterator[Server]:
+async def start_server(model: str, candidate: DrafterOption) -> AsyncIterator[Server]:
     """Start what the advisor's command for this candidate would, and warm it up."""
     log_progress(f"starting {model} with {candidate.name}")
     async with AsyncExitStack() as stack:

@@ -21,7 +21,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class DrafterOption:
     name: str  # unique within a report
     method: Method
     model: str = ""  # the draft model as --draft-model takes it, or a checkpoint folder; empty for ngram and self
@@ -60,14 +60,14 @@ class LoadPrediction:
 
 @dataclass(frozen=True, slots=True)
 class CandidatePrediction:
-    candidate: Candidate
+    candidate: DrafterOption
     accepted_length_by_k: dict[int, float]  # tokens committed per round
     loads: tuple[LoadPrediction, ...]  # by ascending streams, as in ``Advice.plain``
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedCandidate:
-    candidate: Candidate
+    candidate: DrafterOption
     reason: str
 
 
@@ -84,7 +84,7 @@ class Recommendation:
     streams: int  # the load that it is for
     reason: str  # one or two sentences
     commands: tuple[str, ...]  # shell command lines, quoted, to run in order
-    candidate: Candidate | None = None  # what to serve now; None is plain decoding
+    candidate: DrafterOption | None = None  # what to serve now; None is plain decoding
     gain: Estimate | None = None  # of that candidate
     num_draft_tokens: int = 0  # its best fixed K, for systems that need one; 0 if every fixed K loses
     training: TrainingPlan | None = None  # set if the action is to train a drafter

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Method, SkippedCandidate, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Method, SkippedCandidate, Target
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
@@ -23,8 +23,8 @@ from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
 from paceline.types.workers import AUTO
 
-NGRAM = Candidate("ngram", "ngram")
-SELF_DRAFT = Candidate(SELF, "self")
+NGRAM = DrafterOption("ngram", "ngram")
+SELF_DRAFT = DrafterOption(SELF, "self")
 _DTYPE = "bfloat16"
 _NO_FOOTPRINT = Footprint(0, 0, 0, 0)
 
@@ -53,7 +53,7 @@ class ModelFiles:
     def target_footprint(self, weights: str) -> Footprint:
         return footprint(self.target, _DTYPE, weights) if self.target else _NO_FOOTPRINT
 
-    def draft_footprint(self, candidate: Candidate, *, on_gpu: bool) -> Footprint:
+    def draft_footprint(self, candidate: DrafterOption, *, on_gpu: bool) -> Footprint:
         if candidate.method == "self":
             return self.target_footprint(SELF_WEIGHTS)
         if candidate.method in CHECKPOINT_METHODS:
@@ -64,30 +64,30 @@ class ModelFiles:
         return footprint(model, _DTYPE, "" if on_gpu or model.is_block_quantised else "int8")
 
 
-def given_candidates(draft_models: Sequence[str], checkpoints: Sequence[str]) -> list[Candidate]:
+def given_candidates(draft_models: Sequence[str], checkpoints: Sequence[str]) -> list[DrafterOption]:
     """Raises InvalidRequest for a folder that holds no drafter."""
     models = [_draft_model(name) for name in draft_models if name != NO_MODEL]
     return [*models, *(_checkpoint(name) for name in checkpoints if name != NO_MODEL)]
 
 
-def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) -> list[Candidate]:
+def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) -> list[DrafterOption]:
     folder = catalogue.shipped_drafter(files.target) if shipped and files.target else None
     checkpoints = [_checkpoint(str(folder))] if folder else []
     # Translation chooses each token on the host, which a GPU's step times do not cover.
     entries = catalogue.draft_models(target.model) if target.engine == "native" else catalogue.siblings(target.model)
-    models = [Candidate(entry.name, "model", entry.model, entry.source) for entry in entries]
+    models = [DrafterOption(entry.name, "model", entry.model, entry.source) for entry in entries]
     return [*models, *checkpoints, SELF_DRAFT]
 
 
 def select_candidates(
     target: Target,
     files: ModelFiles,
-    given: Sequence[Candidate],
-    suggested: Sequence[Candidate],
-    check_costs: Callable[[Candidate], None],
-) -> tuple[list[Candidate], list[SkippedCandidate]]:
+    given: Sequence[DrafterOption],
+    suggested: Sequence[DrafterOption],
+    check_costs: Callable[[DrafterOption], None],
+) -> tuple[list[DrafterOption], list[SkippedCandidate]]:
     """Return the usable candidates, and the suggestions that are not. An unusable given one raises PacelineError."""
-    unique: dict[tuple[str, str], Candidate] = {}
+    unique: dict[tuple[str, str], DrafterOption] = {}
     for candidate in (NGRAM, *given, *suggested):
         model = resolver.DEMO if candidate.model == resolver.DEMO_REPOSITORY else candidate.model
         unique.setdefault((candidate.method, model), candidate)
@@ -106,7 +106,7 @@ def select_candidates(
     ], skipped
 
 
-def _checked(candidate: Candidate, target: Target, files: ModelFiles) -> Candidate:
+def _checked(candidate: DrafterOption, target: Target, files: ModelFiles) -> DrafterOption:
     if candidate.method == "model":
         return replace(candidate, is_translated=files.add_draft_model(candidate.model))
     if candidate.method in CHECKPOINT_METHODS:
@@ -127,18 +127,18 @@ def as_checkpoint_error(folder: str) -> Iterator[None]:
         raise InvalidRequest("--drafter-checkpoint", expected="a valid drafter", got=folder, hint=str(error)) from error
 
 
-def _draft_model(name: str) -> Candidate:
+def _draft_model(name: str) -> DrafterOption:
     if name == SELF and not os.path.isdir(SELF):
         return SELF_DRAFT
     if name == AUTO and not os.path.isdir(AUTO):
         hint = "--suggest evaluates the drafts that `auto` chooses from"
         raise InvalidRequest("--draft-model", expected="a model or `self`", got=name, hint=hint)
-    return Candidate(resolver.parse(name).model_id.rpartition("/")[2], "model", name)
+    return DrafterOption(resolver.parse(name).model_id.rpartition("/")[2], "model", name)
 
 
-def _checkpoint(name: str) -> Candidate:
+def _checkpoint(name: str) -> DrafterOption:
     folder = Path(os.path.expanduser(name)).resolve()
     kind = checkpoint_kind(folder, "--drafter-checkpoint")
     if kind not in CHECKPOINT_METHODS:
         raise InvalidRequest("--drafter-checkpoint", expected=f"one of {', '.join(CHECKPOINT_METHODS)}", got=kind)
-    return Candidate(folder.name, cast(Method, kind), str(folder))
+    return DrafterOption(folder.name, cast(Method, kind), str(folder))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, CostSource, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, CostSource, DrafterOption, Target
 from paceline.advisor.candidates import ModelFiles
 from paceline.advisor.gpu_costs import GpuReport, estimate_step_times
 from paceline.advisor.gpus import DataSheet
@@ -26,7 +26,7 @@ class Hardware(Protocol):
     memory_bytes: int | None
     overheads: Overheads = SPARE_CORES
 
-    def check(self, candidate: Candidate) -> None:
+    def check(self, candidate: DrafterOption) -> None:
         """Raise InvalidRequest if the candidate's step times cannot be known."""
         return
 
@@ -34,7 +34,7 @@ class Hardware(Protocol):
         """Return None if they have to be measured."""
         return None
 
-    def draft_times(self, candidate: Candidate, exchanges: Sequence[Exchange]) -> StepTimes | None:
+    def draft_times(self, candidate: DrafterOption, exchanges: Sequence[Exchange]) -> StepTimes | None:
         return None
 
 
@@ -57,7 +57,7 @@ class ReportedGpu(Hardware):
         self._report = report
         self._files = files
 
-    def check(self, candidate: Candidate) -> None:
+    def check(self, candidate: DrafterOption) -> None:
         is_reported = candidate.method == "model" and _is_same_model(self._report.draft_model, candidate.model)
         if candidate.method != "ngram" and not is_reported:
             expected = f"{self._report.draft_model}, the only drafter that the GPU report times"
@@ -66,7 +66,7 @@ class ReportedGpu(Hardware):
     def target_times(self, exchanges: Sequence[Exchange]) -> StepTimes:
         return self._report.target_times
 
-    def draft_times(self, candidate: Candidate, exchanges: Sequence[Exchange]) -> StepTimes:
+    def draft_times(self, candidate: DrafterOption, exchanges: Sequence[Exchange]) -> StepTimes:
         sizes = self._files.draft_footprint(candidate, on_gpu=True), self._files.target_footprint("")
         return self._report.draft_times(sizes[0].weights / max(1, sizes[1].weights))
 
@@ -86,7 +86,7 @@ class DataSheetGpu(Hardware):
     def target_times(self, exchanges: Sequence[Exchange]) -> StepTimes:
         return estimate_step_times(self._sheet, self._target_size, _mean_context(exchanges))
 
-    def draft_times(self, candidate: Candidate, exchanges: Sequence[Exchange]) -> StepTimes:
+    def draft_times(self, candidate: DrafterOption, exchanges: Sequence[Exchange]) -> StepTimes:
         size = self._files.draft_footprint(candidate, on_gpu=True)
         if candidate.method not in CHECKPOINT_METHODS:
             return estimate_step_times(self._sheet, size, _mean_context(exchanges))

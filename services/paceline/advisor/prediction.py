@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from paceline.advisor.advice import Candidate, CandidatePrediction, Capacity, Estimate, KindSummary, LoadPrediction
+from paceline.advisor.advice import CandidatePrediction, Capacity, DrafterOption, Estimate, KindSummary, LoadPrediction
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simulate
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
@@ -88,7 +88,7 @@ class Predictor:
     def plain(self) -> tuple[Capacity, ...]:
         return tuple(self._capacity(item.streams, item.durations_s) for item in self._baselines.values())
 
-    def predict(self, candidate: Candidate, drafter: ScoredDrafter, size: Footprint) -> CandidatePrediction:
+    def predict(self, candidate: DrafterOption, drafter: ScoredDrafter, size: Footprint) -> CandidatePrediction:
         exchanges, recording = self._deployment.exchanges, drafter.recording
         counts = {
             k: [recording.count_rounds(index, k) for index in range(len(exchanges))]

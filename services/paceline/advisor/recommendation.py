@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from paceline.advisor.advice import (
     CHECKPOINT_METHODS,
     Advice,
-    Candidate,
     CandidatePrediction,
+    DrafterOption,
     LoadPrediction,
     Recommendation,
     Target,
@@ -76,7 +76,7 @@ def settings_for(system: str, advice: Advice) -> Emitted:
 
 def _fitting(
     predictions: Sequence[CandidatePrediction], constraints: Constraints
-) -> list[tuple[Candidate, LoadPrediction]]:
+) -> list[tuple[DrafterOption, LoadPrediction]]:
     limit = constraints.memory_bytes
     return [
         (item.candidate, load)
@@ -86,7 +86,7 @@ def _fitting(
     ]
 
 
-def _serve(target: Target, candidate: Candidate, load: LoadPrediction) -> Recommendation:
+def _serve(target: Target, candidate: DrafterOption, load: LoadPrediction) -> Recommendation:
     streams, gain = load.capacity.streams, load.gain
     speed = f"runs at {gain.value:.2f} times the speed of plain decoding ({gain.low:.2f} to {gain.high:.2f})"
     if gain.value < MIN_GAIN:
@@ -111,7 +111,7 @@ def _training_commands(target: Target) -> tuple[str, ...]:
     # `train` has no --weights: it learns the quantised target from the captured answers and hidden states.
     weights = ("--weights", target.weights) if target.weights else ()
     capture = ("paceline", "dataset", "capture", *model, *weights, *device)
-    trained = Candidate("trained", "dspark", f"{_RUN_FOLDER}/drafter")
+    trained = DrafterOption("trained", "dspark", f"{_RUN_FOLDER}/drafter")
     return (
         shlex.join((*capture, "--prompts", "PROMPTS", "--out", _CACHE_FOLDER)),
         shlex.join(("paceline", "train", *model, *device, "--cache", _CACHE_FOLDER, "--out", _RUN_FOLDER)),

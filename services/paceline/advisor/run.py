@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from paceline.advisor.advice import (
     CHECKPOINT_METHODS,
     Advice,
-    Candidate,
     CandidatePrediction,
     Capacity,
+    DrafterOption,
     SkippedCandidate,
     Target,
     TrainingPlan,
@@ -46,7 +46,7 @@ class Job:
     hardware: Hardware
     exchanges: Sequence[Exchange]  # either all with answers, or all without
     origin: str  # of the answers
-    candidates: Sequence[Candidate]
+    candidates: Sequence[DrafterOption]
     skipped: Sequence[SkippedCandidate]
     required: Sequence[str]  # the models and folders that the user named; a failure of any other only skips it
     loads: Sequence[int]  # the recommendation is for the first

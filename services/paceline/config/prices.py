@@ -31,6 +31,6 @@ class ModelPrice(StrictConfig):
         return (uncached * self.input + cached * cached_price + output * self.output) / TOKENS_PER_PRICE
 
 
-class Prices(StrictConfig):
+class PriceList(StrictConfig):
     currency: str = Field("USD", min_length=1, max_length=16)
     models: dict[str, ModelPrice] = Field(min_length=1)

@@ -85,7 +85,7 @@ class Layout:
     query_tile: int
     max_blocks: int  # (tile, KV block) pairs per bucket, which bounds its memory
     device: torch.device
-    ragged: bool = False  # see ``Backend.ragged``
+    ragged: bool = False  # see ``KernelBackend.ragged``
 
     def lay_out(self, plan: StepPlan, table: BlockTable) -> Batch:
         """Build the batch for a plan whose sessions are reserved."""

@@ -15,7 +15,7 @@ from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keysp
 from paceline.types.workers import CacheTier
 
 
-class RedisStore:
+class RedisBlockStore:
     """A ``Store`` in Redis. Each call has one time budget, so fetch only a few records at a time.
 
     Without ``ttl_s``, records stay until Redis evicts them.

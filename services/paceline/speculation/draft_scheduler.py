@@ -36,16 +36,16 @@ class DraftOffer(NamedTuple):
     forced: bool = False  # by a grammar, so they have no confidences and count as certain
 
 
-class Admission(NamedTuple):
+class DraftAllocation(NamedTuple):
     counts: list[int]  # draft tokens to verify, by offer
     expected_accepted: float
 
 
-def admit(offers: Sequence[DraftOffer], max_tokens: int, curve: CostCurve, tokens_per_s: float) -> Admission:
+def admit(offers: Sequence[DraftOffer], max_tokens: int, curve: CostCurve, tokens_per_s: float) -> DraftAllocation:
     """Choose at most ``max_tokens`` draft tokens for a step that also has one row for each offer."""
     lengths = [offer.num_tokens for offer in offers]
     if not any(lengths):
-        return Admission(lengths, 0.0)
+        return DraftAllocation(lengths, 0.0)
     survival = np.fromiter(chain.from_iterable(map(_survival, offers)), np.float64)
     owners = np.repeat(np.arange(len(offers)), lengths)
     trimmable = np.array([bool(offer.confidence) for offer in offers])[owners]
@@ -63,7 +63,7 @@ def admit(offers: Sequence[DraftOffer], max_tokens: int, curve: CostCurve, token
         rest = rest[np.array([not offer.no_look_ahead for offer in offers])[owners[rest]]]
         admitted[rest[: _best_prefix(survival[rest] - row_costs[num_paying : num_paying + len(rest)])]] = True
     counts = np.bincount(owners[admitted], minlength=len(offers))
-    return Admission(counts.tolist(), float(survival[admitted].sum()))
+    return DraftAllocation(counts.tolist(), float(survival[admitted].sum()))
 
 
 def _survival(offer: DraftOffer) -> accumulate[float]:

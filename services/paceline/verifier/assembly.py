@@ -22,7 +22,7 @@ from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
@@ -148,7 +148,7 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
     index = None
     if config.redis:
         shards = RedisClient(config.redis, budget_s=config.redis_budget_ms / 1e3)
-        stores["redis"] = RedisStore(shards, ttl_s=config.ttl_s)
+        stores["redis"] = RedisBlockStore(shards, ttl_s=config.ttl_s)
         index = RedisIndex(shards, ttl_s=config.ttl_s)
     paths = [Path(os.path.expanduser(name)) for name in (config.folder, *config.more_folders) if name]
     if paths:

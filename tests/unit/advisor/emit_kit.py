@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import get_args
 
-from paceline.advisor.advice import Candidate, Method, Recommendation, Target
+from paceline.advisor.advice import DrafterOption, Method, Recommendation, Target
 from paceline.advisor.emit import Emitted, emit
 
 K = 3
@@ -23,18 +23,18 @@ AWKWARD = "-a 'b' \"c\" $(d) `e` #f: \\\ng\rh\x85i\u2028j é"
 _PRINT_COMMANDS = 'PATH=/nonexistent; command_not_found_handle() { printf "%s\\0" "$@"; }\n'
 
 
-def candidate_of(method: Method | None, folder: Path, draft: str = DRAFT) -> Candidate | None:
+def candidate_of(method: Method | None, folder: Path, draft: str = DRAFT) -> DrafterOption | None:
     """A checkpoint has only the configuration that selects its drafter."""
     if method is None:
         return None
     if method not in CHECKPOINTS:
-        return Candidate(method, method, draft if method == "model" else "")
+        return DrafterOption(method, method, draft if method == "model" else "")
     (folder / method).mkdir(parents=True, exist_ok=True)
     (folder / method / "config.json").write_text(json.dumps({"speculators_model_type": method}))
-    return Candidate(method, method, str(folder / method))
+    return DrafterOption(method, method, str(folder / method))
 
 
-def emitted(system: str, candidate: Candidate | None, target: Target = TARGET, k: int = K) -> Emitted:
+def emitted(system: str, candidate: DrafterOption | None, target: Target = TARGET, k: int = K) -> Emitted:
     action = "speculate" if candidate else "do not speculate"
     return emit(system, target, Recommendation(action, 1, "It is best.", (), candidate, num_draft_tokens=k))
 

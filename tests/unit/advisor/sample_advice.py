@@ -8,10 +8,10 @@ from dataclasses import replace
 from paceline.advisor.advice import (
     Action,
     Advice,
-    Candidate,
     CandidatePrediction,
     Capacity,
     CostSource,
+    DrafterOption,
     Estimate,
     KindSummary,
     LoadPrediction,
@@ -41,7 +41,7 @@ def sample_advice(
     """Later candidates gain less and have a smaller largest K; higher loads gain less, down to losses."""
     candidates = tuple(
         CandidatePrediction(
-            Candidate(name, "model", name, SOURCE if rank == 0 else ""),
+            DrafterOption(name, "model", name, SOURCE if rank == 0 else ""),
             {k: 1 + k / 3 for k in range(1, max(2, 9 - rank))},
             tuple(_load(rank, count, kinds) for count in streams),
         )
@@ -62,7 +62,7 @@ def sample_advice(
         None,
         tuple(_capacity(count, 1, 0) for count in streams),
         candidates,
-        (SkippedCandidate(Candidate("Qwen3-0.6B", "model"), "its tokenizer differs from the target's"),),
+        (SkippedCandidate(DrafterOption("Qwen3-0.6B", "model"), "its tokenizer differs from the target's"),),
         chosen,
         ("Some answers reached the token limit.",),
         {"generate": 60.0},
@@ -78,8 +78,8 @@ def hostile_advice() -> Advice:
         answers=HOSTILE,
         costs=CostSource(HOSTILE),
         skipped=(
-            SkippedCandidate(Candidate(f"a{HOSTILE}", "model", source="javascript:alert(1)"), HOSTILE),
-            SkippedCandidate(Candidate("b", "model", source=f"{SOURCE}{HOSTILE}"), HOSTILE),
+            SkippedCandidate(DrafterOption(f"a{HOSTILE}", "model", source="javascript:alert(1)"), HOSTILE),
+            SkippedCandidate(DrafterOption("b", "model", source=f"{SOURCE}{HOSTILE}"), HOSTILE),
         ),
         recommendation=replace(advice.recommendation, reason=HOSTILE, commands=(HOSTILE,)),
         notes=(HOSTILE,),

@@ -16,7 +16,7 @@ from paceline.advisor.store import open_store
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.footprint import Footprint
 
-from tests.unit.routing.kit import complete, router, verifiers
+from tests.unit.router.routes.kit import complete, router, verifiers
 
 TARGET, DRAFT = "fake:order=6", "fake:order=6,quality=0.9"
 CHEAP_ROWS, COSTLY_ROWS = ((1, 0.03), (256, 0.04)), ((1, 0.03), (256, 7.68))

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 from paceline.advisor.advice import (
-    Candidate,
     CandidatePrediction,
     Capacity,
+    DrafterOption,
     Estimate,
     LoadPrediction,
     Target,
@@ -26,8 +26,8 @@ from paceline.training.capture import options as capture
 from tests.unit.advisor.sample_advice import sample_advice
 
 TARGET = Target("org/big model", "big model")
-NGRAM = Candidate("ngram", "ngram")
-SMALL, LARGE = (Candidate(name, "model", f"org/{name}") for name in ("small", "large"))
+NGRAM = DrafterOption("ngram", "ngram")
+SMALL, LARGE = (DrafterOption(name, "model", f"org/{name}") for name in ("small", "large"))
 
 
 def prediction(candidate, gains, by_k=(1.1, 1.3, 1.2), memory_bytes=1):
@@ -67,7 +67,7 @@ def test_if_nothing_fits_the_advice_is_neither_to_speculate_nor_to_train():
 
 
 def test_another_system_gets_no_candidate_that_does_not_fit():
-    predictions = prediction(Candidate("self", "self"), {1: 2.0}), prediction(LARGE, {1: 1.6}, memory_bytes=20)
+    predictions = prediction(DrafterOption("self", "self"), {1: 2.0}), prediction(LARGE, {1: 1.6}, memory_bytes=20)
     advice = replace(sample_advice(), candidates=predictions, recommendation=choose(*predictions))
     texts = [settings_for("vllm", replace(advice, memory_bytes=limit)).text for limit in (20, 19)]
     assert [LARGE.model in text for text in texts] == [True, False]
@@ -85,7 +85,7 @@ def test_no_fixed_length_is_named_if_all_lose():
         (SMALL, 1.3, 1.5, "speculate"),
         (SMALL, 1.6, 3.0, "speculate"),
         (NGRAM, 0.9, 1.2, "do not speculate"),
-        (Candidate("mine", "dspark", "/mine"), 1.0, 1.8, "do not speculate"),
+        (DrafterOption("mine", "dspark", "/mine"), 1.0, 1.8, "do not speculate"),
     ],
 )
 def test_training_is_proposed_only_if_it_would_gain_much_more(candidate, gain, trained, action):

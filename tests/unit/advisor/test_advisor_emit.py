@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 import yaml
-from paceline.advisor.advice import Candidate, Method, Target
+from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.advisor.emit import SYSTEMS, up_command
 from paceline.cli import up
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
@@ -42,7 +42,7 @@ SUPPORTED = {
 }
 SERVERS = ("vllm", "sglang", "tgi", "llama.cpp")
 DEMO = Target("demo", "SmolLM2-135M-Instruct")
-NGRAM = Candidate("ngram", "ngram")
+NGRAM = DrafterOption("ngram", "ngram")
 
 
 def cluster_of(words: list[str]) -> tuple[ClusterSpec, Configurations]:
@@ -120,7 +120,7 @@ def test_a_missing_method_is_named_and_leaves_plain_serving(system: str, method:
 
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_only_paceline_serves_a_draft_with_another_tokenizer(system: str) -> None:
-    result = emitted(system, Candidate("small", "model", DRAFT, is_translated=True))
+    result = emitted(system, DrafterOption("small", "model", DRAFT, is_translated=True))
     assert result.supported == (system not in SERVERS) == ("owner/small" in body(result.text))
     assert result.supported or "another tokenizer" in result.text
 
@@ -163,7 +163,7 @@ def test_documented_options(system: str, method: Method, options: str, tmp_path:
 
 
 def test_sglang_cannot_take_a_reduced_draft_vocabulary() -> None:
-    result = emitted("sglang", Candidate("shipped", "dspark", str(SHIPPED["demo"])), DEMO)
+    result = emitted("sglang", DrafterOption("shipped", "dspark", str(SHIPPED["demo"])), DEMO)
     assert not result.supported
     assert "49152" in result.text
 
@@ -177,7 +177,7 @@ def test_pacelines_own_names_are_translated(system: str) -> None:
 
     truncated = emitted(system, NGRAM, replace(DEMO, model="demo@layers=2"))
     assert (truncated.supported, body(truncated.text)) == (False, "")
-    assert not emitted(system, Candidate("short", "model", "demo@layers=2"), DEMO).supported
+    assert not emitted(system, DrafterOption("short", "model", "demo@layers=2"), DEMO).supported
 
     text = emitted(system, NGRAM, replace(TARGET, model="owner/large-GGUF:Q8_0")).text
     assert ("owner/large-GGUF:Q8_0" in shell_words(text)) == (system == "llama.cpp") == ("safetensors" not in text)
@@ -196,14 +196,14 @@ def test_each_gguf_file_is_made_once(model: str, weights: str, method: Method, t
 @pytest.mark.parametrize("system", ["paceline", "helm"])
 def test_the_vllm_engine_has_no_native_quantisation(system: str) -> None:
     assert not emitted(system, None, replace(TARGET, engine="vllm", weights="int8")).supported
-    assert not emitted(system, Candidate("self", "self"), replace(TARGET, engine="vllm")).supported
+    assert not emitted(system, DrafterOption("self", "self"), replace(TARGET, engine="vllm")).supported
 
 
 @pytest.mark.parametrize("method", ["ngram", "model", "dspark"])
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_users_text_stays_text(system: str, method: Method, tmp_path: Path) -> None:
     def parsed(name: str) -> str:
-        candidate = Candidate(name, method, str(tmp_path / "drafts" / name))
+        candidate = DrafterOption(name, method, str(tmp_path / "drafts" / name))
         text = emitted(system, candidate, Target(str(tmp_path / name), name)).text
         return json.dumps(shell_words(text) if system in SERVERS else yaml.safe_load(text))
 
@@ -213,7 +213,7 @@ def test_users_text_stays_text(system: str, method: Method, tmp_path: Path) -> N
 
 
 def test_up_command_quotes_names() -> None:
-    words = shell_words(up_command(Target(AWKWARD, "id"), Candidate("draft", "model", AWKWARD)))
+    words = shell_words(up_command(Target(AWKWARD, "id"), DrafterOption("draft", "model", AWKWARD)))
     spec, _ = cluster_of(words)
     assert spec.model == spec.draft_model == AWKWARD
 

@@ -6,7 +6,7 @@ import re
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import Candidate, Estimate, SkippedCandidate
+from paceline.advisor.advice import DrafterOption, Estimate, SkippedCandidate
 from paceline.advisor.report.html import render_html
 from paceline.advisor.report.plots import plots
 
@@ -26,7 +26,7 @@ def test_the_page_is_printable_and_starts_with_the_recommendation(name: str) -> 
     "source", [SOURCE, "http://example.org", "javascript:alert(1)", "//example.org", "https://", "https://a\x1b"]
 )
 def test_only_an_https_source_is_a_link(source: str) -> None:
-    skipped = SkippedCandidate(Candidate("suggested", "model", source=source), "too large")
+    skipped = SkippedCandidate(DrafterOption("suggested", "model", source=source), "too large")
     page = render_html(replace(SAMPLES["no candidates"], skipped=(skipped,)))
     assert re.findall('href="(.*?)"', page) == ([SOURCE] if source == SOURCE else [])
 

@@ -5,7 +5,7 @@ import random
 from dataclasses import replace
 
 import pytest
-from paceline.advisor.advice import Candidate
+from paceline.advisor.advice import DrafterOption
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import score_block_drafter, score_draft_model
 from paceline.advisor.measurement.timing import time_target
@@ -164,7 +164,7 @@ def test_noisy_timings_are_noted_and_widen_the_intervals(noise, is_noted):
     def margin(deployment, drafter):
         size = Footprint(0, 0, 0, 0)
         predictor = Predictor(deployment, [1], size, None, MEASURED_COST_ERROR)
-        (load,) = predictor.predict(Candidate("draft", "model", "draft"), drafter, size).loads
+        (load,) = predictor.predict(DrafterOption("draft", "model", "draft"), drafter, size).loads
         return math.log(load.gain_by_k[3].high / load.gain_by_k[3].value)
 
     deployment, drafter = scored(exchanges)

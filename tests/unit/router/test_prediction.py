@@ -13,7 +13,7 @@ from paceline_client import InvalidRequestError
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed
 from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, ScriptedVerifier, VerifierScript, plain
-from tests.unit.routing.kit import WITH_FALLBACK, complete, router, verifiers
+from tests.unit.router.routes.kit import WITH_FALLBACK, complete, router, verifiers
 from tests.waiting import until
 
 OUTPUT = plain(PROMPT, 20, 1)

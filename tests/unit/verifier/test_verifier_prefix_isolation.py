@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from paceline.engine.fake.engine import FakeOptions
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.keyspace import RECORD_PREFIX
 
@@ -27,7 +27,7 @@ BLOCKS = len(PROMPT) // BLOCK
 async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
     """Build one verifier's cache tiers over a shared Redis."""
     async with redis_client(url) as shards:
-        tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisStore(shards)}, write=WritePolicy.THROUGH)
+        tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisBlockStore(shards)}, write=WritePolicy.THROUGH)
         writing = asyncio.create_task(tiers.run())
         try:
             yield tiers

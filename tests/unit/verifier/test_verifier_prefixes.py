@@ -25,7 +25,7 @@ from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
-from tests.unit.cache.test_cache_tiers import DictStore
+from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.waiting import PATIENCE_S, until
 

@@ -6,13 +6,13 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from paceline.advisor.advice import Candidate, Target
+from paceline.advisor.advice import DrafterOption, Target
 from paceline.advisor.emit.names import Model, absolute, exported, safetensors
 from paceline.advisor.emit.settings import Inexpressible, Note, Settings, as_shell
 from paceline.config.draft import DraftConfig
 
 
-def vllm(target: Target, candidate: Candidate | None, k: int) -> Settings:
+def vllm(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     notes: list[Note] = []
     model = _target(target, "--quantization", notes)
     options = _given({"--revision": model.revision})
@@ -33,7 +33,7 @@ def vllm(target: Target, candidate: Candidate | None, k: int) -> Settings:
     return Settings(as_shell(["vllm", "serve", model.location], options), notes)
 
 
-def sglang(target: Target, candidate: Candidate | None, k: int) -> Settings:
+def sglang(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     notes: list[Note] = []
     model = _target(target, "--quantization", notes)
     options = _given({"--model-path": model.location, "--revision": model.revision})
@@ -62,7 +62,7 @@ def sglang(target: Target, candidate: Candidate | None, k: int) -> Settings:
     return Settings(as_shell(["python", "-m", "sglang.launch_server"], options), notes)
 
 
-def tgi(target: Target, candidate: Candidate | None, k: int) -> Settings:
+def tgi(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     notes: list[Note] = []
     model = _target(target, "--quantize", notes)
     if candidate and candidate.method != "ngram":
@@ -84,7 +84,7 @@ def _given(options: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _require_deepspec_layout(candidate: Candidate) -> None:
+def _require_deepspec_layout(candidate: DrafterOption) -> None:
     try:
         config = json.loads(Path(absolute(candidate.model), "config.json").read_bytes())
         vocab_size = config["transformer_layer_config"]["vocab_size"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.emit.names import absolute, local_path
 from paceline.advisor.emit.settings import Command, Note, Settings, as_yaml
 from paceline.advisor.emit.up import engine_options
@@ -21,7 +21,7 @@ _VLLM_MEMORY = "32Gi"  # the chart's default is too little for vLLM
 _INSTALL = ("helm", "install", "paceline", "deploy/helm/paceline", "--set", "image.repository=REPOSITORY")
 
 
-def write(target: Target, candidate: Candidate | None) -> Settings:
+def write(target: Target, candidate: DrafterOption | None) -> Settings:
     """Raises Inexpressible."""
     copies: dict[str, str] = {}
     pool: dict[str, Any] = {"model": _in_pod(target.model, _TARGETS, copies)}

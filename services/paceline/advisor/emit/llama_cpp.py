@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.emit.names import Model, foreign
 from paceline.advisor.emit.settings import Command, Inexpressible, Note, Settings, as_shell
 from paceline.config.draft import DraftConfig
@@ -13,7 +13,7 @@ _TARGET_FLAGS = ("--model", "--hf-repo")
 _DRAFT_FLAGS = ("--spec-draft-model", "--spec-draft-hf")
 
 
-def write(target: Target, candidate: Candidate | None, k: int) -> Settings:
+def write(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     """Raises Inexpressible."""
     steps: list[Note] = []
     model = foreign(target.model)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from paceline.advisor.advice import Candidate, Target
+from paceline.advisor.advice import DrafterOption, Target
 from paceline.advisor.emit.settings import Command, Inexpressible, Note
 from paceline.engine.loader import resolver
 from paceline.engine.loader.hub import HubId
@@ -71,7 +71,7 @@ def safetensors(name: str, notes: list[Note], role: str = "target") -> Model:
     return Model(folder)
 
 
-def exported(target: Target, candidate: Candidate, verifier: Model, form: str, notes: list[Note]) -> str:
+def exported(target: Target, candidate: DrafterOption, verifier: Model, form: str, notes: list[Note]) -> str:
     """Return the folder of a checkpoint in another system's format, and note the command that writes it."""
     checkpoint = absolute(candidate.model)
     folder = f"./{os.path.basename(checkpoint)}-{form}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paceline.advisor.advice import Candidate, Recommendation, Target
+from paceline.advisor.advice import DrafterOption, Recommendation, Target
 from paceline.advisor.emit import gpu_servers, helm, llama_cpp, up
 from paceline.advisor.emit.settings import Inexpressible, Settings, as_comments
 from paceline.types.errors import InvalidRequest
@@ -22,7 +22,7 @@ class Emitted:
 @dataclass(frozen=True, slots=True)
 class _System:
     title: str
-    write: Callable[[Target, Candidate | None, int], Settings]
+    write: Callable[[Target, DrafterOption | None, int], Settings]
     checked_against: str
     adapts_draft_length: bool = False
     translates_drafts: bool = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from typing import Any
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.emit.names import absolute, portable
 from paceline.advisor.emit.settings import Command, Inexpressible, Settings, as_yaml
 from paceline.local.spec import NO_MODEL, SELF, SHIPPED
@@ -14,7 +14,7 @@ from paceline.types.capabilities import VLLM
 _SHARE_GPU = "--gpu-memory-utilization=0.8"  # leaves memory for the draft worker
 
 
-def up_command(target: Target, candidate: Candidate | None) -> str:
+def up_command(target: Target, candidate: DrafterOption | None) -> str:
     """Return the shell command that serves the target with a candidate, or without speculation for None."""
     words = ["paceline", "up", "--model", target.model]
     if target.engine == VLLM:
@@ -37,7 +37,7 @@ def up_command(target: Target, candidate: Candidate | None) -> str:
     return shlex.join(words)
 
 
-def write(target: Target, candidate: Candidate | None) -> Settings:
+def write(target: Target, candidate: DrafterOption | None) -> Settings:
     """Write a file for ``paceline up --config``. Raises Inexpressible."""
     engine = {"model": portable(target.model), **engine_options(target, candidate)}
     # `up` would add the demo model's drafter or choose a draft model, unless the file clears these keys.
@@ -57,7 +57,7 @@ def write(target: Target, candidate: Candidate | None) -> Settings:
     return Settings(as_yaml({"verifier": verifier, "draft": draft, **router}), ["Start it with:", start])
 
 
-def engine_options(target: Target, candidate: Candidate | None) -> dict[str, Any]:
+def engine_options(target: Target, candidate: DrafterOption | None) -> dict[str, Any]:
     """Return the verifier's engine settings other than the model. Raises Inexpressible."""
     if target.engine != VLLM:
         return {"weights": target.weights} if target.weights else {}

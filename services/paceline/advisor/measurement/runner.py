@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
-from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Target
+from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.candidates import ModelFiles, as_checkpoint_error
 from paceline.advisor.measurement import timing
 from paceline.advisor.measurement.generation import generate
@@ -45,7 +45,7 @@ class ModelRunner:
         self,
         target: Target,
         files: ModelFiles,
-        candidates: Sequence[Candidate],
+        candidates: Sequence[DrafterOption],
         store: ResultStore,
         progress: RunProgress,
         *,
@@ -115,7 +115,7 @@ class ModelRunner:
         with self._progress.phase("time steps", f"timing {self._target_id}"):
             return timing.time_target(engine, exchanges)
 
-    def score(self, candidate: Candidate, exchanges: Sequence[Exchange], times: StepTimes | None) -> ScoredDrafter:
+    def score(self, candidate: DrafterOption, exchanges: Sequence[Exchange], times: StepTimes | None) -> ScoredDrafter:
         """Record a candidate's predictions, and time its steps unless ``times`` are given."""
         if candidate.method == "ngram":
             lookups = self._record(candidate, exchanges, None, partial(score_block_drafter, ngram_drafter()))
@@ -151,7 +151,7 @@ class ModelRunner:
 
     def _record(
         self,
-        candidate: Candidate,
+        candidate: DrafterOption,
         exchanges: Sequence[Exchange],
         identity: tuple[str, ...] | None,
         predict: Callable[[Exchange], list[Prediction]],
@@ -169,7 +169,7 @@ class ModelRunner:
                 advance(index + 1, len(exchanges))
         return [[Prediction(*prediction) for prediction in answer] for answer in recorded]
 
-    def _load_draft_model(self, candidate: Candidate) -> LoadedEngine:
+    def _load_draft_model(self, candidate: DrafterOption) -> LoadedEngine:
         target = self._engine_config
         model, weights = (target.model, SELF_WEIGHTS) if candidate.method == "self" else (candidate.model, "")
         preferred = draft_weights(DraftConfig(engine=target.model_copy(update={"model": model, "weights": weights})))
@@ -178,7 +178,7 @@ class ModelRunner:
         )
         return load_engine(spec, self._progress.on_loader_line)
 
-    def _load_checkpoint(self, candidate: Candidate) -> tuple[FeatureDrafter, str]:
+    def _load_checkpoint(self, candidate: DrafterOption) -> tuple[FeatureDrafter, str]:
         target = self._engine_config
         hidden = HiddenDrafterConfig(checkpoint=candidate.model, target=target.model, device=target.device)
         config = DraftConfig(engine=None, drafters=(candidate.method,), hidden=hidden)

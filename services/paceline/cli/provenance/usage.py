@@ -17,7 +17,7 @@ from paceline.audit.records import Record
 from paceline.audit.usage import COUNTS, ResponseUsage, UsageCaveats, read_usage
 from paceline.cli.provenance import render
 from paceline.config.loading import load
-from paceline.config.prices import Prices
+from paceline.config.prices import PriceList
 from paceline.terminal.errors import BadInput, handle_cli_errors
 from paceline.terminal.spreadsheet import csv_text
 from paceline.terminal.table import table
@@ -69,7 +69,7 @@ def command(
     if as_json and as_csv:
         raise BadInput("choose one of --json and --csv")
     dimensions = _parse_dimensions(by)
-    prices = load(Prices, prices_file, option="--prices") if prices_file else None
+    prices = load(PriceList, prices_file, option="--prices") if prices_file else None
     start, end = parse_since(since), parse_since(until, "--until") if until else math.inf
     if end <= start:
         raise BadInput("--until must be later than --since")
@@ -114,7 +114,7 @@ def _group(
     return groups, overall
 
 
-def _totals(by_model: ModelCounts, prices: Prices | None) -> Row:
+def _totals(by_model: ModelCounts, prices: PriceList | None) -> Row:
     """A cost that would leave out a model is None rather than too low."""
     totals: Row = {name: sum(counts[name] for counts in by_model.values()) for name in COUNTS}
     if prices is None:
@@ -125,7 +125,7 @@ def _totals(by_model: ModelCounts, prices: Prices | None) -> Row:
     return totals | {"cost": sum(costs, Decimal(0))}
 
 
-def _table(dimensions: Sequence[str], rows: Sequence[Row], total: Row, prices: Prices | None) -> str:
+def _table(dimensions: Sequence[str], rows: Sequence[Row], total: Row, prices: PriceList | None) -> str:
     counts = [name for name in COUNTS if name in _ALWAYS_SHOWN or total[name]]
     lines = [[name.replace("_", " ") for name in (*dimensions, *counts)]]
     if prices is not None:

@@ -11,11 +11,11 @@ from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafti
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS, FusedPass
 from paceline.drafters.hidden.layers import DrafterLayer, frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.engine.backends.interface import Backend, BlockLayerWeights, BlockWeights, DrafterKernels, Span
+from paceline.engine.backends.interface import BlockLayerWeights, BlockWeights, DrafterKernels, KernelBackend, Span
 from paceline.engine.kv_cache.pages import BlockTable
 
 
-def kernels_for(network: HiddenDrafter, backend: Backend) -> DrafterKernels | None:
+def kernels_for(network: HiddenDrafter, backend: KernelBackend) -> DrafterKernels | None:
     config = network.config
     query_width = config.num_attention_heads * config.head_dim
     widths = (config.hidden_size, config.intermediate_size, query_width, config.markov_rank)

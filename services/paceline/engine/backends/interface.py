@@ -44,7 +44,7 @@ class FallbackReason:
         return " ".join(f"{self.why}; {self.hint}".split())
 
 
-class Backend(Protocol):
+class KernelBackend(Protocol):
     """The kernels for one device and dtype."""
 
     name: str  # for logs, with the kernel variant if there is one
@@ -169,3 +169,6 @@ class DrafterKernels(Protocol):
 
     def block_model(self, weights: BlockWeights, table: BlockTable, *, max_blocks: int, int8: bool) -> BlockModel:
         """Pack a block drafter. ``max_blocks`` bounds one call of ``BlockModel.draft``."""
+
+
+Backend = KernelBackend  # deprecated: the released name, which third-party backends import

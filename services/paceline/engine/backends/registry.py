@@ -7,24 +7,24 @@ from dataclasses import dataclass
 
 import torch
 
-from paceline.engine.backends.interface import AUTO, Backend, FallbackReason
+from paceline.engine.backends.interface import AUTO, FallbackReason, KernelBackend
 from paceline.types.errors import Unsupported
 
 
-def _cpu(dtype: torch.dtype, device: torch.device, numerics: str) -> Backend | FallbackReason:
+def _cpu(dtype: torch.dtype, device: torch.device, numerics: str) -> KernelBackend | FallbackReason:
     from paceline.engine.backends.cpu import backend  # noqa: PLC0415
 
     return backend.create(dtype, device, numerics)
 
 
-def _torch(dtype: torch.dtype, device: torch.device, _numerics: str) -> Backend:
+def _torch(dtype: torch.dtype, device: torch.device, _numerics: str) -> KernelBackend:
     from paceline.engine.backends.torch.backend import TorchBackend  # noqa: PLC0415
 
     return TorchBackend(dtype, device)
 
 
 # In order of preference. The last one is always available.
-BACKENDS: dict[str, Callable[[torch.dtype, torch.device, str], Backend | FallbackReason]] = {
+BACKENDS: dict[str, Callable[[torch.dtype, torch.device, str], KernelBackend | FallbackReason]] = {
     "cpu": _cpu,
     "torch": _torch,
 }
@@ -32,7 +32,7 @@ BACKENDS: dict[str, Callable[[torch.dtype, torch.device, str], Backend | Fallbac
 
 @dataclass(frozen=True, slots=True)
 class BackendChoice:
-    backend: Backend
+    backend: KernelBackend
     fallback: FallbackReason | None
     device: torch.device
 

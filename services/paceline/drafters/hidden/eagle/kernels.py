@@ -5,10 +5,10 @@ from __future__ import annotations
 from torch import nn
 
 from paceline.drafters.hidden.eagle.network import EagleDrafter
-from paceline.engine.backends.interface import Backend, DrafterKernels
+from paceline.engine.backends.interface import DrafterKernels, KernelBackend
 
 
-def use_kernels(network: EagleDrafter, backend: Backend) -> DrafterKernels | None:
+def use_kernels(network: EagleDrafter, backend: KernelBackend) -> DrafterKernels | None:
     """Replace the network's linear layers by batch-invariant ones, or return None if the backend has none for it."""
     linears = [
         (parent, name, child)

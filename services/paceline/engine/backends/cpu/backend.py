@@ -1,4 +1,4 @@
-"""The ``Backend`` over the C++ kernels."""
+"""The ``KernelBackend`` over the C++ kernels."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION
 from paceline.engine.backends.interface import (
-    Backend,
     BlockWeights,
     DrafterKernels,
     FallbackReason,
     FusedModel,
+    KernelBackend,
     torch_matmuls_requested,
 )
 from paceline.engine.backends.torch.linear import simulate_quantisation, torch_linears
@@ -34,7 +34,7 @@ from paceline.engine.probe import ModelTrace
 from paceline.sampling.sampler import FastSampler
 
 
-def create(dtype: torch.dtype, device: torch.device, numerics: str) -> Backend | FallbackReason:
+def create(dtype: torch.dtype, device: torch.device, numerics: str) -> KernelBackend | FallbackReason:
     kernels = native.find(dtype, device, numerics)
     return kernels if isinstance(kernels, FallbackReason) else CpuBackend(kernels)
 

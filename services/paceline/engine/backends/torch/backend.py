@@ -1,4 +1,4 @@
-"""The ``Backend`` that uses only torch operations and fuses nothing."""
+"""The ``KernelBackend`` that uses only torch operations and fuses nothing."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from paceline.runtime.mounts import MOUNT_TABLE
 from paceline.types.requests import Budget, Quota
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.unit.routing.kit import complete, router, verifiers
+from tests.unit.router.routes.kit import complete, router, verifiers
 from tests.waiting import PATIENCE_S, until
 
 BUDGET = Budget("tokens", "month", 100)

@@ -12,7 +12,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Quota, Request, Toolbox, ToolResult
 
 from tests.unit.provenance.kit import run
-from tests.unit.routing.kit import complete, router, verifiers, write_routes
+from tests.unit.router.routes.kit import complete, router, verifiers, write_routes
 from tests.waiting import PATIENCE_S, until
 
 RULES = [

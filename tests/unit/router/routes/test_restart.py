@@ -12,8 +12,8 @@ from paceline.router.serve.assembly import check_config
 from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.unit.routing.kit import complete, router, verifiers, write_routes
-from tests.unit.routing.test_rules import CLASSIFIED
+from tests.unit.router.routes.kit import complete, router, verifiers, write_routes
+from tests.unit.router.routes.test_rules import CLASSIFIED
 from tests.waiting import PATIENCE_S, until
 
 TYPO = {"modle": "big"}

@@ -12,9 +12,9 @@ from paceline.types.errors import Leaving, Overloaded
 from paceline.types.requests import Budget, Quota, Request, Resume, Started
 from paceline_client import AsyncClient, OverloadedError
 
-from tests.unit.metering.kit import AMPLE, charged, read, reported, resuming
 from tests.unit.router.router_kit import PROMPT, ask, collect
-from tests.unit.routing.kit import WITH_FALLBACK, key_of, router, verifiers
+from tests.unit.router.routes.kit import WITH_FALLBACK, key_of, router, verifiers
+from tests.unit.router.tenants.kit import AMPLE, charged, read, reported, resuming
 from tests.waiting import until
 
 MAX_TOKENS = 6

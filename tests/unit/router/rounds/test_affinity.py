@@ -6,7 +6,7 @@ from paceline.router.rounds import affinity
 from paceline.router.rounds.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
 from paceline.router.rounds.workers import PREFILL_TOKENS_PER_SESSION
 
-from tests.unit.rounds.test_workers import registry, target
+from tests.unit.router.rounds.test_workers import registry, target
 
 LONG = tuple(range(2 * PREFILL_TOKENS_PER_SESSION))
 

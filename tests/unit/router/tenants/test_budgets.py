@@ -14,7 +14,7 @@ from paceline.types.requests import Budget
 from paceline_client import AsyncClient, OverloadedError
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.unit.routing.kit import WITH_FALLBACK, complete, key_of, router, verifiers
+from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
 from tests.waiting import PATIENCE_S
 
 TOKENS_PER_REQUEST = 7  # three of the prompt and four of the output

@@ -14,7 +14,7 @@ import pytest
 from paceline.config.common import RedisRegistry
 from paceline.discovery.heartbeats import members, open_registry
 from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
-from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.redis_client.address import Address
 from paceline.redis_client.locator import Location
 from paceline.redis_client.shared_hash import RedisHash
@@ -61,7 +61,7 @@ async def all_users(url: str) -> AsyncIterator[None]:
                 index.record("ann", PROMPT, "pod:7")
                 history.publish(ContinuationScope("ann", "tokenizer"), COMPLETION)
                 await asyncio.gather(
-                    registry.put(WORKER, {}, FOREVER_S), RedisStore(client).put(b"k" * 32, (b"record",), None)
+                    registry.put(WORKER, {}, FOREVER_S), RedisBlockStore(client).put(b"k" * 32, (b"record",), None)
                 )
                 await asyncio.sleep(0.02)
 
@@ -123,13 +123,13 @@ async def test_an_outage_is_logged_once_and_shown_until_it_ends(
             redis.replica.send("REPLICAOF", "NO", "ONE")
             await redis.primary.replicate(redis.replica)
         for _ in range(10):
-            assert not await RedisStore(client).put(os.urandom(32), (b"record",), None)
+            assert not await RedisBlockStore(client).put(os.urandom(32), (b"record",), None)
             assert ("read" if fault is Fault.DEMOTED else "no response") in client.state().trouble
             await asyncio.sleep(0.01)
         await redis.promote(fault)
         await until(lambda: "available again" in caplog.text, "recovery without traffic")
         assert not client.state().trouble
-        assert await RedisStore(client).put(os.urandom(32), (b"record",), None)
+        assert await RedisBlockStore(client).put(os.urandom(32), (b"record",), None)
         began, _ = caplog.messages
         assert "continuing without Redis" in began
 

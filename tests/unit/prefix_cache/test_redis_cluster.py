@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from paceline.discovery.heartbeats import HeartbeatRegistry
 from paceline.prefix_cache.blocks import seal, unseal
-from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
 from paceline.redis_client.shared_hash import RedisHash
 from paceline.runtime.trust import OPEN
@@ -35,7 +35,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
         cluster(free_endpoints(2 * MASTERS), *USER_WITHOUT_INFO) as servers,
         redis_client(f"redis://app:data@127.0.0.1:{servers[0].port}") as client,
     ):
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         assert len(client._shards) == MASTERS
         for key in keys[:50]:
             assert await store.put(key, seal(key, [b"state"]), None)
@@ -120,7 +120,7 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
                 await servers[0].revive()
 
 
-async def generate_load(store: RedisStore, keys: list[bytes], misses: list[int]) -> None:
+async def generate_load(store: RedisBlockStore, keys: list[bytes], misses: list[int]) -> None:
     """Read and write until cancelled, recording the master of each miss."""
     while True:
         for key in keys:

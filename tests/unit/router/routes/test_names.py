@@ -10,7 +10,7 @@ from paceline.cli.main import paceline
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_workers import ScriptedDraft
-from tests.unit.routing.kit import WITH_FALLBACK, complete, key_of, router, verifiers, write_routes
+from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers, write_routes
 from tests.waiting import until
 
 ROUTES = {

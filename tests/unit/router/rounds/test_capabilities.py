@@ -9,8 +9,8 @@ from paceline.types.errors import Unsupported
 from paceline.types.messages import Proposal
 from paceline.types.workers import Side
 
-from tests.unit.rounds.test_rounds import played
-from tests.unit.rounds.test_workers import registry, target
+from tests.unit.router.rounds.test_rounds import played
+from tests.unit.router.rounds.test_workers import registry, target
 from tests.unit.router.router_workers import VLLM_CAPABILITIES
 
 RELAXED = {RELAXED_ACCEPTANCE: 0.5}

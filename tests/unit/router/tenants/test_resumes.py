@@ -15,10 +15,10 @@ from paceline.types.errors import BudgetExceeded, DeadlineExceeded, Leaving, Ove
 from paceline.types.requests import Resume
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.unit.metering.kit import break_off, budgeted, charged, read, reported, resuming
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 from tests.unit.router.router_workers import plain
-from tests.unit.routing.kit import router, verifiers
+from tests.unit.router.routes.kit import router, verifiers
+from tests.unit.router.tenants.kit import break_off, budgeted, charged, read, reported, resuming
 from tests.waiting import PATIENCE_S
 
 

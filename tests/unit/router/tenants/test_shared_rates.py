@@ -13,7 +13,7 @@ from paceline.router.tenants.shared_rates import SharedRates
 from paceline.types.errors import InvalidRequest, Overloaded
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.unit.routing.kit import complete, key_of, router, verifiers
+from tests.unit.router.routes.kit import complete, key_of, router, verifiers
 from tests.waiting import PATIENCE_S
 
 

@@ -18,9 +18,9 @@ from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import Overloaded
 from paceline.types.requests import Quota
 
-from tests.unit.metering.kit import AMPLE, break_off, budgeted, charged, read, reported
 from tests.unit.router.router_kit import ask, collect
-from tests.unit.routing.kit import WITH_FALLBACK, complete, key_of, router, verifiers
+from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
+from tests.unit.router.tenants.kit import AMPLE, break_off, budgeted, charged, read, reported
 from tests.waiting import until
 
 

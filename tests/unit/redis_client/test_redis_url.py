@@ -13,14 +13,14 @@ import pytest
 from paceline.config.base import StrictConfig
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
-from paceline.prefix_cache.redis_store import RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.redis_client.address import Address
 from paceline.redis_client.url import parse_redis_url
 from paceline.router.audit import redacted_config
 from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server
-from tests.unit.cache.test_redis_discovery import fake_server
+from tests.unit.redis_client.test_redis_discovery import fake_server
 
 WORDS = ("zqx", "47913", "jvk")  # what passwords consist of, besides punctuation
 PUNCTUATION = (*"/?#@:%&=+,;[]\\\"' \t\n{}$*é\N{ACCOUNT OF}\udc80\0", "://", "%2F", "%zz")
@@ -132,7 +132,7 @@ async def test_a_rejected_password_is_not_logged_or_shown(tmp_path: Path, caplog
             for password in passwords(10):
                 url = base.replace("://", f"://:{quote(password, safe='', errors='ignore')}@")
                 async with redis_client(url) as client:
-                    assert not await RedisStore(client).put(b"k" * 32, (b"record",), None)
+                    assert not await RedisBlockStore(client).put(b"k" * 32, (b"record",), None)
                     assert client.state().trouble
                     assert_hidden(f"{client.state()} {caplog.text}".replace(base.removeprefix("unix://"), ""), url)
 

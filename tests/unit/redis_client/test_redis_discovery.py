@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from paceline.prefix_cache.blocks import seal
-from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.redis_client.address import Address, ServerRejectedError
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.discovery import check_version, discover, warnings
@@ -34,8 +34,8 @@ async def test_a_wrong_url_is_logged_and_leaves_misses(url: str, caplog: pytest.
     client = RedisClient(url)
     assert not await client.start()
     assert "expected redis://USER:PASSWORD@HOST:PORT" in caplog.text
-    assert await RedisStore(client).fetch([KEY]) == [None]
-    assert not await RedisStore(client).put(KEY, RECORD, None)
+    assert await RedisBlockStore(client).fetch([KEY]) == [None]
+    assert not await RedisBlockStore(client).put(KEY, RECORD, None)
     await client.close()
 
 
@@ -97,11 +97,11 @@ async def test_authentication_failures_are_logged(caplog: pytest.LogCaptureFixtu
     async with redis_server("--requirepass", "secret") as server:
         async with redis_client(server.url) as client:
             assert "expected user and password in its URL" in caplog.text
-            assert not await RedisStore(client).put(KEY, RECORD, None)
+            assert not await RedisBlockStore(client).put(KEY, RECORD, None)
         async with redis_client(server.url.replace("://", "://:wrong@")) as client:
             assert "expected user and password in its URL, got 'invalid username" in caplog.text
         async with redis_client(server.url.replace("://", "://:secret@")) as client:
-            assert await RedisStore(client).put(KEY, RECORD, None)
+            assert await RedisBlockStore(client).put(KEY, RECORD, None)
 
 
 @pytest.mark.e2e
@@ -112,8 +112,8 @@ async def test_a_user_needs_permissions_only_for_our_keys(caplog: pytest.LogCapt
         redis_client(server.url.replace("://", "://cacher:pass@")) as client,
     ):
         assert "cannot read the server's configuration" in caplog.text
-        assert await RedisStore(client).put(KEY, RECORD, None)
-        assert await RedisStore(client).match_prefix([KEY]) == 1
+        assert await RedisBlockStore(client).put(KEY, RECORD, None)
+        assert await RedisBlockStore(client).match_prefix([KEY]) == 1
 
 
 @pytest.mark.e2e
@@ -122,12 +122,12 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
     async with redis_server() as server, tls_proxy(server.url, certificate) as port:
         url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate}"
         async with redis_client(url) as client:
-            store = RedisStore(client)
+            store = RedisBlockStore(client)
             assert await store.put(KEY, RECORD, None)
             assert await store.match_prefix([KEY]) == 1
             assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD), None]
         async with redis_client(f"rediss://127.0.0.1:{port}") as untrusting:
-            assert not await RedisStore(untrusting).put(KEY, RECORD, None)
+            assert not await RedisBlockStore(untrusting).put(KEY, RECORD, None)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
 )
 async def test_a_malformed_reply_is_a_miss(reply: bytes, tmp_path: Path) -> None:
     async with fake_server(tmp_path / "s", reply) as url, redis_client(url) as client:
-        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
+        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
         assert client.counts.failed == 1
 
 
@@ -152,14 +152,14 @@ async def test_a_peer_that_is_not_redis_is_a_miss(tmp_path: Path, caplog: pytest
         fake_server(tmp_path / "s", b"HTTP/1.1 400 Bad Request\r\n", always=True) as url,
         redis_client(url) as client,
     ):
-        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
+        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
         assert "continuing without Redis" in caplog.text
 
 
 async def test_the_rest_of_a_late_reply_is_discarded(tmp_path: Path) -> None:
     """A connection with a partial reply is closed, or the next command would read the rest."""
     async with fake_server(tmp_path / "s", b"$6\r\nabc") as url, redis_client(url, budget_s=0.1) as client:
-        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
+        assert await bounded(RedisBlockStore(client).fetch([KEY])) == [None]
         assert client.counts.failed == 1
         assert not any(shard._idle for shard in client._shards.values())
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import psutil
 import pytest
 from paceline.prefix_cache.blocks import Buffer, CorruptRecordError, Record, seal, unseal
-from paceline.prefix_cache.redis_store import RedisIndex, RedisStore
+from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX
@@ -66,7 +66,7 @@ async def keys_of(client: RedisClient, prefix: bytes) -> list[str]:
 async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
     keys = [bytes([number]) * 32 for number in range(100)]
     async with redis_server() as server, redis_client(server.url) as client:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         assert await store.match_prefix(keys) == 0
         for key in keys:
             assert await store.put(key, record(key, 0), None)
@@ -81,7 +81,7 @@ async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
 async def test_the_store_matches_a_dictionary() -> None:
     rng = random.Random(1)
     async with redis_server() as server, redis_client(server.url) as client:
-        store, reference = RedisStore(client), Reference()
+        store, reference = RedisBlockStore(client), Reference()
         for _ in range(150):
             chosen = rng.choices(KEYS, k=rng.randrange(4))
             match rng.randrange(4):
@@ -105,7 +105,7 @@ async def test_locations_are_found_without_records_and_are_small() -> None:
         await index.publish(LOCATIONS)
         await index.retract(KEYS[:1])
         assert await index.find([*KEYS, b"?" * 32]) == [None, *(LOCATIONS[key] for key in KEYS[1:]), None]
-        assert await RedisStore(client).match_prefix(KEYS) == 0
+        assert await RedisBlockStore(client).match_prefix(KEYS) == 0
         (name,) = await keys_of(client, LOCATION_PREFIX + KEYS[1][:8])
         result = await run_command(client, "MEMORY", "USAGE", name)
         assert isinstance(result, int)
@@ -115,7 +115,7 @@ async def test_locations_are_found_without_records_and_are_small() -> None:
 async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_located_in_one() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(512)]
     async with redis_server() as server, redis_client(server.url) as client:
-        store, index = RedisStore(client), RedisIndex(client)
+        store, index = RedisBlockStore(client), RedisIndex(client)
         for key in (*keys[:3], keys[4]):
             await store.put(key, record(key), None)
         await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys[:300]})
@@ -128,7 +128,7 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_locate
 
 async def test_entries_expire_after_their_ttl() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
-        store = RedisStore(client, ttl_s=0.001)
+        store = RedisBlockStore(client, ttl_s=0.001)
         assert await store.put(KEYS[0], record(KEYS[0]), None)
 
         async def gone() -> bool:
@@ -139,7 +139,7 @@ async def test_entries_expire_after_their_ttl() -> None:
 
 async def test_corrupt_records_are_returned_and_fail_unsealing() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         for key in KEYS[:2]:
             await store.put(key, record(key), None)
             (intact,) = await store.fetch([key])
@@ -154,7 +154,7 @@ async def test_corrupt_records_are_returned_and_fail_unsealing() -> None:
 
 async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it_held() -> None:
     async with redis_server() as server, redis_client(server.url) as client, redis_client(server.url) as others:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         await store.put(KEYS[0], record(KEYS[0]), None)
         await run_command(others, "FLUSHALL")
         await run_command(others, "CLIENT", "KILL", "TYPE", "normal")
@@ -166,7 +166,7 @@ async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it
 
 async def test_a_full_server_evicts() -> None:
     async with redis_server(max_bytes=16 << 20) as server, redis_client(server.url) as client:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         keys = [random.Random(seed).randbytes(32) for seed in range(40)]
         for key in keys:
             assert await store.put(key, record(key, 1 << 20), None)
@@ -179,7 +179,7 @@ async def test_a_full_server_evicts() -> None:
 async def test_a_full_server_without_eviction_rejects_writes() -> None:
     full = redis_server("--maxmemory-policy", "noeviction", max_bytes=8 << 20)
     async with full as server, redis_client(server.url) as client:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         stored = [await store.put(key, record(key, 2 << 20), None) for key in KEYS]
         assert stored[0]
         assert not stored[-1]
@@ -193,8 +193,8 @@ async def test_a_paused_server_is_skipped_until_it_resumes() -> None:
         redis_client(server.url) as patient,
         redis_client(server.url, budget_s=BUDGET_S) as client,
     ):
-        store = RedisStore(client)
-        assert await RedisStore(patient).put(KEYS[0], record(KEYS[0]), None)
+        store = RedisBlockStore(client)
+        assert await RedisBlockStore(patient).put(KEYS[0], record(KEYS[0]), None)
         process = psutil.Process(await pid(patient))
         process.suspend()
         try:
@@ -214,7 +214,7 @@ async def test_a_paused_server_is_skipped_until_it_resumes() -> None:
 
 async def test_a_killed_server_is_a_miss() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
-        store, index = RedisStore(client), RedisIndex(client)
+        store, index = RedisBlockStore(client), RedisIndex(client)
         assert await store.put(KEYS[0], record(KEYS[0]), None)
         os.kill(await pid(client), signal.SIGKILL)
         assert await bounded(store.fetch(KEYS)) == [None] * len(KEYS)
@@ -230,8 +230,8 @@ async def test_a_write_that_failed_leaves_nothing_to_find() -> None:
     async with redis_server() as server, redis_client(server.url) as patient:
         for budget_s in doubling_deadlines():
             async with redis_client(server.url, budget_s=budget_s / 1000) as impatient:
-                stored = [await RedisStore(impatient).put(key, record(key, 4 << 20), None) for key in keys]
-            found = await RedisStore(patient).fetch(keys)
+                stored = [await RedisBlockStore(impatient).put(key, record(key, 4 << 20), None) for key in keys]
+            found = await RedisBlockStore(patient).fetch(keys)
             for key, result, value in zip(keys, stored, found, strict=True):
                 assert value is not None or not result
                 assert value is None or len(unseal(key, value)) > 4 << 20  # a late write is still complete
@@ -241,7 +241,7 @@ async def test_a_write_that_failed_leaves_nothing_to_find() -> None:
 
 async def test_close_waits_for_running_writes() -> None:
     async with redis_server() as server, redis_client(server.url) as client:
-        store = RedisStore(client)
+        store = RedisBlockStore(client)
         writes = asyncio.gather(*(store.put(key, record(key, 1 << 20), None) for key in KEYS))
         await asyncio.sleep(0)
         await store.close()

@@ -16,9 +16,9 @@ from paceline.types.requests import Resume
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, collect, completed, tokens_of
-from tests.unit.routing.kit import WITH_FALLBACK, complete, router, verifiers
+from tests.unit.router.routes.kit import WITH_FALLBACK, complete, router, verifiers
 
-RELEASED_LOG = Path(__file__).parents[2] / "compat/formats/82cfeeb/audit"
+RELEASED_LOG = Path(__file__).parents[3] / "compat/formats/82cfeeb/audit"
 PRICES = "currency: EUR\nmodels:\n  big: {input: 0.1, output: 0.7}\n  org/model-1.7B: {input: 1, output: 1}\n"
 
 
