@@ -36,7 +36,8 @@ class CheckedVerifier(NativeVerifier):
         fence = result.fence
         if isinstance(result.outcome, Verdict) and result.outcome.finish is None:
             granted = self._granted[fence.session_id, fence.lease_epoch]
-            assert result.continues == (fence.round_id + 1 in granted), f"{result} with credit for {granted}"
+            next_round = fence.round_id + result.outcome.num_rounds
+            assert result.continues == (next_round in granted), f"{result} with credit for {granted}"
             self._world.occurred.update(
                 round_on_credit=result.continues,
                 spent_credit=len(granted) == self._max_credit > 1 and fence.round_id == granted[-1],
@@ -46,7 +47,7 @@ class CheckedVerifier(NativeVerifier):
 
     def _commit(
         self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
-    ) -> Verdict | Resync:
+    ) -> Verdict | Resync | None:
         outcome = super()._commit(session, pending, num_drafts, result, now)
         self._world.proposals[id(outcome)] = outcome, pending.task.proposal
         return outcome

@@ -50,6 +50,8 @@ def _check_proposers(cluster: Cluster, outcome: Outcome, prefix: str) -> None:
     for commit in outcome.commits:
         if commit.verdict.verify_len:
             _, used = cluster.world.proposals[id(commit.verdict)]
+            assert commit.drafted >= commit.verdict.verify_len, prefix + f"{commit}"
+            used = used.prefix(commit.drafted)  # of a late draft, only the verified part counts for this round
             reported = commit.drafter, commit.proposer_model_id, commit.drafted, commit.confidence
             expected = used.drafter, used.proposer_model_id, len(used.tokens), used.confidence
             assert reported == expected, prefix + f"round {commit.round_id} verified {used}, not {reported}"

@@ -149,7 +149,7 @@ def run_overlapped(rng, counts):
 
     def send(name, **changes):
         done = [token for verdict in received[name] for token in verdict.tokens]
-        drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 0, 4])]
+        drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 4, 12])]
         next_task = task(sources[name], done, drafts, round_id=next_round(received[name]))
         next_task = replace(next_task, max_merged_rounds=rng.choice([1, 4]))
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
@@ -164,12 +164,13 @@ def run_overlapped(rng, counts):
         follow_up, result = verifier.follow_up(), engine.step(plan)
         following = follow_up and follow_up.plan(result)
         for name in sorted(running):
-            if rng.random() < 0.1:
+            if rng.random() < 0.2:
                 send(name, is_update=True)
             elif rng.random() < 0.02:
                 verifier.release(name, 1)
                 running.remove(name)
         outputs = verifier.complete(plan, result, 0, following)
+        counts.update(followed_with_drafts=following is not None and following.rows > len(following.slices))
         counts.update(followed=following is not None, discarded=len(plan.slices) - len(outputs))
         for result in filter(None, (output.result for output in outputs)):
             name = result.fence.session_id
@@ -192,9 +193,10 @@ def run_overlapped(rng, counts):
 
 def test_overlapped_steps_give_the_plain_output_and_leak_no_pages():
     counts = Counter()
-    for seed in range(150):
+    for seed in range(400):
         run_overlapped(random.Random(seed), counts)
-    assert min(counts[name] for name in ("followed", "discarded", "merged", "finished")) > 20, counts
+    for name in ("followed", "followed_with_drafts", "discarded", "merged", "finished"):
+        assert counts[name] > 20, counts
 
 
 @pytest.mark.parametrize(("lagging", "sizes"), [((), [1] * 12), (("r1",), [MAX_STEPS_PER_MESSAGE, 3, 1])])

@@ -130,8 +130,9 @@ class RoundLoop:
         elif isinstance(outcome, Resync):
             self._on_resync(session, verifier, outcome.reason, now)
         else:
-            if outcome.verify_len and not outcome.drafter:
+            if outcome.verify_len and not outcome.drafter and not session.proposal.tokens:
                 _use_late_draft(session)
+                session.proposal = session.proposal.prefix(outcome.verify_len)  # the rest is left for later rounds
             if not _is_valid_verdict(outcome, session):
                 self._verifiers.reopen(session, now, release=result.continues)
                 return

@@ -6,7 +6,7 @@ Only ``plan`` allocates KV pages and preempts; the pages of sessions outside the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -15,13 +15,13 @@ from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
-from paceline.verifier.native.follow_up import FollowUp
+from paceline.verifier.native.follow_up import Continuation, FollowUp
 from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.native.step_share import StepShare
 from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import RoundOutput, Verifier
 
-_ONE_TOKEN = TokenAllocation(1, 0, num_scheduled_tokens=1)
+MAX_UNTRIMMED_SLOWDOWN = 1.1  # of a follow-up step by its drafts; planning it with the engine idle would cost as much
 
 
 class _BatchEntry(NamedTuple):
@@ -123,41 +123,46 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         return self._plan
 
     def follow_up(self) -> FollowUp | None:
-        """Plan the step after the running one, if all it has to do is to decode one more token per session.
+        """Plan the step after the running one, if it only has to decode on and verify late drafts.
 
         Ask again after every other input. An outdated follow-up is still correct, but delays that input by a step.
         """
         if self._plan is None or self._queue:
             return None
-        stop_tokens: list[Container[int] | None] = []
-        before_drafts: dict[int, int | None] = {}
-        for index, piece in enumerate(self._plan.slices):
+        continuations: list[Continuation | None] = []
+        for piece in self._plan.slices:
             entry = self._batch.get(piece.session_id)
             if not piece.samples:
                 return None
-            if (
-                entry is None
-                or entry.round.is_last_on_credit
-                or entry.session.output.remaining <= 1
-                or not self._is_open(entry.session)
-            ):
-                stop_tokens.append(None)
-            elif self._needs_planning(entry):
+            if entry is None or entry.round.is_last_on_credit or not self._is_open(entry.session):
+                continuations.append(None)
+            elif piece.leaves or (continuation := self._continuation(entry)) is None:
                 return None
             else:
-                stop_tokens.append(entry.session.output.stop_tokens)
-                if entry.round.credit.late_draft is not None:
-                    before_drafts[index] = entry.session.token_before_drafts(entry.round)
-        return FollowUp(self._plan, stop_tokens, before_drafts)
+                continuations.append(continuation)
+        return FollowUp(self._plan, continuations, self._cheap_rows(len(continuations)))
 
-    def _needs_planning(self, entry: _BatchEntry) -> bool:
-        session, _, allocation = entry
-        return (
-            allocation.num_scheduled_drafts > 0
-            or session.logits_processor is not None
-            or len(session.ledger.tokens) >= session.num_reserved_tokens
-            or self.feeds.is_sending(session.session_id)
+    def _continuation(self, entry: _BatchEntry) -> Continuation | None:
+        """Return None if the session's next step needs planning."""
+        session, pending, _ = entry
+        if session.logits_processor is not None or self.feeds.is_sending(session.session_id):
+            return None
+        tokens, output = session.ledger.tokens, session.output
+        late = pending.credit.drafts_after(tokens)
+        drafts = late.tokens and session.usable_drafts(
+            late, max_drafts=self.limits.max_draft_tokens, vocab_size=self.info.vocab_size
         )
+        if drafts and session.ledger.opening.sampling.relaxed_acceptance is not None:
+            return None
+        return Continuation(output.stop_tokens, output.remaining, session.num_reserved_tokens - len(tokens), drafts)
+
+    def _cheap_rows(self, num_decodes: int) -> int:
+        """Return a number of rows that a step computes about as fast as these decodes alone."""
+        rows = num_decodes if self._share.light_tenants else self.limits.step_tokens
+        limit_s = MAX_UNTRIMMED_SLOWDOWN * self._curve.seconds(num_decodes)
+        while rows > num_decodes and self._curve.seconds(rows) > limit_s:
+            rows = (rows + num_decodes) // 2
+        return rows
 
     def complete(
         self, plan: StepPlan, result: StepResult, now: float, following: StepPlan | None = None
@@ -293,11 +298,13 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         sessions = {entry.session.session_id: entry.session for entry in previous if entry is not None}
         for piece in plan.slices:
             session = sessions[piece.session_id]
-            if session.round is not None and self._is_open(session):
+            drafts = piece.tokens[1:]  # an update may have replaced them meanwhile
+            if session.round is not None and self._is_open(session) and session.round.drafts[: len(drafts)] == drafts:
                 self._queue.remove(session.router_id, session.session_id)
                 if session.round.started_s is None:
                     session.round.started_s = now
-                self._batch[piece.session_id] = _BatchEntry(session, session.round, _ONE_TOKEN)
+                allocation = TokenAllocation(1, len(drafts), num_scheduled_tokens=1, num_scheduled_drafts=len(drafts))
+                self._batch[piece.session_id] = _BatchEntry(session, session.round, allocation)
 
     def _end_step(
         self, plan: StepPlan, *, failed: bool = False, following: StepPlan | None = None
