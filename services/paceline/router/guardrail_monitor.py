@@ -20,8 +20,8 @@ from paceline.router.rounds.counters import GuardrailStatus
 from paceline.router.shared_state import local_folder, redis_url
 from paceline.router.state_stores import FolderStore, Store, redis_stores
 from paceline.router.webhook import post_alert, webhook_client
-from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.reloader import Reloader
 from paceline.speculation.steering import Scope, Steering
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import RequestFact, RoundFact
@@ -92,14 +92,19 @@ class GuardrailMonitor:
 
     async def start(self) -> None:
         """Load the file, or else the last valid rules, and restore their state."""
-        signature = file_signature(self._path)
-        self._refusal = await self._load_file()
+        reloader = Reloader([self._path], lambda: read_rules(self._path))
+        invalid = None
+        try:
+            await self._use_file(await asyncio.to_thread(reloader.load))
+        except InvalidRequest as error:
+            invalid, self._refusal = error, describe_refusal(error)
         if self._redis is not None:
             await self._redis.client.start()
         await self._sync_all()
-        if self._refusal:
-            await self._refuse(self._refusal)
-        loops = (self._watch_file(signature), self._send_alerts(), *map(self._keep_in_sync, self._stores))
+        if invalid is not None:  # reported only now, to name the restored rules
+            await self._refuse(invalid)
+        watcher = reloader.watch(self._use_file, self._refuse, INTERVAL_S)
+        loops = (watcher, self._send_alerts(), *map(self._keep_in_sync, self._stores))
         self._tasks = [asyncio.create_task(loop) for loop in loops]
 
     async def close(self) -> None:
@@ -175,36 +180,17 @@ class GuardrailMonitor:
 
     # The rules file ---------------------------------------------------------------------------------------------------
 
-    async def _watch_file(self, handled: tuple[int, ...]) -> None:
-        suspect = None  # an invalid file may be partly written, so it is refused only if it then stays unchanged
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            if (signature := file_signature(self._path)) != handled:
-                refusal = await self._load_file()
-                if refusal and signature != suspect:
-                    suspect = signature
-                    continue
-                handled = signature
-                if refusal:
-                    await self._refuse(refusal)
-
-    async def _load_file(self) -> str:
-        """Switch to the file's rules, or return why it is invalid."""
-        try:
-            book = await asyncio.to_thread(read_rules, self._path)
-        except InvalidRequest as error:
-            return describe_refusal(error)
+    async def _use_file(self, book: RuleBook) -> None:
         if book != self.guardrails.book or self._refusal or not self._loaded_at:
             self._refusal, self._webhook = "", book.webhook
             self._load(book, time.time())
-        return ""
 
     def _load(self, book: RuleBook, loaded_at: float) -> None:
         self._loaded_at = loaded_at
         self._apply(self.guardrails.load(book))
 
-    async def _refuse(self, refusal: str) -> None:
-        self._refusal = refusal
+    async def _refuse(self, error: InvalidRequest) -> None:
+        self._refusal = refusal = describe_refusal(error)
         if not self._webhook:  # rules restored from Redis have none
             self._webhook = await asyncio.to_thread(read_webhook, self._path)
         label = self.guardrails.label

@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 
 from paceline.config.common import Tls
+from paceline.runtime.reloader import Reloader
 from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
@@ -47,8 +48,8 @@ class Certificates:
         self._files = files
         self._name = name
         self._lock = threading.Lock()
-        self._version = self._file_signatures()
-        self._loaded = self._load()
+        self._reloader = Reloader((files.cert_file, files.key_file, files.ca_file), self._load)
+        self._loaded = self._reloader.load()
 
     @classmethod
     def of(cls, files: Tls, name: str) -> Certificates | None:
@@ -90,18 +91,13 @@ class Certificates:
 
     def _current(self) -> _Loaded:
         with self._lock:
-            version = self._file_signatures()
-            if version != self._version:
-                self._version = version
+            if self._reloader.is_stale():
                 try:
-                    self._loaded = self._load()
+                    self._loaded = self._reloader.load()
                     log.info("%s: certificate reloaded", self._name)
                 except InvalidRequest as error:
                     log.warning("cannot reload the certificate, keeping the previous one: %s", error)
             return self._loaded
-
-    def _file_signatures(self) -> tuple[tuple[int, ...], ...]:
-        return tuple(map(file_signature, (self._files.cert_file, self._files.key_file, self._files.ca_file)))
 
     def _load(self) -> _Loaded:
         files = self._files
@@ -126,12 +122,3 @@ class Certificates:
         except OSError as error:
             hint = f"{os.path.abspath(path)}: {error.strerror}" if path else ""
             raise InvalidRequest(f"{self._name}.{key}", expected="a readable PEM file", got=path, hint=hint) from error
-
-
-def file_signature(path: str) -> tuple[int, ...]:
-    """Return a value that changes with a file's content, mode or owner; empty if the file is missing."""
-    try:
-        stat = os.stat(path)
-    except OSError:
-        return ()
-    return stat.st_ino, stat.st_ctime_ns, stat.st_size

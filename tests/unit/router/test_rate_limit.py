@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import grpc
@@ -18,6 +19,7 @@ from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.unit.router.test_grpc_frontend import failure, served
+from tests.waiting import until
 
 KEY = {"authorization": "Bearer a-limited-key"}
 
@@ -78,10 +80,12 @@ async def test_reloading_keeps_usage_and_the_charges_of_running_requests(tmp_pat
     running.clock = lambda: now
     running.charge(30)
     path.write_text("first-key: {tenant: a, tokens_per_minute: 100, tokens_per_day: 5}")
-    await loaded.reload(config)
+    watcher = asyncio.create_task(loaded.watch_file(config, interval_s=0.01))
+    await until(lambda: running.tokens_per_minute == 100)
     running.charge(20)
     assert loaded.caller("first-key").rate.headers()["x-ratelimit-remaining-tokens"] == "50"
     assert loaded.tenants_with_budgets == {"a"}
     path.write_text("first-key: {tenant: a, tokens_per_minute: 2}")
-    await loaded.reload(config)
+    await until(lambda: running.tokens_per_minute == 2)
+    watcher.cancel()
     assert running.headers()["x-ratelimit-reset-tokens"] == "60s"

@@ -25,8 +25,8 @@ from paceline.router.routes.selection import (
     uses_token_ids,
 )
 from paceline.runtime.bounded_thread import BoundedThread
-from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.reloader import Reloader
 from paceline.types.errors import InvalidRequest, NotFound
 from paceline.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
 
@@ -69,7 +69,7 @@ class RouteTable:
         self._path = config.routes_file
         self._workers = workers
         self._archive = RouteArchive(config)
-        self._signatures: dict[str, tuple[int, ...]] = {}  # of the files that were last read
+        self._reloader = Reloader([self._path], self._read)
         self._routes = Routes(RouteBook(), {}, "")
         self._refusal = ""  # why the file is invalid
         self._thread = BoundedThread("classifier")
@@ -83,12 +83,12 @@ class RouteTable:
         """
         await self._archive.start()
         try:
-            self._routes = await asyncio.to_thread(self._load)
+            self._routes = await asyncio.to_thread(self._reloader.load)
         except InvalidRequest as error:
             if (routes := await self._archive.restore()) is None:
                 raise
             self._routes = routes
-            self._refuse(error)
+            await self._refuse(error)
         else:
             await self._archive.save(self._routes)
         self._watcher = asyncio.create_task(self._watch_files())
@@ -170,33 +170,25 @@ class RouteTable:
                 self._warn("classifier %s failed with %s, so its rules did not match", name, type(error).__name__)
         return predictions
 
-    def _load(self) -> Routes:
-        """Signatures are taken before each read, so that an edit during it causes another."""
-        self._signatures = {self._path: file_signature(self._path)}
+    def _read(self) -> Routes:
         book = read_book(self._path)
-        weight_files = (source.weights_file for source in book.classifiers.values() if source.weights_file)
-        self._signatures |= {path: file_signature(path) for path in weight_files}
+        for source in book.classifiers.values():
+            if source.weights_file:
+                self._reloader.depend_on(source.weights_file)
         return load_routes(book)
 
-    def _reload_if_changed(self) -> Routes | None:
-        changed = any(file_signature(path) != signature for path, signature in self._signatures.items())
-        return self._load() if changed else None
+    async def _apply(self, routes: Routes) -> None:
+        await self._archive.save(routes)  # first, so that a restart cannot undo routes that were in force
+        self._routes, self._refusal = routes, ""
+        log.info("loaded routes %s", routes.version)
 
-    def _refuse(self, error: InvalidRequest) -> None:
+    async def _refuse(self, error: InvalidRequest) -> None:
         self._refusal = str(error)
         log.error("invalid routes file, keeping version %s: %s", self._routes.version, error)
 
     async def _watch_files(self) -> None:
         for num_checks in itertools.count(1):
             await asyncio.sleep(RELOAD_INTERVAL_S)
-            try:
-                routes = await asyncio.to_thread(self._reload_if_changed)
-            except InvalidRequest as error:
-                self._refuse(error)
-            else:
-                if routes is not None:
-                    await self._archive.save(routes)  # first, so that a restart cannot undo routes that were in force
-                    self._routes, self._refusal = routes, ""
-                    log.info("loaded routes %s", routes.version)
+            await self._reloader.check(self._apply, self._refuse)
             if num_checks % CHECKS_PER_REPAIR == 0:
                 await self._archive.repair()

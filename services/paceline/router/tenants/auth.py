@@ -18,7 +18,6 @@ all keys of a tenant must agree on its other limits and its models. The file is 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import ipaddress
 import logging
@@ -38,8 +37,8 @@ from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.tenants.rate_limit import RateLimit, RateStore
-from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
+from paceline.runtime.reloader import Reloader
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.types.requests import Budget, Quota
@@ -94,25 +93,19 @@ class Keys:
         caller.rate.share(self.rate_store, digest)
         return caller
 
-    async def reload(self, config: RouterConfig) -> None:
-        """Read the keys file again. Raises InvalidRequest."""
-        callers, changed = await asyncio.to_thread(_reload, config, self._callers or {})
-        self._callers = callers
-        for rate, limits in changed:  # here, because the buckets belong to the event loop
-            rate.set_limits(limits.requests_per_minute, limits.tokens_per_minute)
-        self.tenants_with_budgets = await asyncio.to_thread(_tenants_with_budgets, callers)
-
     async def watch_file(self, config: RouterConfig, interval_s: float = RELOAD_INTERVAL_S) -> None:
-        """Reload the keys file whenever it changes, until cancelled. An invalid file is logged and ignored."""
-        last_signature = None  # the file may have changed since it was first read
-        while True:
-            if (signature := file_signature(config.api_keys_file)) != last_signature:
-                last_signature = signature
-                try:
-                    await self.reload(config)
-                except InvalidRequest as error:
-                    log.error("invalid API keys file, keeping the previous keys: %s", error)
-            await asyncio.sleep(interval_s)
+        """Reload the keys file at once and whenever it changes, until cancelled. An invalid file is only logged."""
+        reloader = Reloader([config.api_keys_file], lambda: _reload(config, self._callers or {}))
+        await reloader.watch(self._apply, _refuse, interval_s)
+
+    async def _apply(self, reloaded: _Reloaded) -> None:
+        self._callers, self.tenants_with_budgets = reloaded.callers, reloaded.tenants_with_budgets
+        for rate, limits in reloaded.changed_rates:  # here, because the buckets belong to the event loop
+            rate.set_limits(limits.requests_per_minute, limits.tokens_per_minute)
+
+
+async def _refuse(error: InvalidRequest) -> None:
+    log.error("invalid API keys file, keeping the previous keys: %s", error)
 
 
 def _tenants_with_budgets(callers: Mapping[str, Caller]) -> frozenset[str]:
@@ -167,17 +160,22 @@ def _digest(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
 
 
-def _reload(
-    config: RouterConfig, previous: Mapping[str, Caller]
-) -> tuple[dict[str, Caller], list[tuple[RateLimit, RateLimit]]]:
-    """Known keys keep their RateLimit, which running requests charge. Also pair the outdated ones with new limits."""
+@dataclass(frozen=True, slots=True)
+class _Reloaded:
+    callers: dict[str, Caller]
+    tenants_with_budgets: frozenset[str]
+    changed_rates: list[tuple[RateLimit, RateLimit]]  # each outdated one, with its new limits
+
+
+def _reload(config: RouterConfig, previous: Mapping[str, Caller]) -> _Reloaded:
+    """Known keys keep their RateLimit, which running requests charge."""
     callers, changed = _load(config), []
     for digest in callers.keys() & previous.keys():
         caller, rate = callers[digest], previous[digest].rate
         callers[digest] = replace(caller, rate=rate)
         if rate != caller.rate:
             changed.append((rate, caller.rate))
-    return callers, changed
+    return _Reloaded(callers, _tenants_with_budgets(callers), changed)
 
 
 def _load(config: RouterConfig) -> dict[str, Caller]:

@@ -15,7 +15,7 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from paceline.runtime.bounded_thread import BoundedThread
-from paceline.runtime.certificates import file_signature
+from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)
 

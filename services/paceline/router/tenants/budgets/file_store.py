@@ -17,8 +17,8 @@ from pathlib import Path
 
 from paceline.router.tenants.budgets.stores import RETENTION_S, Counters, is_counter
 from paceline.router.tenants.sqlite_file import CORRUPT_MARK, FILE_ERRORS, SqliteFile, file_name
-from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)
 
