@@ -87,8 +87,9 @@ class Harness:
         session = self.sessions[name] = Session(opening, expected[num_committed:])
         return session
 
-    def submit(self, session, drafts=()):
-        session.task = task(session.opening, session.tokens, drafts, round_id=len(session.rounds) + 1)
+    def submit(self, session, drafts=(), **changes):
+        next_task = task(session.opening, session.tokens, drafts, round_id=len(session.rounds) + 1)
+        session.task = replace(next_task, **changes)
         result = self.verifier.submit("r1", session.task, self.now)
         if result is not None:
             self._receive(result)
@@ -145,4 +146,5 @@ class Harness:
             session.resync = result.outcome
         else:
             session.rounds.append((session.task.proposal.tokens, result.outcome))
-        session.task = None
+        if not result.continues:
+            session.task = None

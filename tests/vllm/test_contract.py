@@ -16,6 +16,7 @@ from torch.nn.functional import rms_norm
 from tests.contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, params, random_prompt, save_target
 from tests.contract.suite import SEEDED, VerifierContract, assert_acceptance_as_predicted
 from tests.unit.drafters.hidden_folder import demo_drafter, demo_eagle
+from tests.vllm.async_suite import AsyncScheduling
 from tests.vllm.kit import K, verifier_config
 
 pytestmark = pytest.mark.quick
@@ -47,7 +48,7 @@ def target(tmp_path_factory):
     loaded.engine.close()
 
 
-class TestVllmEngine(VerifierContract):
+class TestVllmEngine(VerifierContract, AsyncScheduling):
     def test_it_claims_identical_text_only_in_batch_invariant_mode(self, harness):
         capabilities = harness.verifier.info.capabilities
         assert (capabilities.engine, capabilities.identical_text) == ("vllm", False)
@@ -59,10 +60,9 @@ class TestVllmEngine(VerifierContract):
         harness.round(session)
         verdict = harness.round(session, [FILLER])
         assert verdict.sources == (TokenSource.ACCEPTED, TokenSource.BONUS)
-        assert (verdict.verify_len, verdict.accepted, harness.reports[-1].tokens) == (1, 1, 2)
-        harness.round(session)
-        assert harness.reports[-1].tokens > K, "vLLM ran ahead on the fillers, so the request is prefilled again"
+        assert (verdict.verify_len, verdict.accepted, harness.reports[-1].tokens) == (1, 1, K + 1)
         assert harness.round(session).sources == (TokenSource.TARGET_ONLY,)
+        assert harness.reports[-1].tokens == 1, "the tokens after the accepted fillers need no step"
         harness.finish(session)
         assert_acceptance_as_predicted(session, may_skip_drafts=True)
 

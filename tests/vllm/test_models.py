@@ -185,13 +185,13 @@ class TestHybrids:
     @pytest.mark.parametrize("max_padded_rows", [0, 64], ids=["ragged", "padded"])
     def test_the_state_rolls_back(self, hybrid, max_padded_rows):
         engine, model = hybrid
-        engine.max_padded_rows = max_padded_rows
+        engine.widths.max_padded_rows = max_padded_rows
         run_ragged_batch(engine, model)
 
     def test_a_shorter_round_may_end_in_an_earlier_block(self, hybrid):
         """With prefix caching the state lives in the last row's block. With a constant K, that never moves back."""
         engine, model = hybrid
-        engine.max_padded_rows = 0
+        engine.widths.max_padded_rows = 0
         cases = (
             (BLOCK_SIZE - 2, ("x+++", "", "", "++", "")),  # back onto the block's last token
             (BLOCK_SIZE - 4, ("+x++", "", "+++x", "", "+")),  # back with an accepted draft
@@ -203,7 +203,7 @@ class TestHybrids:
     def test_a_round_without_drafts_may_share_a_step_with_a_prefill_of_k_plus_1_tokens(self, hybrid, prompt_len):
         """vLLM would order that prefill first, and a Mamba2 layer treats whatever follows a prefill as one."""
         engine, model = hybrid
-        engine.max_padded_rows = 0
+        engine.widths.max_padded_rows = 0
         script = ("++++", "", "++++") if prompt_len == 9 else ("++++", "")
         cases = ((prompt_len, script), (3, (HOLD, "")), (K + 1, ("",)))
         run(engine, [open_session(model, random_prompt(length), script, 0.9) for length, script in cases])
@@ -211,7 +211,7 @@ class TestHybrids:
     def test_the_state_after_an_accepted_filler_is_not_reused(self, hybrid):
         """vLLM has then sampled a token that the verifier does not commit, so the request is added again."""
         engine, model = hybrid
-        engine.max_padded_rows = 64
+        engine.widths.max_padded_rows = 64
         session = open_session(model, random_prompt(BLOCK_SIZE - 2), [""] * 7, 1.0, filler_bias=6.5)
         run(engine, [session])
         output = session.tokens[BLOCK_SIZE - 2 :]

@@ -60,8 +60,8 @@ class VllmConfig(StrictConfig):
     num_speculative_tokens: int = Field(7, ge=1, le=64)
     """Maximum number of draft tokens per round. vLLM captures CUDA graphs and reserves recurrent state for it."""
     max_padded_rows: int | None = Field(None, ge=0)
-    """Pad drafts to `num_speculative_tokens`, which full CUDA graphs need, if the step then has at most this many rows.
-    Defaults to 128 with full CUDA graphs, and to 0 without."""
+    """Pad a step's drafts to one length, which full CUDA graphs need, only if `num_speculative_tokens` drafts for each
+    request make at most this many rows. By default, every step that a full graph can take is padded."""
 
 
 # The native engine's settings that vLLM cannot honour, with their replacements.

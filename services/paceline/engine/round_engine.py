@@ -7,12 +7,15 @@ drafts and one more token. A request is opened by its first round and lives unti
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.speculation.padding import best_width
 from paceline.types.messages import SessionOpen
 
 NO_SCORES = Scores()
@@ -33,6 +36,20 @@ class Round(NamedTuple):
     tokens: Sequence[int]  # the prompt and the committed output; unchanged while the step runs
     drafts: Sequence[int]
     logits_processor: LogitsProcessor | None = None  # reflects ``tokens``
+    confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
+    continues: bool = False  # another round is expected to follow at once, so the engine may begin it
+    later_drafts: Sequence[int] = ()  # follow ``drafts``, for that round; ``confidence`` covers them too
+    max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts and no masks
+
+
+# Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.
+SelectDrafts = Callable[[Sequence[DraftOffer], Sequence[int]], Sequence[int]]
+
+
+def select_all(offers: Sequence[DraftOffer], widths: Sequence[int]) -> Sequence[int]:
+    if widths:
+        return [best_width(offers, widths, CostCurve())] * len(offers)
+    return [offer.num_tokens for offer in offers]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +57,7 @@ class RoundBatch:
     step_id: int
     rounds: Sequence[Round]
     closed: Sequence[int] = ()  # request ids to forget before the step; unknown ones are ignored
+    select: SelectDrafts = select_all  # called by the engine, which alone knows what each step contains
 
 
 class StepFeatures(NamedTuple):
@@ -62,6 +80,7 @@ class RoundResult(NamedTuple):
     scores: Scores = NO_SCORES
     error: Exception | None = None  # the engine has forgotten the request
     features: StepFeatures | None = None  # if the engine has projectors
+    from_head: bool = False  # the drafts were those of the engine's own speculator
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +91,7 @@ class BatchResult:
     num_used_kv_tokens: int = 0
     num_preemptions: int = 0  # since the engine started
     num_recomputed_tokens: int = 0  # likewise, because of preemption
+    num_decode_rows: int = 0  # that really ran, including fillers; 0 if the step had a prefill
 
 
 class RoundEngine(Protocol):
@@ -84,7 +104,10 @@ class RoundEngine(Protocol):
     def max_draft_tokens(self) -> int: ...
 
     def step(self, batch: RoundBatch) -> BatchResult:
-        """Run at most one forward pass. Raises EngineFailed if the engine cannot continue."""
+        """Return one step's results. The next may be running by then. Raises EngineFailed."""
+
+    def check(self) -> None:
+        """Raise EngineFailed if the engine cannot continue. It may be called from any thread."""
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         """Return measured (rows, seconds per step) pairs, by ascending rows."""

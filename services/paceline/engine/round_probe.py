@@ -102,7 +102,7 @@ def measure_costs(engine: RoundEngine, budget_s: float = TIMING_BUDGET_S) -> tup
         fits = sum(bool(result.tokens) for result in _step(engine, sessions).results) == num_requests
         for _ in range(TIMED_STEPS if fits else 0):
             step = _step(engine, sessions, sessions[0].tokens[:1] * num_drafts)
-            if rows := sum(result.num_rows for result in step.results):
+            if rows := step.num_decode_rows:
                 costs[rows] = min(step.duration_s, costs.get(rows, step.duration_s))
         _close(engine, sessions)
     return tuple(sorted(costs.items()))

@@ -16,6 +16,7 @@ from paceline.engine.layers.projection import Projector
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
 from paceline.vllm_adapter.speculator import speculator_options
+from paceline.vllm_adapter.widths import width_schedule
 
 FIELD = "engine.vllm.args"
 _OWN_SAMPLER = "Paceline does the sampling"
@@ -52,9 +53,6 @@ def parse(arguments: Sequence[str]) -> EngineArgs:
     for name, hint in RESERVED.items():
         if parsed[name] != defaults[name]:
             raise InvalidRequest(FIELD, expected=f"no --{name.replace('_', '-')}", got=parsed[name], hint=hint)
-    if parsed["async_scheduling"]:
-        hint = "a step's drafts depend on the previous step's tokens"
-        raise InvalidRequest(FIELD, expected="no --async-scheduling", got=True, hint=hint)
     return EngineArgs(**{field.name: parsed[field.name] for field in fields(EngineArgs) if field.name in parsed})
 
 
@@ -64,7 +62,6 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
     args = parse(engine.vllm.args)
     args.model = str(folder)
     args.skip_tokenizer_init = True
-    args.async_scheduling = False
     args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]
     args.speculative_config = {
@@ -77,6 +74,12 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.dtype = engine.dtype
     if args.max_num_seqs is None:
         args.max_num_seqs = min(config.max_sessions, config.max_queue)
+    schedule = width_schedule(args.speculative_config["num_speculative_tokens"], args.max_num_seqs)
+    args.speculative_config["num_speculative_tokens_per_batch_size"] = schedule
+    args.max_num_active_seqs = args.max_num_active_seqs or args.max_num_seqs
+    args.max_num_seqs += 1  # for the schedule only
+    if args.max_num_batched_tokens is not None:  # vLLM requires a token for every request
+        args.max_num_batched_tokens = max(args.max_num_batched_tokens, args.max_num_seqs)
     if not config.share_prefixes:
         args.enable_prefix_caching = False
     elif _wants_tiers(config.cache):

@@ -1,79 +1,93 @@
-"""A ``RoundEngine`` that drives vLLM's scheduler and workers one step at a time.
+"""A ``RoundEngine`` that drives vLLM's scheduler and workers, one step ahead of the results where credit allows.
 
-vLLM expects every request to run in every step. Here a request is held between its rounds, and resumes with the
-round's drafts. vLLM's state is never ahead of the verifier's at the start of a round: a request that has sampled tokens
-which were not committed, or that vLLM would resume without a round, is aborted and added again by its next round.
+    step(batch):  [launch n, unless it is in flight]  ─▶  [launch n + 1]  ─▶  wait for n  ─▶  results of n
 
-Drafts are not verified in a step that prefills their request.
+The device thus runs step n + 1 while the verifier commits step n. That step is launched without knowing the tokens of
+step n, so its drafts carry their position, and the worker aligns them on the device.
+
+vLLM expects every request to run in every step. Here a request is held unless a launch resumes it. Drafts are not
+verified in a step that prefills their request.
 """
 
 from __future__ import annotations
 
+import math
+import threading
 import time
+from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import count
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from itertools import count, takewhile
+from typing import NamedTuple
 
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
-from paceline.engine.interface import EngineInfo, Scores
+from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache
-from paceline.engine.round_engine import (
-    NO_SCORES,
-    BatchResult,
-    EngineFailed,
-    Round,
-    RoundBatch,
-    RoundResult,
-    StepFeatures,
-)
+from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.vllm_adapter.requests import convert_logprobs, make_masks, make_request
-from paceline.vllm_adapter.step_inputs import RowMask, StepMasks
+from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.vllm_adapter.outputs import RequestOutput
+from paceline.vllm_adapter.requests import make_masks, make_request, read_scores
+from paceline.vllm_adapter.step_inputs import PlacedDraft, RowMask, StepDrafts, StepMasks
+from paceline.vllm_adapter.widths import Widths
 
 HELD = 2**62  # a step number that the scheduler never reaches
+MAX_WAITS = 3  # per call: a step of requests that are gone, an empty one behind it, and a new one
+_NO_OFFER = DraftOffer(0)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Entry:
+    request_id: int  # the verifier's
     request: Request
     has_masks: bool
     has_logprobs: bool
-    round_index: int = 0  # in the current batch
-    is_decode: bool = False
-    num_drafts: int = 0  # handed to the scheduler, excluding fillers
+    num_taken: int  # tokens that the verifier has, including the prompt
+    outputs: deque[RequestOutput] = field(default_factory=deque)
+    error: Exception | None = None
+    num_head_drafts: int = 0  # that vLLM's own speculator leaves on the device after the last launched step
     num_preempted_tokens: int = 0  # computed tokens lost by the last preemption
+
+    @property
+    def is_sampling(self) -> bool:
+        """Whether a step in flight yields its next tokens."""
+        return bool(self.request.num_output_placeholders)
+
+
+class _Launch(NamedTuple):
+    schedule: SchedulerOutput
+    forward: Future[ModelRunnerOutput]
+    output: Future[ModelRunnerOutput]
+    masks: dict[str, list[RowMask]]
+    prefill_starts: dict[str, int]
+    started_s: float
 
 
 class VllmEngine:
-    """Implements ``RoundEngine``.
+    """Implements ``RoundEngine``. ``rank_died`` is set by vLLM's monitor of its worker processes."""
 
-    Args:
-        max_padded_rows: vLLM's full CUDA graphs need K + 1 rows for every request. A batch of decodes is padded to that
-            with filler tokens if it then has at most this many rows.
-    """
-
-    def __init__(self, core: EngineCore, info: EngineInfo, *, max_padded_rows: int) -> None:
+    def __init__(self, core: EngineCore, info: EngineInfo, widths: Widths, rank_died: threading.Event) -> None:
         self.info = info
-        self.max_draft_tokens: int = core.vllm_config.num_speculative_tokens
-        self.max_padded_rows = max_padded_rows
+        self.max_draft_tokens = widths.max_width
+        self.widths = widths
         self.measured_costs: tuple[tuple[int, float], ...] = ()
         self.core = core
         self.block_cache: BlockCache | None = None  # if vLLM has Paceline's KV connector
+        self.runs_ahead = bool(core.vllm_config.scheduler_config.async_scheduling)
         self._scheduler = core.scheduler
+        self._rank_died = rank_died
         self._entries: dict[int, _Entry] = {}  # by the verifier's request id
+        self._by_name: dict[str, _Entry] = {}
         self._names = map(str, count())  # vLLM's request ids, which are never reused
-        self._fillers = [info.vocab_size - 1] * self.max_draft_tokens  # a valid token that is rarely sampled
-        # vLLM orders a decode without drafts after a prefill of K + 1 tokens. Mamba2 layers then treat it as a prefill,
-        # which ignores how many drafts the previous round accepted. One filler keeps it in front.
-        model_config = core.vllm_config.model_config
-        self._min_drafts = int(model_config.is_hybrid or model_config.is_attention_free)
-        self._num_preemptions = 0
-        self._num_recomputed_tokens = 0
+        self._in_flight: deque[_Launch] = deque()
+        self._last_output_s = 0.0
+        self._num_blocked = self._num_preemptions = self._num_recomputed_tokens = 0
         self._failure: Exception | None = None
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
@@ -82,206 +96,248 @@ class VllmEngine:
     def close(self) -> None:
         self.core.shutdown()
 
-    def step(self, batch: RoundBatch) -> BatchResult:
-        if self._failure is None:
-            started_s = time.perf_counter()
-            try:
-                results, num_blocked = self._step(batch)
-            except Exception as error:  # noqa: BLE001  # the scheduler's and the workers' states no longer match
-                self._failure = error
-            else:
-                num_used = round(self._scheduler.get_kv_cache_usage() * self.info.kv_tokens)
-                duration_s = time.perf_counter() - started_s
-                return BatchResult(
-                    results, duration_s, num_blocked, num_used, self._num_preemptions, self._num_recomputed_tokens
-                )
-        raise EngineFailed(f"vLLM failed with {self._failure!r}") from self._failure
+    def check(self) -> None:
+        if self._failure is not None:
+            raise EngineFailed(f"vLLM failed with {self._failure!r}") from self._failure
+        if self._rank_died.is_set():
+            raise EngineFailed("one of vLLM's worker processes has died")
 
-    def _step(self, batch: RoundBatch) -> tuple[list[RoundResult], int]:
-        """Return the results, and the number of rounds that could not run although the token budget allowed it."""
+    def step(self, batch: RoundBatch) -> BatchResult:
+        self.check()
+        try:
+            return self._step(batch)
+        except Exception as error:  # the scheduler's and the workers' states no longer match
+            self._failure = error
+            raise EngineFailed(f"vLLM failed with {error!r}") from error
+
+    def _step(self, batch: RoundBatch) -> BatchResult:
         for request_id in batch.closed:
             self._abort(request_id)
-        active, results = self._resume(batch.rounds)
-        schedule: SchedulerOutput = self._scheduler.schedule()
-        executor = self.core.model_executor
-        forward = executor.execute_model(schedule, non_block=True)
-        masks, errors = self._make_masks(schedule, active, batch.rounds)  # overlaps with the forward pass
-        output: ModelRunnerOutput = forward.result() or executor.sample_tokens(StepMasks(masks))
-        sampled = self._collect(schedule, output, active, masks, errors)
-        results += self._add_features(sampled, schedule, output, active) if self.info.features and sampled else sampled
-        misordered = self._misordered(schedule, active) if self._min_drafts else set()
-        if misordered:
-            results = [result for result in results if result.round_index not in misordered]
-            results += (RoundResult(index, num_rows=1) for index in misordered)  # as if their prefill continued
-        for index in (*misordered, *(active[name].round_index for name in errors)):
-            self._abort(batch.rounds[index].request_id)
-        self._scheduler.update_from_output(schedule, output)
-        if schedule.preempted_req_ids:
-            self._on_preempted(schedule.preempted_req_ids, active)
-        has_budget = schedule.total_num_scheduled_tokens < self._scheduler.max_num_scheduled_tokens
-        return results, len(active) - len(sampled) if has_budget else 0
+        for _ in range(MAX_WAITS):
+            rounds, results = self._add_requests(batch.rounds)
+            was_idle = not self._in_flight
+            if was_idle:
+                self._launch(batch, rounds, [entry for entry in rounds if not entry.outputs])
+            if ahead := self._may_run_ahead(rounds):
+                self._launch(batch, rounds, ahead)
+            launch = self._in_flight.popleft()
+            self._collect(launch)
+            results += self._take_outputs(batch.rounds)
+            started_s, self._last_output_s = max(launch.started_s, self._last_output_s), time.perf_counter()
+            if results or was_idle:
+                break
+        return BatchResult(
+            results,
+            self._last_output_s - started_s,
+            self._num_blocked,
+            round(self._scheduler.get_kv_cache_usage() * self.info.kv_tokens),
+            self._num_preemptions,
+            self._num_recomputed_tokens,
+            num_decode_rows=0 if launch.prefill_starts else launch.schedule.total_num_scheduled_tokens,
+        )
 
-    def _resume(self, rounds: Sequence[Round]) -> tuple[dict[str, _Entry], list[RoundResult]]:
-        """Make the rounds' requests schedulable. Returns them by vLLM's id, and the results of invalid rounds."""
-        active: dict[str, _Entry] = {}
-        failures = []
-        all_decodes = True
-        vocab_size = self.info.vocab_size
-        for index, item in enumerate(rounds):
+    def _add_requests(self, items: Sequence[Round]) -> tuple[dict[_Entry, Round], list[RoundResult]]:
+        """Return the rounds by their requests, and the results of invalid rounds."""
+        rounds, failures = {}, []
+        for index, item in enumerate(items):
             entry = self._entries.get(item.request_id)
-            if entry is None or entry.request.num_tokens != len(item.tokens):
-                try:
-                    entry = self._add(item)
-                except Exception as error:  # noqa: BLE001  # vLLM rejected an option
-                    failures.append(RoundResult(index, error=error))
-                    continue
-            request = entry.request
-            request.next_decode_eligible_step = 0
-            entry.round_index = index
-            active[request.request_id] = entry
-            entry.is_decode = request.status == RequestStatus.RUNNING and not request.is_prefill_chunk
-            if not entry.is_decode:
-                all_decodes = False
-                entry.num_drafts = 0
-                continue
-            drafts = list(item.drafts[: self.max_draft_tokens])
-            while drafts and not 0 <= min(drafts) <= max(drafts) < vocab_size:  # it would crash the embedding
-                drafts.pop()
-            entry.num_drafts = len(drafts)
-            request.spec_token_ids = drafts or self._fillers[: self._min_drafts]
-        if all_decodes and len(active) * (self.max_draft_tokens + 1) <= self.max_padded_rows:
-            for entry in active.values():
-                entry.request.spec_token_ids += self._fillers[len(entry.request.spec_token_ids) :]
-        return active, failures
+            try:
+                rounds[entry if entry and entry.num_taken == len(item.tokens) else self._add(item)] = item
+            except Exception as error:  # noqa: BLE001  # vLLM rejected an option
+                failures.append(RoundResult(index, error=error))
+        for entry in self._by_name.values() - rounds.keys():
+            if entry.request.status == RequestStatus.PREEMPTED:  # the hold applies only to running requests
+                self._abort(entry.request_id)
+        return rounds, failures
 
     def _add(self, item: Round) -> _Entry:
         self._abort(item.request_id)
         request = make_request(next(self._names), item, self.info, self.core.request_block_hasher)
         self.core.add_request(request)
         params = request.sampling_params
-        entry = self._entries[item.request_id] = _Entry(
+        entry = self._entries[item.request_id] = self._by_name[request.request_id] = _Entry(
+            item.request_id,
             request,
             has_masks=item.logits_processor is not None and item.logits_processor.has_masks,
             has_logprobs=params.logprobs is not None or params.prompt_logprobs is not None,
+            num_taken=len(item.tokens),
         )
         return entry
 
     def _abort(self, request_id: int) -> None:
         entry = self._entries.pop(request_id, None)
         if entry is not None:
+            del self._by_name[entry.request.request_id]
             self.core.abort_requests([entry.request.request_id])
 
-    def _make_masks(
-        self, schedule: SchedulerOutput, active: dict[str, _Entry], rounds: Sequence[Round]
-    ) -> tuple[dict[str, list[RowMask]], dict[str, Exception]]:
+    def _may_run_ahead(self, rounds: dict[_Entry, Round]) -> list[_Entry]:
+        """Return the requests for a step behind the one in flight, if that pays.
+
+        A request whose next step needs its tokens on the host, for masks or drafts, would run in every second step.
+        """
+        if not (self.runs_ahead and self._in_flight[0].schedule.total_num_scheduled_tokens):
+            return []
+        able = {entry for entry, item in rounds.items() if item.continues and not entry.has_masks}
+        if 2 * len(able) <= len(rounds):
+            return []
+        return [entry for entry in rounds if not entry.outputs and (entry in able or not entry.is_sampling)]
+
+    def _launch(self, batch: RoundBatch, rounds: dict[_Entry, Round], entries: Sequence[_Entry]) -> None:
+        started_s = time.perf_counter()
+        decodes = {}
+        for entry in entries:
+            request = entry.request
+            request.next_decode_eligible_step = 0
+            if request.status == RequestStatus.RUNNING and not request.is_prefill_chunk:
+                decodes[entry] = rounds[entry]
+        waiting = [entry.request.request_id for entry in entries if not entry.request.num_in_flight_tokens]
+        drafts = self._place_drafts(batch, decodes, pads=len(entries) - len(decodes) <= self._num_blocked)
+        schedule: SchedulerOutput = self._scheduler.schedule()
+        schedule.scheduled_spec_decode_tokens = StepDrafts(schedule.scheduled_spec_decode_tokens, drafts)
+        executor, scheduled = self.core.model_executor, schedule.num_scheduled_tokens
+        forward = output = executor.execute_model(schedule, non_block=True)
+        masks = self._make_masks(schedule, rounds)  # overlaps with the forward pass
+        if scheduled:
+            output = executor.sample_tokens(StepMasks(masks), non_block=True)
+        prefill_starts = {}
+        for name, num_rows in scheduled.items():
+            entry = self._by_name[name]
+            entry.num_head_drafts = schedule.num_spec_tokens_to_schedule
+            if entry not in decodes:
+                prefill_starts[name] = entry.request.num_computed_tokens - num_rows
+        for entry in rounds:
+            entry.request.next_decode_eligible_step = HELD
+        self._in_flight.append(_Launch(schedule, forward, output, masks, prefill_starts, started_s))
+        has_budget = schedule.total_num_scheduled_tokens < self._scheduler.max_num_scheduled_tokens
+        self._num_blocked = sum(name not in scheduled for name in waiting) if has_budget else 0
+        for name in schedule.preempted_req_ids or ():
+            self._on_preempted(self._by_name[name], rounds)
+
+    def _place_drafts(self, batch: RoundBatch, decodes: dict[_Entry, Round], *, pads: bool) -> dict[str, PlacedDraft]:
+        """Tell the scheduler each request's width, and return the drafts for the workers."""
+        if not decodes:
+            return {}
+        offers, drafts, vocabulary = [], {}, range(self.info.vocab_size)
+        for entry, item in decodes.items():
+            offer = _NO_OFFER
+            offered = (*item.drafts, *item.later_drafts) if entry.is_sampling else item.drafts
+            if offered or item.max_head_drafts:
+                tokens = tuple(takewhile(vocabulary.__contains__, offered))  # others would crash the embedding
+                num_head = 0 if entry.has_masks else min(item.max_head_drafts, entry.num_head_drafts)
+                drafts[entry.request.request_id] = PlacedDraft(len(item.tokens), tokens, num_head)
+                offer = self._offer(entry, len(tokens), item.confidence)
+                offer = DraftOffer(max(num_head, offer.num_tokens)) if num_head else offer
+            offers.append(offer)
+        widths = self.widths.of_batch(len(decodes)) if pads else []
+        for entry, width in zip(decodes, batch.select(offers, widths), strict=True):
+            entry.request.spec_token_ids = [vocabulary[-1]] * max(width, self.widths.min_width)
+        return drafts
+
+    def _offer(self, entry: _Entry, num_drafts: int, confidence: Sequence[float]) -> DraftOffer:
+        """Describe the drafts that remain if the step in flight follows them as far as it can."""
+        num_used = entry.request.num_output_placeholders
+        num_tokens = min(num_drafts - num_used, self.max_draft_tokens)
+        if num_tokens <= 0:
+            return _NO_OFFER
+        first, rest = confidence[: num_used + 1], confidence[num_used + 1 :]
+        return DraftOffer(num_tokens, (math.prod(first), *rest) if first else ())
+
+    def _make_masks(self, schedule: SchedulerOutput, rounds: dict[_Entry, Round]) -> dict[str, list[RowMask]]:
         masks = {}
-        errors = {}
-        for name in schedule.num_scheduled_tokens:
-            entry = active[name]
-            if entry.has_masks and not entry.request.is_prefill_chunk:
-                item = rounds[entry.round_index]
+        for entry, item in rounds.items():
+            name = entry.request.request_id
+            if entry.has_masks and name in schedule.num_scheduled_tokens and not entry.request.is_prefill_chunk:
                 assert item.logits_processor is not None
+                width = len(schedule.scheduled_spec_decode_tokens.get(name, ()))
                 try:
                     with panics_as_errors():
-                        masks[name] = make_masks(item.logits_processor, item.drafts[: _num_verified(schedule, entry)])
+                        masks[name] = make_masks(item.logits_processor, item.drafts[:width])
                 except Exception as error:  # noqa: BLE001  # a grammar error fails only this request
-                    errors[name] = error
-        return masks, errors
+                    entry.error = error
+        return masks
 
-    def _collect(
-        self,
-        schedule: SchedulerOutput,
-        output: ModelRunnerOutput,
-        active: dict[str, _Entry],
-        masks: dict[str, list[RowMask]],
-        errors: dict[str, Exception],
-    ) -> list[RoundResult]:
-        """Read each request's tokens, before the scheduler trims them, and hold the requests that have any."""
+    def _on_preempted(self, entry: _Entry, rounds: dict[_Entry, Round]) -> None:
+        self._num_preemptions += 1
+        entry.num_preempted_tokens = max(entry.num_preempted_tokens, entry.request.num_tokens - 1)
+        if entry not in rounds:
+            self._abort(entry.request_id)
+
+    def _collect(self, launch: _Launch) -> None:
+        """Wait for a step, and append each request's part to its outputs."""
+        schedule, output = launch.schedule, launch.output.result()
+        if output is None:
+            launch.forward.result()  # raises the cause
         admitted = {data.req_id: data.num_computed_tokens for data in schedule.scheduled_new_reqs}
-        for name, num_cached in admitted.items():
-            self._num_recomputed_tokens += max(0, active[name].num_preempted_tokens - num_cached)
-            active[name].num_preempted_tokens = 0
-        scheduled_drafts = schedule.scheduled_spec_decode_tokens
+        misordered = self._misordered(launch)
+        end_row = 0
+        for batch_index, name in enumerate(output.req_ids):
+            num_rows, entry = schedule.num_scheduled_tokens[name], self._by_name.get(name)
+            first_row, end_row = end_row, end_row + num_rows
+            if entry is None or _drops_output(entry.request):
+                continue
+            part = self._read_output(launch, output, batch_index, entry)
+            if name in admitted:
+                part.num_cached_tokens = admitted[name]
+                self._num_recomputed_tokens += max(0, entry.num_preempted_tokens - admitted[name])
+                entry.num_preempted_tokens = 0
+            if self.info.features:
+                rows = {key: data[first_row:end_row].data.cast("B") for key, data in output.features.items()}
+                part.features = StepFeatures(launch.prefill_starts.get(name, entry.request.num_tokens - 1), rows)
+            if name in misordered:
+                part = RequestOutput((), 1, 0)  # as if its prefill continued
+            if len(part.tokens) < len(output.sampled_token_ids[batch_index]):
+                self.core.abort_requests([name])  # before its pages can enter the prefix cache
+            entry.outputs.append(part)
+        self._scheduler.update_from_output(schedule, output)
+
+    def _read_output(self, launch: _Launch, output: ModelRunnerOutput, index: int, entry: _Entry) -> RequestOutput:
+        name, request, drafts = output.req_ids[index], entry.request, launch.schedule.scheduled_spec_decode_tokens
+        width = len(drafts.get(name, ()))
+        tokens = tuple(output.sampled_token_ids[index])  # the scheduler trims its list
+        if name in launch.masks:
+            tokens = _masked_tokens(tokens, launch.masks[name])
+        part = RequestOutput(tokens, launch.schedule.num_scheduled_tokens[name] - width, width)
+        if tokens and entry.has_logprobs:
+            part.scores = read_scores(output, index, request, len(tokens))
+        draft = drafts.placed.get(name)
+        if draft is not None and not draft.fits(request.num_tokens, request.all_token_ids[-1]):
+            part.num_head_drafts = min(width, draft.num_head_drafts)
+        return part
+
+    def _misordered(self, launch: _Launch) -> set[str]:
+        """Return the decodes that ran behind a prefill after losing their filler; see ``loading._min_width``."""
+        if not self.widths.min_width:
+            return set()
+        scheduled = launch.schedule.num_scheduled_tokens
+        without_drafts: set[str] = scheduled.keys() - launch.schedule.scheduled_spec_decode_tokens.keys()
+        if all(scheduled[name] != self.max_draft_tokens + 1 for name in without_drafts):
+            return set()
+        return without_drafts - launch.prefill_starts.keys()
+
+    def _take_outputs(self, items: Sequence[Round]) -> list[RoundResult]:
         results = []
-        for batch_index, (name, sampled) in enumerate(zip(output.req_ids, output.sampled_token_ids, strict=True)):
-            entry = active[name]
-            num_extra_rows = len(scheduled_drafts.get(name, ()))
-            num_drafts = min(entry.num_drafts, num_extra_rows)
-            num_rows = schedule.num_scheduled_tokens[name] - num_extra_rows + num_drafts
-            # An accepted filler is the target's own sample. Whatever follows it is dropped.
-            tokens = sampled[: num_drafts + 1]
-            scores = NO_SCORES
-            if tokens:
-                entry.request.next_decode_eligible_step = HELD
-                if name in masks:
-                    tokens = _cut_at_dead_end(tokens, masks[name])
-                if entry.has_logprobs:
-                    scores = _scores(output, batch_index, entry.request, len(tokens))
-            results.append(
-                RoundResult(
-                    entry.round_index, num_rows, num_drafts, tokens, admitted.get(name), scores, errors.get(name)
-                )
-            )
+        for index, item in enumerate(items):
+            entry = self._entries.get(item.request_id)
+            if entry is not None and entry.error is not None:
+                results.append(RoundResult(index, error=entry.error))
+                self._abort(item.request_id)
+            elif entry is not None and entry.outputs:
+                results.append(entry.outputs[0].take(index, item, self.info.features))
+                entry.num_taken += len(results[-1].tokens)
+                if not entry.outputs[0].tokens:
+                    entry.outputs.popleft()
+                if not entry.outputs and entry.request.is_finished():  # a further round adds it again
+                    self._abort(item.request_id)
         return results
 
-    def _misordered(self, schedule: SchedulerOutput, active: dict[str, _Entry]) -> set[int]:
-        """Return the rounds that ran behind a prefill after losing their filler; see ``_min_drafts``."""
-        without_drafts = schedule.num_scheduled_tokens.keys() - schedule.scheduled_spec_decode_tokens.keys()
-        if all(schedule.num_scheduled_tokens[name] != self.max_draft_tokens + 1 for name in without_drafts):
-            return set()
-        return {active[name].round_index for name in without_drafts if active[name].is_decode}
 
-    def _add_features(
-        self,
-        results: list[RoundResult],
-        schedule: SchedulerOutput,
-        output: ModelRunnerOutput,
-        active: dict[str, _Entry],
-    ) -> list[RoundResult]:
-        """Split the step's context features by request. ``results`` are in the order of the step's rows."""
-        features: dict[str, bytes] = self.core.model_executor.collective_rpc("read_features")[0]
-        first_row = 0
-        with_features = []
-        for name, result in zip(output.req_ids, results, strict=True):
-            num_rows = schedule.num_scheduled_tokens[name]
-            rows = {
-                projector: memoryview(features[projector])[first_row * size : (first_row + num_rows) * size]
-                for projector, size in self.info.features.items()
-            }
-            start = active[name].request.num_computed_tokens - num_rows
-            with_features.append(result._replace(features=StepFeatures(start, rows)))
-            first_row += num_rows
-        return with_features
-
-    def _on_preempted(self, names: set[str], active: dict[str, _Entry]) -> None:
-        self._num_preemptions += len(names)
-        for request_id, entry in list(self._entries.items()):
-            request = entry.request
-            if request.request_id not in names:
-                continue
-            if request.request_id in active:
-                entry.num_preempted_tokens = max(entry.num_preempted_tokens, request.num_tokens - 1)
-            else:  # the hold applies only to running requests
-                self._abort(request_id)
+def _drops_output(request: Request) -> bool:
+    return bool(request.is_finished() or (request.num_stale_output_tokens and request.drop_stale_output))
 
 
-def _num_verified(schedule: SchedulerOutput, entry: _Entry) -> int:
-    return min(entry.num_drafts, len(schedule.scheduled_spec_decode_tokens.get(entry.request.request_id, ())))
-
-
-def _cut_at_dead_end(tokens: list[int], masks: Sequence[RowMask]) -> list[int]:
-    """A row samples a masked token only if all of its tokens are masked."""
+def _masked_tokens(tokens: tuple[int, ...], masks: Sequence[RowMask]) -> tuple[int, ...]:
+    """Drop what follows an accepted filler, which had no mask. A row samples a masked token only if all are masked."""
     for index, (token, mask) in enumerate(zip(tokens, masks, strict=False)):
         if not mask.allows(token):
-            return [*tokens[:index], NO_TOKEN]
-    return tokens
-
-
-def _scores(output: ModelRunnerOutput, batch_index: int, request: Request, num_tokens: int) -> Scores:
-    params = request.sampling_params
-    prompt = output.prompt_logprobs_dict.get(request.request_id)
-    samples = None if params.logprobs is None else output.logprobs.slice_request(batch_index, num_tokens)
-    return Scores(
-        () if prompt is None else convert_logprobs(prompt.tolists(), params.prompt_logprobs),
-        () if samples is None else convert_logprobs(samples, params.logprobs),
-    )
+            return *tokens[:index], NO_TOKEN
+    return tokens[: len(masks)]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
 from vllm import envs
-from vllm.config import CUDAGraphMode, VllmConfig
+from vllm.config import VllmConfig
 from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.v1.engine.core import EngineCore
@@ -29,8 +30,8 @@ from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 from paceline.vllm_adapter.resources import vllm_resources
+from paceline.vllm_adapter.widths import Widths
 
-DEFAULT_MAX_PADDED_ROWS = 128  # roughly where a GPU's step stops being bound by reading the weights
 CAPABILITIES = Capabilities(
     VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False, drafts_in_prefill=False
 )
@@ -43,7 +44,7 @@ def load(
     engine = start(config, model, projectors)
     try:
         progress("probing vLLM with known drafts")
-        batch_invariant = round_probe.probe(engine)
+        batch_invariant = _probe_every_shape(engine)
         engine.measured_costs = round_probe.measure_costs(engine)
     except BaseException:
         engine.close()
@@ -62,25 +63,46 @@ def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projec
     register()
     args = arguments.build(config, model.folder, projectors)
     weights = fingerprint(model.folder)
+    rank_died = threading.Event()
     try:
         vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
         model_config = vllm_config.model_config
         for projector in projectors:
             _require_fits(projector, model_config.get_total_num_hidden_layers(), model_config.get_hidden_size())
-        core = EngineCore(vllm_config, Executor.get_class(vllm_config), collect_stats=False)
+        if current_platform.is_cpu():  # which turns it off as unnecessary; tests must run what a GPU does
+            vllm_config.scheduler_config.async_scheduling = args.async_scheduling is not False
+        executor = Executor.get_class(vllm_config)
+        core = EngineCore(vllm_config, executor, collect_stats=False, executor_fail_callback=rank_died.set)
     except (ValueError, NotImplementedError) as error:
         expected = "a model and arguments that vLLM accepts"
         raise InvalidRequest("engine", expected=expected, got=model.model_id, hint=str(error)) from error
+    captured = core.model_executor.collective_rpc("graph_widths")[0]
     max_padded_rows = config.engine.vllm.max_padded_rows
-    if max_padded_rows is None:
-        graph_mode = vllm_config.compilation_config.cudagraph_mode
-        max_padded_rows = DEFAULT_MAX_PADDED_ROWS if graph_mode.decode_mode() == CUDAGraphMode.FULL else 0
+    widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
     info = _describe(vllm_config, model, config.engine.model_id or model.model_id, weights)
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
-    engine = VllmEngine(core, replace(info, features=features), max_padded_rows=max_padded_rows)
+    engine = VllmEngine(core, replace(info, features=features), widths, rank_died)
     if vllm_config.kv_transfer_config is not None:
         engine.block_cache = VllmBlockCache(core)
     return engine
+
+
+def _min_width(vllm_config: VllmConfig) -> int:
+    """vLLM orders a decode without drafts after a prefill of K + 1 tokens. One filler keeps it in front.
+
+    Mamba2 layers would otherwise treat it as a prefill, which ignores how many drafts the previous round accepted.
+    """
+    return int(vllm_config.model_config.is_hybrid or vllm_config.model_config.is_attention_free)
+
+
+def _probe_every_shape(engine: VllmEngine) -> bool:
+    """A padded plain step has the shape of a verification, so that probe alone would compare a graph with itself."""
+    widths, batch_invariant = engine.widths, round_probe.probe(engine)
+    if min(widths.of_batch(1), default=0) > widths.min_width:
+        engine.widths = replace(widths, max_padded_rows=0)
+        batch_invariant &= round_probe.probe(engine)
+        engine.widths = widths
+    return batch_invariant
 
 
 def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> None:

@@ -1,20 +1,27 @@
-"""Translates a round into vLLM's request, and vLLM's logprobs into Paceline's."""
+"""Translates a round into vLLM's request, and vLLM's outputs into Paceline's."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from vllm.sampling_params import SamplingParams
-from vllm.v1.outputs import LogprobsLists
+from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 from vllm.v1.request import Request
 
-from paceline.engine.interface import EngineInfo
+from paceline.engine.interface import EngineInfo, Scores
 from paceline.engine.round_engine import Round
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.types.messages import TokenLogprobs
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
+
+
+@dataclass(slots=True, kw_only=True)
+class OutputWithFeatures(ModelRunnerOutput):
+    features: dict[str, NDArray[np.uint8]]  # [rows, bytes], by projector fingerprint
 
 
 def cache_salt(tenant: str) -> str:
@@ -78,4 +85,14 @@ def convert_logprobs(rows: LogprobsLists, num_top: int) -> tuple[TokenLogprobs, 
     return tuple(
         TokenLogprobs(values[0], rank, tuple(ids[1 : num_top + 1]), tuple(values[1 : num_top + 1]))
         for ids, values, rank in columns
+    )
+
+
+def read_scores(output: ModelRunnerOutput, batch_index: int, request: Request, num_tokens: int) -> Scores:
+    params = request.sampling_params
+    prompt = output.prompt_logprobs_dict.get(request.request_id)
+    samples = None if params.logprobs is None else output.logprobs.slice_request(batch_index, num_tokens)
+    return Scores(
+        () if prompt is None else convert_logprobs(prompt.tolists(), params.prompt_logprobs),
+        () if samples is None else convert_logprobs(samples, params.logprobs),
     )

@@ -22,6 +22,27 @@ class SamplerOptions(NamedTuple):
     choice: int
 
 
+class PlacedDraft(NamedTuple):
+    """Drafts that follow a text of ``position`` tokens. By the time their step runs, the text may have grown."""
+
+    position: int
+    tokens: tuple[int, ...]
+    num_head_drafts: int = 0  # of vLLM's own speculator, which are verified if these do not fit
+
+    def fits(self, text_len: int, last_token: int) -> bool:
+        """The workers make the same decision on the device."""
+        offset = text_len - self.position
+        return offset < len(self.tokens) and (not offset or self.tokens[offset - 1] == last_token)
+
+
+class StepDrafts(dict[str, list[int]]):
+    """Takes the place of vLLM's scheduled draft tokens, of which its workers read only the number."""
+
+    def __init__(self, fillers: dict[str, list[int]], placed: dict[str, PlacedDraft]) -> None:
+        super().__init__(fillers)
+        self.placed = placed
+
+
 class RowMask(NamedTuple):
     """The tokens that one row of logits may not sample."""
 

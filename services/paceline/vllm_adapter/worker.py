@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from functools import cache, cached_property
-from struct import Struct
+from dataclasses import fields
+from functools import cached_property
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from vllm.platforms import current_platform
@@ -16,18 +17,24 @@ if current_platform.is_cpu():
 else:
     from vllm.v1.worker.gpu_worker import Worker as PlatformWorker
 
-from vllm.utils.torch_utils import PIN_MEMORY
+from vllm.utils.torch_utils import async_tensor_h2d
+from vllm.v1.outputs import AsyncModelRunnerOutput
 
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.registration import register
-from paceline.vllm_adapter.step_inputs import StepMasks
+from paceline.vllm_adapter.requests import OutputWithFeatures
+from paceline.vllm_adapter.speculator import VerifierSpeculator
+from paceline.vllm_adapter.step_inputs import StepDrafts, StepMasks
+from paceline.vllm_adapter.widths import captured_widths
 
 register()  # VLLM_PLUGINS may have excluded the entry point
 
 
 class VerifierWorker(PlatformWorker):
     def execute_model(self, scheduler_output: SchedulerOutput) -> Any:
-        self.inject_drafts(scheduler_output.scheduled_spec_decode_tokens)
+        drafts = scheduler_output.scheduled_spec_decode_tokens
+        if drafts and isinstance(drafts, StepDrafts):  # vLLM's warm-up passes its own
+            self.inject_drafts(drafts)
         return super().execute_model(scheduler_output)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
@@ -35,12 +42,15 @@ class VerifierWorker(PlatformWorker):
         ours = isinstance(grammar_output, StepMasks)  # vLLM's warm-up passes its own
         if state is not None:
             self.processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
-        return super().sample_tokens(None if ours else grammar_output)
+        output = super().sample_tokens(None if ours else grammar_output)
+        speculator = self.model_runner.speculator
+        if ours and output is not None and isinstance(speculator, VerifierSpeculator) and speculator.features:
+            return _AsyncOutputWithFeatures(output, speculator.features)
+        return output
 
-    def read_features(self) -> dict[str, bytes]:
-        """Return the context features of all rows of the last step, by projector. Only the first rank has any."""
-        features = self.model_runner.speculator.features.items()
-        return {name: rows.cpu().view(torch.uint8).numpy().tobytes() for name, rows in features}
+    def graph_widths(self) -> dict[int, int]:
+        """Only workers know this: they lower the graph mode if the attention backend does not support it."""
+        return captured_widths(self.model_runner.cudagraph_manager)
 
     @cached_property
     def processor(self) -> AgreementProcessor:
@@ -48,27 +58,43 @@ class VerifierWorker(PlatformWorker):
         return next(processor for processor in processors if isinstance(processor, AgreementProcessor))
 
     @torch.inference_mode()
-    def inject_drafts(self, drafts_by_request: dict[str, list[int]]) -> None:
-        """The model runner reads only the number of drafts from the scheduler, and their values from this buffer."""
-        if not drafts_by_request:
-            return
+    def inject_drafts(self, drafts: StepDrafts) -> None:
+        """Write each request's drafts to the model runner's buffer, aligned with the text that only the device knows.
+
+        The table is uploaded from a new buffer, because the previous step's copy may still be pending.
+        """
         states = self.model_runner.req_states
-        staging, staging_bytes = self._staging
-        row_bytes = staging.shape[1] * staging.element_size()
-        for request_id, drafts in drafts_by_request.items():
-            slot = states.req_id_to_index.get(request_id)
-            if slot is not None:  # vLLM may pad a new request's first step with placeholders, which it rejects itself
-                _int64s(len(drafts)).pack_into(staging_bytes, slot * row_bytes, *drafts)
-        states.draft_tokens.copy_(staging, non_blocking=True)
+        width, filler = states.draft_tokens.shape[1], states.vocab_size - 1
+        max_tokens = 2 * width + 1  # the step in flight adds at most ``width`` + 1
+        rows = []
+        for name in drafts:
+            position, tokens, num_head = drafts.placed.get(name) or (0, (), 0)
+            padded = (*tokens[:max_tokens], *(filler,) * (max_tokens - len(tokens)))
+            rows.append((states.req_id_to_index[name], position, len(tokens), num_head, *padded))
+        table = async_tensor_h2d(np.array(rows, np.int64), device=states.device)
+        slots, (positions, lengths, num_heads), remote = table[:, 0], table[:, 1:4, None].unbind(1), table[:, 4:]
+        offsets = (states.total_len.gpu[slots, None] - positions).clamp_(0, width + 1)
+        follows = remote.gather(1, (offsets - 1).clamp_(min=0)) == states.last_sampled_tokens[slots]
+        fits = (offsets < lengths) & ((offsets == 0) | follows)
+        columns, head = torch.arange(width, device=table.device), states.draft_tokens[slots]
+        own = torch.where((columns < num_heads) & (head >= 0), head, filler)
+        states.draft_tokens[slots] = torch.where(fits, remote.gather(1, offsets + columns), own)
 
-    @cached_property
-    def _staging(self) -> tuple[Tensor, memoryview]:
-        """A host copy of the drafts, and its bytes. It can be reused because steps do not overlap."""
-        drafts = self.model_runner.req_states.draft_tokens
-        staging = torch.zeros(drafts.shape, dtype=torch.int64, device="cpu", pin_memory=PIN_MEMORY)
-        return staging, staging.numpy().data.cast("B")
 
+class _AsyncOutputWithFeatures(AsyncModelRunnerOutput):
+    """Copies a step's context features to pinned memory without blocking, and returns them with its tokens."""
 
-@cache
-def _int64s(count: int) -> Struct:
-    return Struct(f"{count}q")
+    def __init__(self, output: AsyncModelRunnerOutput, features: dict[str, Tensor]) -> None:
+        self._output = output
+        self._features = {name: rows.view(torch.uint8).to("cpu", non_blocking=True) for name, rows in features.items()}
+        self._copied = torch.Event()
+        self._copied.record()
+
+    def get_output(self) -> OutputWithFeatures:
+        output = self._output.get_output()
+        self._copied.synchronize()
+        values = {field.name: getattr(output, field.name) for field in fields(output)}
+        return OutputWithFeatures(**values, features={name: rows.numpy() for name, rows in self._features.items()})
+
+    def get_kv_connector_output(self) -> Any:
+        return self._output.get_kv_connector_output()

@@ -7,6 +7,7 @@ import pytest
 from paceline.engine import round_probe
 from paceline.engine.interface import Scores
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult, StepFeatures
+from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.types.features import FeatureWant, Feed
 from paceline.types.messages import ResyncReason, TokenLogprobs
 from paceline.v1 import verifier_pb2 as pb
@@ -34,17 +35,22 @@ class ScriptedRoundEngine:
     computed: dict = field(default_factory=dict)
     info = ScriptedEngine(features={"projector": 1}).info
 
-    def step(self, batch):
+    def check(self):
         if self.broken:
             raise EngineFailed("a worker died")
+
+    def step(self, batch):
+        self.check()
+        counts = batch.select([DraftOffer(len(item.drafts), item.confidence) for item in batch.rounds], ())
         for request_id in batch.closed:
             self.computed.pop(request_id, None)
         results = [
-            self._verify(index, item)
+            self._verify(index, item._replace(drafts=item.drafts[: counts[index]]))
             for index, item in enumerate(batch.rounds)
             if item.request_id in self.computed or len(self.computed) < self.slots
         ]
-        return BatchResult(results, 0.01, len(batch.rounds) - len(results), sum(self.computed.values()))
+        num_blocked, num_rows = len(batch.rounds) - len(results), sum(result.num_rows for result in results)
+        return BatchResult(results, 0.01, num_blocked, sum(self.computed.values()), num_decode_rows=num_rows)
 
     def _verify(self, index, item):
         session = item.opening

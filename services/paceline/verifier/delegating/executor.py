@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from paceline.engine.round_engine import BatchResult, RoundBatch, RoundEngine
 from paceline.runtime.trust import Connect
+from paceline.runtime.worker import Runner
 from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.verifier import RoundOutput
+
+CHECK_INTERVAL_S = 1.0
+
+
+class _EngineWatch:
+    """Ends an idle verifier whose engine has died, which would otherwise look healthy."""
+
+    def __init__(self, engine: RoundEngine) -> None:
+        self._engine = engine
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            self._engine.check()
+
+    def close(self) -> None:
+        pass
 
 
 class DelegatingExecutor(Executor[RoundBatch, BatchResult]):
@@ -28,6 +47,10 @@ class DelegatingExecutor(Executor[RoundBatch, BatchResult]):
         super().__init__(verifier.feeds, kv_connector, connect)
         self._verifier = verifier
         self._engine = engine
+
+    @property
+    def runners(self) -> Sequence[Runner]:
+        return [*super().runners, _EngineWatch(self._engine)]
 
     def prepare(self, plan: RoundBatch) -> Callable[[], BatchResult]:
         return partial(self._execute, plan)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.speculation.padding import best_width
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
@@ -79,17 +82,14 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         if not self._closed and (stalled or not self._pending):
             return None
         self._batch = {session: session.round for session in self._pending if session.round is not None}
-        num_drafts = self._select_drafts(now)
         rounds = []
         for session, pending in self._batch.items():
             request_id = self._request_ids.get(session)
             if request_id is None:
                 request_id = self._request_ids[session] = next(self._next_request_id)
-            ledger = session.ledger
-            drafts = pending.drafts[: num_drafts.get(session)]
-            rounds.append(Round(request_id, ledger.opening, ledger.tokens, drafts, session.logits_processor))
+            rounds.append(self._make_engine_round(request_id, session, pending))
         self._num_steps += 1
-        self._plan = RoundBatch(self._num_steps, rounds, self._closed)
+        self._plan = RoundBatch(self._num_steps, rounds, self._closed, partial(self._select_drafts, now))
         self._closed = []
         return self._plan
 
@@ -130,7 +130,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         return StepReport(
             step_id=plan.step_id,
             sessions=len(result.results),
-            tokens=sum(item.num_rows for item in result.results),
+            tokens=result.num_decode_rows or sum(item.num_rows for item in result.results),
             duration_us=to_us(duration_s),
             waiting=result.num_blocked,
             preemptions=result.num_preemptions + self._num_idle_preemptions,
@@ -150,23 +150,29 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         assert self._pending.keys() == {session for session in ready if session.round is not None}, state
         assert all(map(self._is_open, (*self._request_ids, *self._features))), state
 
-    def _select_drafts(self, now: float) -> dict[VerifierSession, int]:
-        """Return how many draft tokens each decode round verifies. The engine enforces its own token budget."""
-        offers = {
-            session: session.draft_offer(pending)
-            for session, pending in self._batch.items()
-            if session.num_uncomputed_tokens == 1
-        }
-        if not any(offer.confidence for offer in offers.values()):
-            return {}
-        max_tokens = len(offers) * self.limits.max_draft_tokens
-        return dict(zip(offers, self._draft_scheduler.select(list(offers.values()), max_tokens, now), strict=True))
+    def _make_engine_round(self, request_id: int, session: VerifierSession, pending: PendingRound) -> Round:
+        ledger, drafts = session.ledger, pending.drafts
+        continues = not pending.is_last_on_credit and session.output.remaining > 1
+        confidence = session.draft_offer(pending).confidence if drafts else ()
+        late = pending.credit.drafts_after(ledger.tokens)
+        later_drafts = late.tokens[len(drafts) :] if late.tokens[: len(drafts)] == drafts and continues else ()
+        if later_drafts:
+            confidence = late.confidence
+        processor = session.logits_processor
+        return Round(request_id, ledger.opening, ledger.tokens, drafts, processor, confidence, continues, later_drafts)
+
+    def _select_drafts(self, now: float, offers: Sequence[DraftOffer], widths: Sequence[int]) -> Sequence[int]:
+        """Runs in the engine's thread, while nothing else changes the scheduler. The engine has the token budget."""
+        if widths:
+            return [best_width(offers, widths, self._curve)] * len(offers)
+        if not any(offer.confidence for offer in offers):
+            return [offer.num_tokens for offer in offers]
+        return self._draft_scheduler.select(offers, len(offers) * self.limits.max_draft_tokens, now)
 
     def _observe_step(self, result: BatchResult, now: float) -> None:
         self._draft_scheduler.step_ended(now)
-        num_rows = sum(item.num_rows for item in result.results)
-        if num_rows == sum(1 + item.num_drafts for item in result.results):  # no prefill
-            self._curve.observe(num_rows, result.duration_s)
+        if result.results:
+            self._curve.observe(result.num_decode_rows, result.duration_s)
 
     def _on_round(self, session: VerifierSession) -> None:
         if session.session_id not in self._loading_kv:

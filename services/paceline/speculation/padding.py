@@ -1,0 +1,27 @@
+"""Draft lengths for an engine that pads every request of a step to the same number of rows, as CUDA graphs need."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import accumulate
+from operator import mul
+
+from paceline.speculation.cost import CostCurve
+from paceline.speculation.draft_scheduler import DraftOffer
+
+
+def best_width(offers: Sequence[DraftOffer], widths: Sequence[int], curve: CostCurve) -> int:
+    """Return the draft tokens per request, among ascending ``widths``, that commit the most tokens per second.
+
+    Trimming one request saves nothing here. Drafts without confidences are cut only if no width holds them.
+    """
+    required = max(offer.num_tokens * (not offer.confidence) for offer in offers)
+    accepted = [0.0] * widths[-1]  # by position
+    for offer in offers:
+        for position, survival in enumerate(accumulate(offer.confidence[: min(offer.num_tokens, widths[-1])], mul)):
+            accepted[position] += survival
+
+    def tokens_per_s(width: int) -> float:
+        return (len(offers) + sum(accepted[:width])) / (curve.seconds(len(offers) * (width + 1)) or 1.0)
+
+    return max((width for width in widths if width >= required), key=tokens_per_s, default=widths[-1])

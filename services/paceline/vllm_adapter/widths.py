@@ -1,0 +1,48 @@
+"""The batch shapes for which vLLM captures full CUDA graphs. A *width* is the number of drafts of every request."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+MAX_GRAPH_ROWS = 512  # vLLM's default limit on an H100
+NARROW_WIDTHS = (3, 1)
+
+
+def width_schedule(max_width: int, max_requests: int) -> list[tuple[int, int, int]]:
+    """Return vLLM's ``num_speculative_tokens_per_batch_size``. It captures each width for smaller batches too.
+
+    Width 0 needs a batch size of its own, so the schedule ends at one request more than will ever run.
+    """
+    tiers, first = [], 1
+    for width in (max_width, *(width for width in NARROW_WIDTHS if width < max_width)):
+        last = min(max_requests, MAX_GRAPH_ROWS // (width + 1))
+        if first <= last:
+            tiers.append((first, last, width))
+            first = last + 1
+    return [*tiers, (first, max_requests + 1, 0)]
+
+
+def captured_widths(manager: Any) -> dict[int, int]:
+    """Return the largest batch of each width that vLLM's graph manager runs in a full graph."""
+    return {
+        num_rows - 1: graphs[-1].num_reqs
+        for (num_rows, *_), graphs in manager._decode_descs.items()  # noqa: SLF001
+        if graphs[-1].cg_mode.name == "FULL"
+    }
+
+
+@dataclass(slots=True)
+class Widths:
+    max_width: int
+    min_width: int = 0
+    captured: Mapping[int, int] = field(default_factory=dict)
+    max_padded_rows: int | None = None  # if set, batches are padded exactly while the widest would have no more rows
+
+    def of_batch(self, num_requests: int) -> list[int]:
+        """Return the widths that a batch of decodes may be padded to, ascending. If there is none, it stays ragged."""
+        widths = sorted(w for w, largest in self.captured.items() if w >= self.min_width and num_requests <= largest)
+        if self.max_padded_rows is None:
+            return widths
+        return widths or [self.max_width] if num_requests * (self.max_width + 1) <= self.max_padded_rows else []

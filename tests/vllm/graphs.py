@@ -1,0 +1,30 @@
+"""vLLM's own CUDA graph dispatcher, with the default sizes of an H100 and nothing captured."""
+
+import copy
+
+import torch
+from vllm.config import CompilationConfig, CUDAGraphMode
+from vllm.v1.worker.gpu.cudagraph_utils import CudaGraphManager
+
+MODE = CUDAGraphMode.FULL_AND_PIECEWISE
+
+
+def h100_dispatcher(vllm_config):
+    """Call it while an engine with this configuration runs in this process. Only Blackwell has other defaults."""
+    config = copy.copy(vllm_config)
+    config.model_config = copy.copy(config.model_config)
+    config.model_config.enforce_eager = False
+    config.compilation_config = CompilationConfig(cudagraph_mode=MODE)
+    config._set_cudagraph_sizes()
+    lengths = config.get_decode_cudagraph_query_lens(config.uniform_decode_query_len)
+    manager = CudaGraphManager(config, torch.device("cpu"), CUDAGraphMode.NONE, lengths)  # which needs no memory pool
+    manager.cudagraph_mode = MODE
+    manager._init_candidates()
+    manager._graphs_captured = True
+    return manager
+
+
+def gets_full_graph(dispatcher, rows):
+    """``rows`` are those of each request in a step without prefills."""
+    uniform = rows[0] if len(set(rows)) == 1 else None
+    return dispatcher.dispatch(len(rows), sum(rows), uniform, 0, max(rows)).cg_mode == CUDAGraphMode.FULL

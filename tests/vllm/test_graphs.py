@@ -1,0 +1,101 @@
+"""The batches that vLLM's scheduler forms for the verifier get full CUDA graphs, at any number of requests."""
+
+import random
+from concurrent.futures import Future
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.engine.loader.resolver import LocalModel
+from paceline.types.messages import Proposal
+from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.vllm_adapter import loading
+from paceline.vllm_adapter.widths import captured_widths
+from vllm.v1.outputs import ModelRunnerOutput
+
+from tests.unit.verifier.verifier_kit import Words, opening, task
+from tests.vllm.cpu_settings import CPU_ARGS
+from tests.vllm.graphs import gets_full_graph, h100_dispatcher
+from tests.vllm.kit import save_tiny
+
+pytestmark = pytest.mark.quick
+
+TOKEN = 1
+H100_CURVE = ((1, 0.0065), (64, 0.0105), (320, 0.0135))  # an estimate for an 8B model
+
+
+class RecordingExecutor:
+    """Stands in for a model that always samples TOKEN, which the interpreter would take hours to run."""
+
+    def __init__(self):
+        self.decodes = []
+
+    def execute_model(self, schedule, non_block):
+        rows, drafts = schedule.num_scheduled_tokens, schedule.scheduled_spec_decode_tokens
+        if rows and not schedule.scheduled_new_reqs:
+            self.decodes.append(list(rows.values()))
+        sampled = [[TOKEN] * (count if name in drafts and name in drafts.placed else 1) for name, count in rows.items()]
+        self._output = Future()
+        self._output.set_result(ModelRunnerOutput(req_ids=list(rows), sampled_token_ids=sampled))
+        return self._output
+
+    def sample_tokens(self, masks, non_block):
+        return self._output
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory):
+    save_tiny(folder := tmp_path_factory.mktemp("tiny"))
+    vllm = VllmConfig(args=(*CPU_ARGS, "--max-num-seqs=256", "--block-size=32"))
+    config = VerifierConfig(engine=TargetEngineConfig(name="vllm", model=str(folder), vllm=vllm))
+    with closing(loading.start(config, LocalModel(folder, "tiny"))) as engine:
+        executor = engine.core.model_executor
+        yield engine
+        engine.core.model_executor = executor
+
+
+def record(engine, num_requests, credit, draft_share):
+    rng = random.Random(num_requests)
+    executor = engine.core.model_executor = RecordingExecutor()
+    limits = VerifierLimits(max_draft_tokens=engine.max_draft_tokens)
+    verifier = DelegatingVerifier(
+        engine.info, limits=limits, incarnation="inc-1", detokenizer=Words, cost_curve=H100_CURVE
+    )
+    sources = [opening(str(index), max_tokens=200) for index in range(num_requests)]
+    for round_id in range(1, 9):
+        for source in sources:
+            verifier.open(source, 0)
+            length = rng.randint(1, 16) * (rng.random() < draft_share)
+            proposal = Proposal((TOKEN,) * length, confidence=(rng.random(),) * length)
+            sent = task(source, verifier.tokens(source.session_id)[source.prompt_len :], round_id=round_id)
+            is_update = credit > 1 and round_id > 1
+            verifier.submit(
+                "r1", replace(sent, proposal=proposal, trimmable=True, credit=credit, is_update=is_update), 0
+            )
+        plan = verifier.plan(0)
+        verifier.complete(plan, replace(engine.step(plan), duration_s=0.0), 0)
+    assert verifier.drop_router("r1") == num_requests
+    engine.step(verifier.plan(0))
+    return executor.decodes
+
+
+@pytest.mark.parametrize("credit", [1, 64])
+@pytest.mark.parametrize("draft_share", [0, 0.3, 1])
+def test_every_decode_and_verify_batch_gets_a_full_graph(engine, credit, draft_share):
+    dispatcher = h100_dispatcher(engine.core.vllm_config)
+    engine.widths.captured = captured_widths(dispatcher)
+    assert engine.widths.captured == {0: 257, 1: 256, 3: 128, 7: 64}
+    for num_requests in (1, 2, 16, 17, 64, 65, 128, 129, 256):
+        batches = record(engine, num_requests, credit, draft_share)
+        assert max(map(len, batches)) == num_requests
+        assert all(gets_full_graph(dispatcher, rows) for rows in batches)
+        if draft_share in (0, 1):
+            assert any(rows[0] > 1 for rows in batches) == draft_share
+
+
+def test_ragged_batches_would_not(engine):
+    engine.widths.captured = {}
+    dispatcher = h100_dispatcher(engine.core.vllm_config)
+    assert not any(gets_full_graph(dispatcher, rows) for rows in record(engine, 16, 1, 1))
