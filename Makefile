@@ -101,9 +101,10 @@ e2e: install ## Run the tests that start real processes
 
 tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes control plane, Compose and Buildx into .tools (needs micromamba)
 
-fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes and a changing fleet
+fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes, mixed releases and a changing fleet
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
+	$(BIN)/python -m pytest --fleet tests/compat/test_mixed_fleet.py
 	$(BIN)/python -m bench fleet --check --report
 
 kubernetes: install tools ## Test helm install and upgrade on a real control plane, in a separate network namespace

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from bench.lib.small_cluster import small_cluster
+from tests.compat.releases import unpack_release
 from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e
 
-ROOT = Path(__file__).parents[2]
 SDK_PATHS = ("clients/python/paceline_client", "services/paceline/__init__.py", "services/paceline/v1")
 PROMPT = [1, 2, 3]
 OPTIONS = {"max_tokens": 12, "seed": 7, "ignore_eos": True}
@@ -42,20 +41,11 @@ print(json.dumps(dict(
 """
 
 
-def unpack_sdk(commit: str, folder: Path) -> None:
-    git = ["git", "-C", str(ROOT)]
-    exists = [*git, "cat-file", "-e", f"{commit}^{{commit}}"]
-    if not shutil.which("git") or subprocess.run(exists, check=False, capture_output=True).returncode:
-        pytest.skip(f"release {commit} is not in this checkout's git history; try `git fetch --unshallow`")
-    archive = subprocess.run([*git, "archive", commit, *SDK_PATHS], check=True, capture_output=True).stdout
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive, check=True)
-
-
 @pytest.mark.parametrize(
     ("commit", "verifiers_field"), [("6cae906", "targets"), ("82cfeeb", "verifiers"), ("58cdeba", "verifiers")]
 )
 async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, tmp_path):
-    unpack_sdk(commit, tmp_path)
+    unpack_release(commit, SDK_PATHS, tmp_path)
     async with small_cluster("fake", "fake") as (_, client):
         expected = list((await client.generate(PROMPT, **OPTIONS)).token_ids)
         (address,) = client._config.addresses

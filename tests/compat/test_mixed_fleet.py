@@ -1,0 +1,100 @@
+"""Routers and workers of the last release serve with today's, as real processes, and the text does not change."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+from paceline.local.child import ProcessSpec
+from paceline.local.supervisor import Supervisor
+from paceline_client import AsyncClient, Generation, Speculation
+
+from bench.lib.checkout import checkout_environment
+from bench.lib.machine import ROOT
+from bench.lib.small_cluster import small_cluster
+from tests.compat.releases import unpack_release
+from tests.e2e.hosting import log_tails, logs_on_failure
+from tests.waiting import PATIENCE_S, PATIENT_ROUTER, bounded, until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
+
+RELEASE = "58cdeba"
+TARGET, DRAFT = "fake:step_ms=2", "fake:quality=0.8"
+NUM_REQUESTS = 8
+MAX_TOKENS = 200  # more than one grant of credit
+PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp(RELEASE)
+    unpack_release(RELEASE, ("services", "clients/python"), folder)
+    command = [sys.executable, "-c", "import paceline; print(paceline.__file__)"]
+    assert Path(subprocess.check_output(command, env=checkout_environment(folder), text=True)).is_relative_to(folder)
+    return folder
+
+
+@asynccontextmanager
+async def fleet(folder: Path, *, router: Path, workers: Path) -> AsyncIterator[AsyncClient]:
+    """Start the services from these checkouts. Fails if a worker was lost, since failover hides protocol errors."""
+
+    def process(service: str, checkout: Path, **settings: object) -> ProcessSpec:
+        config = folder / f"{service}.yaml"
+        config.write_text(yaml.safe_dump(settings))
+        arguments = ("-m", f"paceline.{service}", "--config", str(config))
+        return ProcessSpec(service, arguments, environment=checkout_environment(checkout))
+
+    async def has_draft_worker() -> bool:
+        return any(model.drafts for model in await client.models())
+
+    supervisor = Supervisor(folder)
+    try:
+        verifier, draft = await supervisor.start(
+            process("verifier", workers, port=0, engine={"model": TARGET}),
+            process("draft", workers, port=0, engine={"model": DRAFT}, default_drafter="model"),
+        )
+        addresses = {"verifiers": [verifier.address], "drafts": [draft.address], "http_port": 0, "grpc_port": 0}
+        (ready,) = await supervisor.start(process("router", router, **addresses, **PATIENT_ROUTER))
+        async with logs_on_failure(lambda: log_tails(folder)), AsyncClient(ready.address) as client:
+            await until(has_draft_worker, "the draft worker to be up")
+            yield client
+            async with httpx.AsyncClient(base_url=f"http://{ready.http}", timeout=PATIENCE_S) as http:
+                counters = (await http.get("/internal/status")).json()["stats"]["rounds"]
+            assert (counters["verifiers_lost"], counters["drafts_lost"]) == (0, 0)
+    finally:
+        await supervisor.stop()
+
+
+async def generate_all(client: AsyncClient, speculation: Speculation) -> list[Generation]:
+    """Send greedy and sampled requests at once, and stream half of each."""
+
+    async def generate(index: int) -> Generation:
+        prompt = [1, 2, 3 + index]
+        options = {"max_tokens": MAX_TOKENS, "ignore_eos": True, "temperature": index % 2, "seed": index}
+        if index < NUM_REQUESTS // 2:
+            return await client.generate(prompt, speculation=speculation, **options)
+        async with client.stream(prompt, speculation=speculation, **options) as stream:
+            return await stream.result()
+
+    return await bounded(asyncio.gather(*map(generate, range(NUM_REQUESTS))))
+
+
+@pytest.mark.parametrize("released", ["router", "workers"])
+async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Path, tmp_path: Path) -> None:
+    async with small_cluster(TARGET, DRAFT) as (_, client):
+        expected = [(response.text, response.token_ids) for response in await generate_all(client, PLAIN)]
+    assert all(text and len(token_ids) == MAX_TOKENS for text, token_ids in expected)
+    checkouts = {"router": ROOT, "workers": ROOT, released: release}
+    async with fleet(tmp_path, **checkouts) as client:
+        for speculation in (PLAIN, FIXED, AUTO):
+            responses = await generate_all(client, speculation)
+            assert [(response.text, response.token_ids) for response in responses] == expected, speculation
+            if speculation is FIXED:
+                assert all(response.speculation.accepted_tokens for response in responses)
