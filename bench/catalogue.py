@@ -34,7 +34,6 @@ GROUPS: dict[str, dict[str, Run]] = {
     "Serving": {
         "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
-        "rounds": Run("bench.serving.rounds", "Router CPU time per round"),
         "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),

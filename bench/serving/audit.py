@@ -68,9 +68,16 @@ from bench.lib.otlp_collector import ThreadedCollector
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 from bench.lib.resources import total_cpu_s
-from bench.serving import audit_faults, rounds
-from bench.serving.round_loop import RoundLoop
+from bench.serving import audit_faults
+from bench.serving.round_loop import DRAFT_TOKENS, RoundLoop
 
+FAKE_PAIR_OPTIONS = (
+    "--model=fake:step_ms=1,eos=0",
+    "--draft-model=fake:quality=0.8,eos=0",
+    f"--set={LONG_DRAFT_DEADLINE}",
+    "--set=router.telemetry.metrics=false",
+)
+FAKE_PAIR_TOKENS_PER_ROUND = 1.2
 MIN_LOG_RATE_RATIO = 2
 MAX_LOOKUP_RATIO = 2
 MAX_CPU_RATIO = 1.03
@@ -115,10 +122,22 @@ def sample_round() -> tuple[RoundFact, Committed]:
     return facts[-1], replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
 
 
+async def router_cpu_s_per_round(cluster: RunningCluster, num_sessions: int, num_rounds: int) -> float:
+    router = cluster.router_replica()
+    max_tokens = int(FAKE_PAIR_TOKENS_PER_ROUND * num_rounds / num_sessions)
+    speculation = Speculation(mode="fixed", max_draft_tokens=DRAFT_TOKENS)
+    async with AsyncClient(cluster.addresses["grpc"]) as client:
+        generate = partial(client.generate, max_tokens=max_tokens, speculation=speculation)
+        before_s = sum(router.cpu_times()[:2])
+        responses = await asyncio.gather(*(generate(f"{index} ") for index in range(num_sessions)))
+        cpu_s = sum(router.cpu_times()[:2]) - before_s
+    return float(cpu_s) / sum(response.speculation.rounds for response in responses)
+
+
 async def router_rounds_per_s(num_rounds: int) -> float:
     """Return the rounds per CPU second of a router that does not stream, which bounds the rate that it can reach."""
-    with paceline_up(ROOT, rounds.UP_OPTIONS) as cluster:
-        _warm_up, *round_s = [await rounds.router_cpu_s_per_round(cluster, 64, num_rounds) for _ in range(4)]
+    with paceline_up(ROOT, FAKE_PAIR_OPTIONS) as cluster:
+        _warm_up, *round_s = [await router_cpu_s_per_round(cluster, 64, num_rounds) for _ in range(4)]
     return 1 / statistics.median(round_s)
 
 

@@ -1,23 +1,20 @@
 """The parts of the serving benchmarks that depend on the source layout or decide a bar."""
 
 import argparse
-import json
-import subprocess
-import sys
 
 import pytest
 
-from bench.lib.checkout import add_against_option, checkout_environment
+from bench.lib.checkout import add_against_option
 from bench.lib.machine import ROOT
 from bench.serving.fairness import StatsByTenant, TenantStats, fair_shares
+from bench.serving.round_loop import RoundLoop
 
 
-def test_rounds_parts_runs_against_this_checkout():
-    """It imports Paceline dynamically, so no static check notices a rename."""
-    command = [sys.executable, "-P", str(ROOT / "bench/serving/rounds_parts.py")]
-    parts_s = json.loads(subprocess.check_output(command, env=checkout_environment(ROOT)))
-    assert set(parts_s) == {"controller", "protobuf"}
-    assert all(part_s > 0 for part_s in parts_s.values())
+def test_the_round_loop_produces_rounds_with_accepted_drafts():
+    facts = []
+    RoundLoop(4, observers=(facts.append,)).run(4)
+    assert len(facts) >= 16
+    assert facts[-1].committed.verdict.accepted == 2
 
 
 def test_against_refuses_a_folder_that_is_not_a_checkout(tmp_path, capsys):
