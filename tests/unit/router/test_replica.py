@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from pathlib import Path
 
 import grpc
@@ -174,12 +175,16 @@ def test_a_reserved_port_can_be_shared_but_not_reserved_again() -> None:
 
 
 def test_a_reservation_takes_no_connections() -> None:
-    reservation = Reservation("grpc_port", "127.0.0.1", 0)
-    with shared_socket("127.0.0.1", reservation.port) as listener:
-        listener.listen()
-        for _ in range(32):
-            socket.create_connection(("127.0.0.1", reservation.port), timeout=PATIENCE_S).close()
-    reservation.close()
+    with closing(Reservation("grpc_port", "127.0.0.1", 0)) as reservation:
+        address = ("127.0.0.1", reservation.port)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address, timeout=PATIENCE_S).close()
+        with shared_socket(*address) as listener:
+            listener.listen()
+            listener.settimeout(PATIENCE_S)
+            for _ in range(32):
+                with socket.create_connection(address, timeout=PATIENCE_S) as client, listener.accept()[0] as accepted:
+                    assert accepted.getpeername() == client.getsockname()
 
 
 def test_a_foreign_address_cannot_be_reserved() -> None:
