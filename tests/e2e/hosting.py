@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
-from paceline.local.child import Restart
+from paceline.local.child import ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from tests.e2e.programs import paceline
@@ -70,8 +70,14 @@ class HostedCluster:
         await self._run(self.cluster.kill(name))
 
     async def until_ready(self, name: str) -> None:
-        """Wait for a killed worker to restart. Raises Unavailable."""
-        await self._run(self.cluster.until_ready(name, PATIENCE_S))
+        """Wait for a killed worker to restart."""
+
+        def is_ready() -> bool:
+            state = self.cluster.processes[name].state
+            assert state not in {ChildState.FAILED, ChildState.STOPPED}, f"{name}: {state.value}\n{self.log_tails()}"
+            return state is ChildState.READY
+
+        await until(is_ready, f"{name} to be ready", self.log_tails)
 
     async def drain(self, name: str) -> None:
         """Run `paceline drain` on a worker, and return when it is safe to stop."""

@@ -145,18 +145,6 @@ class Child:
         while self.state is ChildState.READY and self._process is process:
             await self._wait_for_change()
 
-    async def until(self, state: ChildState, timeout_s: float) -> None:
-        """Wait for a state. Raises Unavailable at the timeout, or as soon as the state becomes unreachable."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self.state is not state and self.state not in {ChildState.FAILED, ChildState.STOPPED}:
-                    await self._wait_for_change()
-        if self.state is not state:
-            raise Unavailable(
-                f"{self.spec.name}: expected state {state.value} within {timeout_s:g} s, got {self.state.value}; "
-                f"see {self.log}"
-            )
-
     async def stop(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after ``grace_s``. The child's descendants are killed too."""
         if self._watcher is not None:

@@ -194,10 +194,6 @@ class LocalWorkers:
             raise NotFound(f"process {name}: expected one of {', '.join(self._supervisor.children)}")
         await self._supervisor.children[name].kill(signum)
 
-    async def until_ready(self, name: str, timeout_s: float = 60.0) -> None:
-        """Wait for a killed worker to restart. Raises Unavailable at the timeout."""
-        await self._supervisor.children[name].until(ChildState.READY, timeout_s)
-
     async def failed(self) -> str:
         """Wait until the router or all verifiers have failed permanently, and return an error message."""
         while True:

@@ -45,10 +45,6 @@ class KvConnectorBase(ABC):
         self._loads: dict[str, asyncio.Task[None]] = {}  # by session id
         self._loads_by_block: dict[bytes, asyncio.Task[None]] = {}  # by the key of the first missing block
 
-    @property
-    def num_loading(self) -> int:
-        return len(self._loads)
-
     async def run(self) -> None:
         """Run the tiers' background writes until cancelled."""
         await self._tiers.run()

@@ -72,7 +72,7 @@ async def test_a_killed_worker_comes_back_on_its_port(tmp_path: Path) -> None:
         before = workers.processes["draft-0"]
         await workers.kill("draft-0")
         assert workers.processes["draft-0"].state is ChildState.RESTARTING
-        await workers.until_ready("draft-0", timeout_s=PATIENCE_S)
+        await until(lambda: workers.processes["draft-0"].state is ChildState.READY)
         after = workers.processes["draft-0"]
         assert (after.address, after.restarts) == (before.address, 1)
         assert after.pid != before.pid
@@ -84,7 +84,7 @@ async def test_a_killed_router_comes_back_on_its_ports_and_workers_stay(tmp_path
     async with LocalCluster(spec_of(tmp_path)) as cluster:
         before = cluster.processes
         await cluster.kill("router")
-        await cluster.until_ready("router", timeout_s=PATIENCE_S)
+        await until(lambda: cluster.processes["router"].state is ChildState.READY)
         after = cluster.processes
         assert (after["router"].address, after["router"].restarts) == (before["router"].address, 1)
         assert after["verifier-0"] == before["verifier-0"]

@@ -25,6 +25,10 @@ def plan(*slices: tuple[str, int, int]) -> StepPlan:
     )
 
 
+def idle_tokens(table: BlockTable) -> int:
+    return table._index.idle * PAGE
+
+
 def admit(table: BlockTable, session: str, tokens: tuple[int, ...], **changes: object) -> int | None:
     """Admit a session with space for one more token. Returns the number of cached tokens."""
     salt = changes.pop("salt", SALT)
@@ -124,7 +128,7 @@ def test_a_prefix_is_shared_while_in_use_and_after_release() -> None:
     assert table.free_tokens == 16 * PAGE
     table.free("a")
     table.free("b")
-    assert (table.free_tokens, table.idle_tokens) == (20 * PAGE, 2 * PAGE)
+    assert (table.free_tokens, idle_tokens(table)) == (20 * PAGE, 2 * PAGE)
     assert admit(table, "c", (*TEXT[:16], 1, 2, 3)) == 16
     assert admit(table, "d", (1, *TEXT[1:40])) == 0
 
@@ -173,10 +177,10 @@ def test_eviction_is_least_recently_used_first_and_tails_before_heads() -> None:
     assert table.free_tokens == 0
     table.free("old")
     table.free("new")
-    assert table.idle_tokens == 4 * PAGE
+    assert idle_tokens(table) == 4 * PAGE
     assert table.reserve("b", 3 * PAGE) is not None  # two free pages and one of the old session's
     table.check_integrity()
-    assert table.idle_tokens == 3 * PAGE
+    assert idle_tokens(table) == 3 * PAGE
     assert admit(table, "again", old, max_len=33) == 16  # its second page was evicted; now the new session's are
     table.free("b")
     assert admit(table, "other", new) == 0
@@ -197,7 +201,7 @@ def test_idle_pages_are_not_counted_twice() -> None:
     table = BlockTable(4 * PAGE)
     compute(table, "a", TEXT[:33])
     table.free("a")
-    assert (table.free_tokens, table.idle_tokens) == (4 * PAGE, 2 * PAGE)
+    assert (table.free_tokens, idle_tokens(table)) == (4 * PAGE, 2 * PAGE)
     assert (
         admit(table, "b", TEXT[:33], max_len=4 * PAGE + 1) is None
     )  # two cached pages; needs three more, two are free
@@ -238,7 +242,7 @@ def test_freeing_without_keep_removes_pages_from_the_prefix_cache() -> None:
     table.check_integrity()
     assert admit(table, "c", TEXT[:40]) == 0
     table.free("b")
-    assert table.idle_tokens == 0
+    assert idle_tokens(table) == 0
     table.check_integrity()
 
 
@@ -254,5 +258,5 @@ def test_the_same_text_computed_twice_is_found_once() -> None:
     assert table.session_pages("c").pages[:2] == table.session_pages("a").pages[:2]
     for session in "abc":
         table.free(session)
-    assert table.idle_tokens == 2 * PAGE
+    assert idle_tokens(table) == 2 * PAGE
     table.check_integrity()

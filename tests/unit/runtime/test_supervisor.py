@@ -16,9 +16,8 @@ from paceline.local.child import NEVER, ChildState, ProcessSpec, Restart, StartF
 from paceline.local.supervisor import Supervisor
 from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.process import ADDRESS_PREFIX, READY_PREFIX
-from paceline.types.errors import Unavailable
 
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until_exited
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until, until_exited
 
 CHILD = f"""
 import json, os, signal, subprocess, sys, time
@@ -168,7 +167,7 @@ async def test_a_killed_child_comes_back_on_its_port(supervisor: Supervisor, spe
     child = supervisor.children["draft-0"]
     await child.kill()
     assert child.state is ChildState.RESTARTING
-    await child.until(ChildState.READY, PATIENCE_S)
+    await until(lambda: child.state is ChildState.READY)
     assert child.ready is not None
     assert child.ready.address == before.address
     assert child.pid == child.ready.pid != before.pid
@@ -178,15 +177,14 @@ async def test_a_killed_child_comes_back_on_its_port(supervisor: Supervisor, spe
 async def test_a_killed_child_stays_down_when_it_may_not_restart(supervisor: Supervisor, specs: Specs) -> None:
     await supervisor.start(specs("draft-0"))
     await supervisor.children["draft-0"].kill()
-    with pytest.raises(Unavailable, match=r"draft-0: expected state ready within \d+ s, got failed"):
-        await supervisor.children["draft-0"].until(ChildState.READY, PATIENCE_S)
+    assert supervisor.children["draft-0"].state is ChildState.FAILED
 
 
 async def test_restarts_are_bounded(tmp_path: Path, specs: Specs) -> None:
     seen: list[tuple[str, ChildState, str]] = []
     supervisor = Supervisor(tmp_path, observe=lambda *change: seen.append(change))
     await supervisor.start(specs("crash", "crash", restart=Restart(limit=3, backoff_s=0.01)))
-    await supervisor.children["crash"].until(ChildState.FAILED, PATIENCE_S)
+    await until(lambda: supervisor.children["crash"].state is ChildState.FAILED)
     assert supervisor.children["crash"].restarts == 3
     assert [state for _, state, _ in seen].count(ChildState.RESTARTING) == 3
     assert seen[-1] == ("crash", ChildState.FAILED, "exit code 3")

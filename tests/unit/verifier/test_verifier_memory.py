@@ -50,5 +50,5 @@ def test_the_resident_set_after_many_sessions_is_that_after_a_few() -> None:
             sizes[number] = process.memory_info().rss
             engine.check_integrity()
             assert engine._table.free_tokens == engine.info.kv_tokens
-            assert engine._table.idle_tokens > engine.info.kv_tokens // 2
+            assert engine._table._index.idle > engine._table.total // 2
     assert sizes[LATE] <= 1.02 * sizes[EARLY], sizes

@@ -162,7 +162,7 @@ async def test_a_shared_prefix_is_loaded_once(tiers: TieredCache) -> None:
             source = opening(name, PROMPT)
             assert second.verifier.open(source, 0.0)
             second.connector.start_load(source)
-        await until(lambda: not second.connector.num_loading, "all to go on")
+        await until(lambda: not second.connector._loads, "all to go on")
         assert tiers.memory.counts.hits == hits + len(PROMPT) // BLOCK
         second.engine.check_integrity()
         assert (await second.first_round(opening("s4", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
@@ -254,7 +254,7 @@ async def test_a_session_released_while_loading_holds_no_pages(tiers: TieredCach
         assert second.verifier.open(source, 0.0)
         second.connector.start_load(source)
         assert second.verifier.release(source.session_id, 1)
-        await until(lambda: not second.connector.num_loading, "what came to be settled")
+        await until(lambda: not second.connector._loads, "what came to be settled")
         second.engine.check_integrity()
         assert (await second.first_round(opening("s2", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 

@@ -124,10 +124,6 @@ class BlockTable:
         """Positions on free and idle pages."""
         return (len(self._free) + self._index.idle) * PAGE
 
-    @property
-    def idle_tokens(self) -> int:
-        return self._index.idle * PAGE
-
     def reserve(self, session_id: str, max_len: int) -> list[int] | None:
         """Grow a session to ``max_len`` positions. Returns the new pages, or None if there are too few."""
         assert max_len > 0, max_len
