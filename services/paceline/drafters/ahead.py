@@ -17,13 +17,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 
-from paceline.drafters.guesses import better, max_tokens_of, model_request
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest, Guess
-from paceline.drafters.length import DraftedToken
 from paceline.drafters.model_drafts import ModelDraft, ModelSession, engine_step, fast_step
-from paceline.drafters.outcomes import outcomes
 from paceline.engine import isolation
 from paceline.engine.interface import DraftStepper, ForkingEngine, Slice, StepPlan
+from paceline.speculation.guesses import better, max_tokens_of, model_request
+from paceline.speculation.length import DraftedToken
+from paceline.speculation.outcomes import outcomes
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import EMPTY_PROPOSAL, Candidate, Candidates, Proposal
 from paceline.types.moving_average import Ema

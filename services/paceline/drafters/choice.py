@@ -14,7 +14,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from paceline.drafters.guesses import better, max_tokens_of, model_request
 from paceline.drafters.interface import (
     NO_PREFILL,
     AheadDrafter,
@@ -33,6 +32,7 @@ from paceline.drafters.interface import (
     PrefillReport,
 )
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.speculation.guesses import better, max_tokens_of, model_request
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"

@@ -6,14 +6,14 @@ at a time and may block.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
-from paceline.speculation.pricing import FREE, Prices
-from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution, VerifierLoad
+from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
+from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
+from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
@@ -72,45 +72,6 @@ class DraftSession:
             prediction=opening.prediction,
             defer_prefill=opening.defer_prefill,
         )
-
-
-@dataclass(frozen=True, slots=True)
-class DraftRequest:
-    """A request for up to ``max_tokens`` draft tokens after the first ``base_len`` tokens of an open session."""
-
-    session_id: str
-    base_len: int
-    max_tokens: int  # K >= 1
-    budget_s: float = math.inf  # time from the start of the batch until the proposal is useless
-    prices: Prices = FREE
-    hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
-    alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
-    proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
-    max_leaves: int = 0
-    max_lookup_tokens: int = 0  # if greater than ``max_tokens``, the limit for confident lookups
-    load: VerifierLoad | None = None
-    max_streamed_tokens: int = 0  # if set, a model drafts one chunk, and later requests may extend it to this length
-    num_streamed: int = 0  # if set, it extends the last proposal, which had this many tokens
-
-    def __post_init__(self) -> None:
-        assert self.base_len > 0, self
-        assert self.max_tokens > 0, self
-
-    @property
-    def lookup_limit(self) -> int:
-        return max(self.max_tokens, self.max_lookup_tokens)
-
-    def lookup_length(self, match_len: int) -> int:
-        """Return the limit after a match of this length. Scoring a long draft after a short match would waste time."""
-        return max(self.max_tokens, min(self.max_lookup_tokens, 2 * match_len))
-
-
-class Guess(NamedTuple):
-    """A lookup's tokens, how many of them are worth verifying, and their expected net gain."""
-
-    proposal: Proposal
-    length: int
-    gain: float
 
 
 @dataclass(frozen=True, slots=True)

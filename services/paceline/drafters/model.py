@@ -28,14 +28,14 @@ from functools import partial
 from paceline.drafters.ahead import AheadDrafting
 from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
 from paceline.drafters.kv_cache import DraftKvCache
-from paceline.drafters.length import DraftedToken, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
-from paceline.drafters.prefill_policy import PrefillPolicy
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, Engine, ForkingEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
+from paceline.speculation.length import DraftedToken, LengthPolicy
+from paceline.speculation.prefill_policy import PrefillPolicy
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
 

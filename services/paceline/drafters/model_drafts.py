@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from paceline.drafters.interface import DraftSession
-from paceline.drafters.length import DraftLength
 from paceline.engine import isolation
 from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.length import DraftLength
 from paceline.types.messages import Proposal, SparseDistribution
 
 MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the prefill

@@ -13,11 +13,11 @@ from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import AheadRequest, DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.outcomes import outcomes
 from paceline.drafters.prediction import PredictionDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.sampler import Row, sample
+from paceline.speculation.outcomes import outcomes
 from paceline.speculation.pricing import FREE, Prices
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal, SparseDistribution

@@ -10,8 +10,8 @@ import pytest
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
-from paceline.drafters.length import LengthPolicy
 from paceline.drafters.ngram import NgramDrafter
+from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import Prices
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams, VerificationMode

@@ -15,12 +15,12 @@ from paceline.advisor.simulation.events import StepClock
 from paceline.advisor.step_times import StepTimes
 from paceline.advisor.workload import Exchange
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, SliceResult, StepPlan, StepResult
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.speculation.length import DraftLength, LengthPolicy
 from paceline.types.capabilities import Capabilities
 from paceline.types.messages import Proposal, SparseDistribution
 

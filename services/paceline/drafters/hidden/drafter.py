@@ -23,11 +23,11 @@ from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
-from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.transfer import upload
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
+from paceline.speculation.length import DraftLength, LengthPolicy
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
 

@@ -7,9 +7,9 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from paceline.drafters.length import DraftedToken
 from paceline.drafters.translation.spelling import Spelling
 from paceline.engine.interface import RUNNERS_UP
+from paceline.speculation.length import DraftedToken
 
 
 class Decision(NamedTuple):

@@ -1,4 +1,4 @@
-"""When a draft model may prefill. Whether that pays is up to the model (``drafters.prefill_policy``).
+"""When a draft model may prefill. Whether that pays is up to the model (``speculation.prefill_policy``).
 
 With a processor of its own, it prefills while the target does, unless its drafts are unlikely to be used. On a shared
 one, two computations slow each other more than taking turns would. The model then waits until the target has no prompt

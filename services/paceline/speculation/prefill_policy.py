@@ -15,8 +15,8 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.speculation.cost import MAX_SLOWDOWN
+from paceline.speculation.requests import DraftRequest, SessionText
 from paceline.types.messages import VerifierLoad
 from paceline.types.moving_average import Ema
 
@@ -37,13 +37,13 @@ class OutputLengths:
     def __init__(self) -> None:
         self._num_tokens, self._num_ends = PRIOR_OUTPUT_TOKENS, 1.0
 
-    def observe(self, session: DraftSession) -> None:
+    def observe(self, session: SessionText) -> None:
         output_len, sampling = len(session.tokens) - session.prompt_len, session.sampling
         if output_len and not sampling.ignore_eos:
             self._num_tokens = OUTPUT_DECAY * self._num_tokens + output_len
             self._num_ends = max(1.0, OUTPUT_DECAY * self._num_ends + (output_len < sampling.max_tokens))
 
-    def expected_remaining(self, session: DraftSession, base_len: int) -> float:
+    def expected_remaining(self, session: SessionText, base_len: int) -> float:
         output_len = base_len - session.prompt_len
         limit = session.sampling.max_tokens - output_len
         if session.sampling.ignore_eos:
@@ -54,7 +54,7 @@ class OutputLengths:
 
 @dataclass(slots=True)
 class _Session:
-    session: DraftSession
+    session: SessionText
     base_len: int  # of its last round
     drafts: Sequence[int] = ()  # of that round
     plain_token_s: float = 0.0
@@ -79,7 +79,7 @@ class PrefillPolicy:
         self._trial_credit_s = 0.0
         self._sessions: dict[str, _Session] = {}
 
-    def open(self, session: DraftSession) -> None:
+    def open(self, session: SessionText) -> None:
         self._sessions[session.session_id] = _Session(session, len(session.tokens))
 
     def close(self, session_id: str) -> None:

@@ -4,8 +4,8 @@ import random
 
 import pytest
 from paceline.drafters.interface import DraftRequest
-from paceline.drafters.length import LengthPolicy
 from paceline.speculation.acceptance import AcceptanceTable
+from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams, VerificationMode

@@ -1,4 +1,4 @@
-"""Draft length policy: continue while the next token's expected gain exceeds its cost (see ``rounds.pricing``).
+"""Draft length policy: continue while the next token's expected gain exceeds its cost (see ``pricing``).
 
 In rejection mode the length is fixed before anything is drawn, from the session's acceptance rate. A later confidence
 depends on the tokens before it, so stopping by it would let a token influence whether it meets its deadline, and so
@@ -14,9 +14,9 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import NamedTuple
 
-from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.speculation import tree
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.speculation.requests import DraftRequest, SessionText
 from paceline.types.messages import Leaf, Proposal
 
 _EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
@@ -44,14 +44,14 @@ class LengthPolicy:
     def __init__(self) -> None:
         self._tables = {greedy: AcceptanceTable(_PRIORS) for greedy in (False, True)}
 
-    def new_session(self, session: DraftSession) -> DraftLength:
+    def new_session(self, session: SessionText) -> DraftLength:
         return DraftLength(session, self._tables[session.sampling.greedy].new_session())
 
 
 class DraftLength:
     """Decides the length of one session's drafts. Each round: ``begin``, ``add`` for every token, then ``trim``."""
 
-    def __init__(self, session: DraftSession, acceptance: SessionAcceptance, shares: Sequence[float] = ()) -> None:
+    def __init__(self, session: SessionText, acceptance: SessionAcceptance, shares: Sequence[float] = ()) -> None:
         self._session = session
         self._acceptance = acceptance
         self._rejects = session.sampling.rejects

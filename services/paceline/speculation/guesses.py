@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paceline.drafters.interface import DraftRequest, Guess
+from paceline.speculation.requests import DraftRequest, Guess
 from paceline.speculation.tree import expected_gain
 from paceline.types.messages import Proposal
 
