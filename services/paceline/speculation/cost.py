@@ -16,6 +16,8 @@ SLOPE_DRIFT = 0.002  # of that ratio, from one step to the next
 OUTLIER_DEVIATIONS = 3.0  # a step this far from the estimate corrects only the level,
 OUTLIER_WEIGHT = 0.3  # and by this share of its error
 MAX_SLOWDOWN = 2.0  # a step slower than this multiple of the estimate was stalled, and is clipped
+SETTLING_STEPS = 8  # further steps of the same size in a row say nothing about the shape
+SETTLED_WEIGHT = 0.27  # the filter's steady-state gain, given LEVEL_DRIFT and STEP_NOISE
 
 
 class CostCurve:
@@ -23,7 +25,8 @@ class CostCurve:
 
     A Kalman filter corrects the logarithms of the times at the knots. Their common level drifts quickly with the
     machine's load, and their ratios slowly. A ratio is thus learned when steps of different sizes follow each other:
-    fast at first, and more cautiously once it is known.
+    fast at first, and more cautiously once it is known. A run of equal steps, as in plain decoding, corrects only the
+    level, which takes constant time.
 
     Args:
         points: profiled (rows, seconds). Without any, the first observed step defines a flat curve.
@@ -35,6 +38,8 @@ class CostCurve:
         self._logs: list[float] = []  # of ``_seconds``
         self._covariance: list[list[float]] = []  # built on first use, since many curves are never corrected
         self._drift: list[list[float]] = []
+        self._run_rows = self._run_length = 0  # the latest steps of equal size
+        self._run_scale = 1.0  # their correction of ``_seconds``
         self._set_profile(_isotonic_fit(sorted((rows, s) for rows, s in points if rows > 0 and s > 0)))
 
     def observe(self, rows: int, seconds: float) -> None:
@@ -42,6 +47,36 @@ class CostCurve:
             return
         if not self._rows:
             self._set_profile([(rows, seconds)])
+        if rows != self._run_rows:
+            self._begin_run(rows)
+        self._run_length += 1
+        if self._run_length > SETTLING_STEPS:
+            self._run_scale *= min(seconds / self.seconds(rows), MAX_SLOWDOWN) ** SETTLED_WEIGHT
+        else:
+            self._filter(rows, seconds)
+
+    def seconds(self, rows: float) -> float:
+        """Return the expected step time, or 0 before any measurement."""
+        return self._run_scale * _interpolate(self._rows, self._seconds, rows) if self._rows else 0.0
+
+    def points(self, max_rows: float) -> tuple[list[float], list[float]]:
+        """Return row counts and their step times, between which the curve is linear up to at least ``max_rows``."""
+        last = max(max_rows, self._rows[-1] + 1) if self._rows else max_rows
+        return [*self._rows, last], [*(self._run_scale * seconds for seconds in self._seconds), self.seconds(last)]
+
+    def _begin_run(self, rows: int) -> None:
+        """Apply the last run's correction, and the drift of all ratios to its size that built up meanwhile."""
+        if (num_skipped := self._run_length - SETTLING_STEPS) > 0:
+            self._set_logs([value + math.log(self._run_scale) for value in self._logs])
+            drift = min(num_skipped * SLOPE_DRIFT**2, INITIAL_SLOPE_ERROR**2)
+            distances = [math.log(knot / min(self._run_rows, self._rows[-1])) for knot in self._rows]
+            for row, one in zip(self._covariance, distances, strict=True):
+                for index, other in enumerate(distances):
+                    if one * other > 0:
+                        row[index] += drift * min(abs(one), abs(other))
+        self._run_rows, self._run_length, self._run_scale = rows, 0, 1.0
+
+    def _filter(self, rows: int, seconds: float) -> None:
         error = math.log(seconds / self.seconds(rows))
         if is_first := not self._covariance:
             self._covariance = self._random_walk(INITIAL_LEVEL_ERROR, INITIAL_SLOPE_ERROR)
@@ -58,15 +93,6 @@ class CostCurve:
             for row, drifts, gain in zip(self._covariance, self._drift, gains, strict=True)
         ]
         self._set_logs(_non_decreasing(logs))
-
-    def seconds(self, rows: float) -> float:
-        """Return the expected step time, or 0 before any measurement."""
-        return _interpolate(self._rows, self._seconds, rows) if self._rows else 0.0
-
-    def points(self, max_rows: float) -> tuple[list[float], list[float]]:
-        """Return row counts and their step times, between which the curve is linear up to at least ``max_rows``."""
-        last = max(max_rows, self._rows[-1] + 1) if self._rows else max_rows
-        return [*self._rows, last], [*self._seconds, self.seconds(last)]
 
     def _set_profile(self, measured: Sequence[tuple[int, float]]) -> None:
         knots = [rows for rows in KNOTS if len(measured) > 1 and rows > measured[0][0]]

@@ -55,3 +55,13 @@ def test_a_sudden_slowdown_is_followed_without_changing_the_shape() -> None:
         for rows in (16, 1) * 20:
             curve.observe(rows, slowdown * (0.1 if rows == 1 else 0.2))
     assert (curve.seconds(1), curve.seconds(16)) == pytest.approx((0.3, 0.6), rel=0.03)
+
+
+def test_a_long_run_of_equal_steps_moves_the_level_and_leaves_the_shape_open() -> None:
+    curve = CostCurve([(1, 0.1), (16, 0.2)])
+    for rows, seconds in [(16, 0.2), (1, 0.1)] * 100 + [(1, 0.1)] * 5000 + [(1, 0.3)] * 40:
+        curve.observe(rows, seconds)
+    assert dict(zip(*curve.points(16), strict=True))[16] == curve.seconds(16) == pytest.approx(0.6, rel=0.01)
+    for rows, seconds in [(16, 0.9), (1, 0.3)] * 3:
+        curve.observe(rows, seconds)
+    assert (curve.seconds(1), curve.seconds(16)) == pytest.approx((0.3, 0.9), rel=0.03)
