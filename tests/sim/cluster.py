@@ -8,14 +8,13 @@ from functools import partial
 
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.membership import MembershipChange
-from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import Phase, SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.simulation.router import VirtualRouter
 from paceline.types.errors import PacelineError
-from paceline.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Committed, Completed, Event, Started
-from paceline.types.workers import Member, Side
+from paceline.types.workers import Member, Release, Side
 from paceline.verifier.streams import Heartbeats
 
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
@@ -29,18 +28,15 @@ HEARTBEAT_S = 0.2
 DRAIN_TIMEOUT_S = 1.0
 
 
-class Cluster:
+class Cluster(VirtualRouter):
     """Runs a scenario."""
 
     def __init__(self, seed: int, scenario: Scenario) -> None:
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
-        policy = scenario.policy
-        workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
-        self.rounds = Rounds(policy, workers)
+        super().__init__(self.world, scenario.policy)
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
-        self._tick_at: float | None = None
         self.links: dict[tuple[Side, str], Connection] = {}
         for index in range(scenario.verifiers):
             send = partial(self._send_verdicts, f"t{index}")
@@ -118,7 +114,7 @@ class Cluster:
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
-        spec = replace(spec, prediction=self.scenario.predict(spec))
+        spec = replace(spec, prediction=self.scenario.predict(spec), merges_rounds=sampling.seed % 2 == 0)
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)
@@ -154,7 +150,7 @@ class Cluster:
         assert not outcome.ended, f"{session_id}: {event} after the end"
         self.world.log(f"{session_id} {_describe(event)}")
         if isinstance(event, Committed) and outcome.unread_rounds is not None:
-            outcome.unread_rounds += 1
+            outcome.unread_rounds += event.verdict.num_rounds
             assert outcome.unread_rounds <= self.scenario.policy.credit, f"{session_id}: credit for a slow client"
         if isinstance(event, PacelineError):
             outcome.error, outcome.error_at = event, self.world.now
@@ -164,21 +160,17 @@ class Cluster:
 
     # Router actions ---------------------------------------------------------------------------------------------
 
-    def _flush(self) -> None:
-        while ready := self.rounds.take_actions():
-            for address, drafts in ready.drafts.items():
-                self.links[Side.DRAFT, address].to_worker(list(drafts))
-            for address, verifies in ready.verifies.items():
-                self.links[Side.VERIFIER, address].to_worker(list(verifies))
-            for opening in ready.opens:
-                self._open(opening)
-            for release in ready.releases:
-                worker = self.links[release.side, release.address].worker
-                work = partial(worker.release, release.session_id, release.lease_epoch)
-                self.links[release.side, release.address].call(work, 1.0, lambda _: None, lambda _: None)
-            for session_id, event in ready.events:
-                self._deliver(session_id, event)
-        self._schedule_tick()
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None:
+        self.links[Side.DRAFT, address].to_worker(list(tasks))
+
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None:
+        self.links[Side.VERIFIER, address].to_worker(list(tasks))
+
+    def _release(self, release: Release) -> None:
+        link = self.links[release.side, release.address]
+        link.call(
+            partial(link.worker.release, release.session_id, release.lease_epoch), 1.0, lambda _: None, lambda _: None
+        )
 
     def _open(self, call: Open) -> None:
         worker = self.links[call.side, call.address].worker
@@ -193,20 +185,6 @@ class Cluster:
 
         self.world.log(f"open {call.opening.session_id} on {call.address} epoch {call.opening.lease_epoch}")
         self.links[call.side, call.address].call(partial(worker.open, call.opening), call.timeout_s, opened, failed)
-
-    def _schedule_tick(self) -> None:
-        deadline = self.rounds.next_deadline()
-        if deadline is None or self._tick_at == deadline:
-            return
-        self._tick_at = deadline
-
-        def tick() -> None:
-            if self._tick_at == deadline:
-                self._tick_at = None
-                self.rounds.tick(self.world.now)
-                self._flush()
-
-        self.world.after(deadline - self.world.now, tick)
 
     def _send_verdicts(self, address: str, router_id: str, results: list[VerifyResult], step: StepReport) -> None:
         def arrive() -> None:

@@ -4,17 +4,16 @@ import random
 from dataclasses import dataclass, field, replace
 from functools import cache
 
-from paceline.advisor.recording import Prediction, Recording
-from paceline.advisor.simulation.cluster import VirtualCluster
-from paceline.advisor.simulation.events import StepClock
-from paceline.advisor.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.advisor.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
-from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, StepTimes
-from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
+from paceline.simulation.events import StepClock
+from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, StepTimes
+from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
 

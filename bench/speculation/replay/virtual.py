@@ -1,15 +1,15 @@
-"""A closed loop of requests on the advisor's virtual cluster, whose workers have a device each."""
+"""A closed loop of requests on the virtual cluster, whose workers have a device each."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import count
 
-from paceline.advisor.simulation.cluster import VirtualCluster
-from paceline.advisor.simulation.events import StepClock
-from paceline.advisor.step_times import Overheads
 from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
+from paceline.simulation.events import StepClock
+from paceline.simulation.step_times import Overheads
 from paceline.speculation.ahead import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event

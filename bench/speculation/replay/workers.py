@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from paceline.advisor.simulation.workers import (
+from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
+from paceline.simulation.workers import (
     GPU_STEP_TOKENS,
     SimulatedDraftWorker,
     SimulatedVerifier,
     simulated_draft_worker,
     simulated_verifier,
 )
-from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
 
 from bench.speculation.replay.engine import ReplayEngine
 

@@ -9,9 +9,9 @@ from typing import Annotated
 from pydantic import BaseModel, Field, ValidationError
 
 from paceline.advisor.gpus import DataSheet
-from paceline.advisor.step_times import StepTimes
 from paceline.engine.loader.footprint import Footprint
 from paceline.files.text import display_name, open_text
+from paceline.simulation.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
 
 REPORT_PREFIX = "step costs: "

@@ -11,13 +11,13 @@ from paceline.advisor.advice import CHECKPOINT_METHODS, CostSource, DrafterOptio
 from paceline.advisor.candidates import ModelFiles
 from paceline.advisor.gpu_costs import GpuReport, estimate_step_times
 from paceline.advisor.gpus import DataSheet
-from paceline.advisor.recording import MAX_DRAFT_TOKENS
-from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes
-from paceline.advisor.workload import Exchange, traffic_weights
+from paceline.advisor.workload import traffic_weights
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.runtime.resources import available_cpus
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes
 from paceline.types.errors import InvalidRequest
 
 

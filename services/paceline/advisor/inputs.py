@@ -13,13 +13,14 @@ from paceline.advisor.hardware import DataSheetGpu, Hardware, LocalCpu, Reported
 from paceline.advisor.options import DEFAULT_MAX_TOKENS, Options
 from paceline.advisor.progress import RunProgress
 from paceline.advisor.run import Job
-from paceline.advisor.workload import Exchange, count_kinds, encode_prompt, read_audited, stratified_sample
+from paceline.advisor.workload import count_kinds, encode_prompt, read_audited, stratified_sample
 from paceline.audit.filters import parse_since, request_filter
 from paceline.audit.reading import Search
 from paceline.engine.devices import require_device
 from paceline.engine.loader import resolver
 from paceline.files.prompts import Prompt, load_prompts
 from paceline.local.spec import NO_MODEL
+from paceline.simulation.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 

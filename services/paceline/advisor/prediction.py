@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from paceline.advisor.advice import CandidatePrediction, Capacity, DrafterOption, Estimate, KindSummary, LoadPrediction
-from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simulate
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
-from paceline.advisor.workload import Exchange, traffic_weights
+from paceline.advisor.workload import traffic_weights
 from paceline.engine.loader.footprint import Footprint
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
 
 # Standard deviations of the logarithm of a gain.
 MEASURED_COST_ERROR = 0.07  # covers what the simulation leaves out; a higher measured timing noise replaces it

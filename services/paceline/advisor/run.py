@@ -21,14 +21,13 @@ from paceline.advisor.measurement.runner import ModelRunner
 from paceline.advisor.prediction import ESTIMATED_COST_ERROR, MEASURED_COST_ERROR, Predictor, summarise_kinds
 from paceline.advisor.progress import RunProgress
 from paceline.advisor.recommendation import Constraints, recommend
-from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.simulation.adaptive import Deployment
-from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
-from paceline.advisor.workload import Exchange
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
 from paceline.local.catalogue import published_drafters
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.simulation.step_times import StepTimes
 from paceline.terminal.sizes import format_bytes
 from paceline.types.errors import PacelineError
 

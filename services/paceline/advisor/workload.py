@@ -6,7 +6,7 @@ import random
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -14,6 +14,7 @@ from paceline.audit.reading import AuditedResponse, Search, read_events, read_re
 from paceline.audit.records import Record
 from paceline.config.common import WEIGHTS
 from paceline.files.prompts import Prompt
+from paceline.simulation.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
@@ -33,21 +34,6 @@ _LOGITS_OPTIONS = (
     "bad_words",
 )
 _AUDITED_OPTIONS = ("temperature", "top_k", "top_p", "min_p", "seed")
-
-
-@dataclass(frozen=True, slots=True)
-class Exchange:
-    """A prompt and the target's answer, which is empty until it has been generated."""
-
-    kind: str
-    prompt: tuple[int, ...]
-    sampling: SamplingParams
-    output: tuple[int, ...] = ()
-    kind_count: int = 0  # requests of its kind in the traffic that was sampled; 0 if it stands only for itself
-
-    @property
-    def tokens(self) -> tuple[int, ...]:
-        return (*self.prompt, *self.output)
 
 
 def stratified_sample(items: Sequence[tuple[str, T]], limit: int) -> list[tuple[str, T]]:

@@ -10,20 +10,19 @@ from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import score_block_drafter, score_draft_model
 from paceline.advisor.measurement.timing import time_target
 from paceline.advisor.prediction import MEASURED_COST_ERROR, Predictor
-from paceline.advisor.recording import Prediction, Recording
 from paceline.advisor.run import note_noise
 from paceline.advisor.simulation.adaptive import ADAPTIVE, Deployment, ScoredDrafter, ngram_drafter, simulate
-from paceline.advisor.simulation.cluster import VirtualCluster
-from paceline.advisor.simulation.events import Device, EventQueue, StepClock
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
-from paceline.advisor.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
-from paceline.advisor.step_times import Overheads, StepTimes
-from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
+from paceline.simulation.events import Device, EventQueue, StepClock
+from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.simulation.step_times import Overheads, StepTimes
+from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed
 

@@ -9,9 +9,9 @@ from paceline.advisor.advice import Target
 from paceline.advisor.candidates import ModelFiles, suggested_candidates
 from paceline.advisor.gpu_costs import GpuReport
 from paceline.advisor.measurement.scoring import steps_per_target_token
-from paceline.advisor.workload import Exchange
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.simulation.recording import Exchange
 from paceline.types.params import SamplingParams
 from transformers import LlamaConfig
 

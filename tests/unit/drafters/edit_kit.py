@@ -2,16 +2,16 @@
 
 from dataclasses import dataclass
 
-from paceline.advisor.simulation.cluster import VirtualCluster
-from paceline.advisor.simulation.events import StepClock
-from paceline.advisor.simulation.replay import ReplayTarget
-from paceline.advisor.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
-from paceline.advisor.step_times import SHARED_CORES, StepTimes
-from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
+from paceline.simulation.events import StepClock
+from paceline.simulation.recording import Exchange
+from paceline.simulation.replay import ReplayTarget
+from paceline.simulation.step_times import SHARED_CORES, StepTimes
+from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.speculation.steering import Steering
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed

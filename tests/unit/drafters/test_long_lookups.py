@@ -1,11 +1,11 @@
 """Edits of a file, served in virtual time: lookups draft as far as it pays, within every limit."""
 
 import pytest
-from paceline.advisor.recording import Prediction, Recording
-from paceline.advisor.simulation.replay import ReplayDraftModel
-from paceline.advisor.step_times import Overheads, StepTimes
 from paceline.config.router import RouterConfig
 from paceline.drafters.model import ModelDrafter
+from paceline.simulation.recording import Prediction, Recording
+from paceline.simulation.replay import ReplayDraftModel
+from paceline.simulation.step_times import Overheads, StepTimes
 from paceline.speculation.steering import Restriction, Scope
 from paceline.types.params import SpeculationMode, SpeculationParams
 

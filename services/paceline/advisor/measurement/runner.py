@@ -19,11 +19,8 @@ from paceline.advisor.measurement.scoring import (
     steps_per_target_token,
 )
 from paceline.advisor.progress import RunProgress
-from paceline.advisor.recording import Prediction, Recording
 from paceline.advisor.simulation.adaptive import ScoredDrafter, ngram_drafter
-from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
-from paceline.advisor.workload import Exchange
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as drafting
@@ -33,6 +30,8 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.interface import Engine
 from paceline.local.spec import SELF_WEIGHTS
+from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.simulation.step_times import StepTimes
 from paceline.text.codec import codec_fingerprint
 from paceline.types.errors import InvalidRequest
 from paceline.verifier import assembly as verifying

@@ -7,12 +7,12 @@ from dataclasses import replace
 from statistics import fmean
 
 from paceline.advisor.measurement.prefill import chunks, max_length, prefill, run_step
-from paceline.advisor.recording import MAX_DRAFT_TOKENS, Prediction
-from paceline.advisor.workload import Exchange, traffic_weights
+from paceline.advisor.workload import traffic_weights
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import RUNNERS_UP, Engine, Slice
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
 from paceline.types.messages import PrefixDigest, SparseDistribution
 
 _SESSION = "scoring"

@@ -15,12 +15,12 @@ from typing import TypeVar
 
 from paceline.advisor.measurement.prefill import GREEDY, max_length, prefill
 from paceline.advisor.measurement.scoring import open_session
-from paceline.advisor.recording import MAX_DRAFT_TOKENS
-from paceline.advisor.step_times import StepTimes
-from paceline.advisor.workload import Exchange, traffic_weights
+from paceline.advisor.workload import traffic_weights
 from paceline.drafters.interface import FEATURE_BYTES, Drafter, DraftRequest, FeatureDrafter, Features
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.interface import Engine, Slice, StepPlan
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.simulation.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")

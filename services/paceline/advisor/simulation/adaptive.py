@@ -6,18 +6,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from paceline.advisor.recording import MAX_DRAFT_TOKENS, Recording
-from paceline.advisor.simulation.cluster import VirtualCluster
-from paceline.advisor.simulation.events import StepClock
-from paceline.advisor.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.advisor.simulation.workers import (
-    CPU_STEP_TOKENS,
-    GPU_STEP_TOKENS,
-    simulated_draft_worker,
-    simulated_verifier,
-)
-from paceline.advisor.step_times import Overheads, StepTimes
-from paceline.advisor.workload import Exchange, traffic_weights
+from paceline.advisor.workload import traffic_weights
 from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter
@@ -25,6 +14,17 @@ from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
+from paceline.simulation.events import StepClock
+from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Recording
+from paceline.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from paceline.simulation.step_times import Overheads, StepTimes
+from paceline.simulation.workers import (
+    CPU_STEP_TOKENS,
+    GPU_STEP_TOKENS,
+    simulated_draft_worker,
+    simulated_verifier,
+)
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Completed, Event
 

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.advisor.recording import RoundCounts
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter
-from paceline.advisor.step_times import StepTimes
-from paceline.advisor.workload import Exchange
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.simulation.recording import Exchange, RoundCounts
+from paceline.simulation.step_times import StepTimes
 
 
 class FixedLengthModel:

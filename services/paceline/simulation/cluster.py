@@ -11,16 +11,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paceline.advisor.simulation.events import Device, EventQueue, StepClock
-from paceline.advisor.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
-from paceline.advisor.step_times import Overheads
 from paceline.config.router import RouterConfig
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
+from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.simulation.events import Device, EventQueue, StepClock
+from paceline.simulation.router import VirtualRouter
+from paceline.simulation.step_times import Overheads
+from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.speculation.ahead import AheadMode
 from paceline.types import wire
 from paceline.types.errors import PacelineError
@@ -33,7 +33,7 @@ _NEVER_S = 1e9
 _SHARED_DEVICE = ComputeResources("simulated", cpus=frozenset({0}), threads=1)
 
 
-class VirtualCluster:
+class VirtualCluster(VirtualRouter):
     """One of each service.
 
     Args:
@@ -53,25 +53,24 @@ class VirtualCluster:
         shares_device: bool,
         draft_ahead: AheadMode = "never",
     ) -> None:
-        self._verifier, self._target = verifier.core, verifier.engine
-        self._draft, self._draft_clock = draft.core, draft_clock
-        self._overheads = overheads
-        self._on_event = on_event
-        self._events = EventQueue()
-        self._target_device = Device(self._events, overheads.contention)
-        self._draft_device = self._target_device if shares_device else Device(self._events)
-        self._verifying = False
-        self._hold_until: float | None = None
-        self._last_arrival: dict[tuple[str, str], float] = {}  # by sender and receiver
-        self._tick_at: float | None = None
         policy = RoundPolicy(
+            draft_deadline_s=None,
             heartbeat_timeout_s=_NEVER_S,
             default_draft_tokens=RouterConfig.model_fields["default_draft_tokens"].default,
             max_lookup_tokens=RouterConfig.model_fields["max_lookup_tokens"].default,
             cohorts=1 if shares_device else 0,
             draft_ahead=draft_ahead,
         )
-        self.rounds = Rounds(policy, Workers(draft_deadline_s=None, breaker_max_s=policy.retry_max_s))
+        super().__init__(EventQueue(), policy)
+        self._verifier, self._target = verifier.core, verifier.engine
+        self._draft, self._draft_clock = draft.core, draft_clock
+        self._overheads = overheads
+        self._on_event = on_event
+        self._target_device = Device(self._events, overheads.contention)
+        self._draft_device = self._target_device if shares_device else Device(self._events)
+        self._verifying = False
+        self._hold_until: float | None = None
+        self._last_arrival: dict[tuple[str, str], float] = {}  # by sender and receiver
         verifier_info = wire.from_verifier_description(verifier.description)
         draft_info = wire.from_draft_description(draft.description)
         if shares_device:
@@ -79,10 +78,6 @@ class VirtualCluster:
             draft_info = replace(draft_info, resources=_SHARED_DEVICE)
         self.rounds.verifier_up(VERIFIER, verifier_info, ROUTER, 0.0)
         self.rounds.draft_worker_up(DRAFT, draft_info, ROUTER, 0.0)
-
-    @property
-    def now(self) -> float:
-        return self._events.now
 
     def submit(self, spec: SessionSpec) -> None:
         self.rounds.submit(replace(spec, deadline=_NEVER_S), self.rounds.workers.resolve(""), self.now)
@@ -100,27 +95,26 @@ class VirtualCluster:
         self._events.at(arrival, receive)
 
     def _flush(self) -> None:
-        while actions := self.rounds.take_actions():
-            for drafts in actions.drafts.values():
-                self._send((ROUTER, DRAFT), len(drafts), partial(self._receive_drafts, drafts))
-            for verifies in actions.verifies.values():
-                self._send((ROUTER, VERIFIER), len(verifies), partial(self._receive_verifies, verifies))
-            for call in actions.opens:
-                worker = self._verifier if call.side is Side.VERIFIER else self._draft
-                worker.open(call.opening, self.now)
-                delay_s = 2 * self._overheads.message(1)
-                self._events.after(delay_s, partial(self.rounds.opened, call, worker.incarnation, self.now + delay_s))
-            for release in actions.releases:
-                self._release(release)
-            for session_id, event in actions.events:
-                if isinstance(event, PacelineError):
-                    raise event
-                self._on_event(session_id, event)
+        super()._flush()
         self._start_drafting()
-        deadline = self.rounds.next_deadline()
-        if deadline is not None and deadline != self._tick_at:
-            self._tick_at = deadline
-            self._events.at(max(deadline, self.now), self._tick)
+
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None:
+        self._send((ROUTER, address), len(tasks), partial(self._receive_drafts, tasks))
+
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None:
+        self._send((ROUTER, address), len(tasks), partial(self._receive_verifies, tasks))
+
+    def _open(self, call: Open) -> None:
+        worker = self._verifier if call.side is Side.VERIFIER else self._draft
+        worker.open(call.opening, self.now)
+        self._events.after(
+            2 * self._overheads.message(1), lambda: self.rounds.opened(call, worker.incarnation, self.now)
+        )
+
+    def _deliver(self, session_id: str, event: Event | PacelineError) -> None:
+        if isinstance(event, PacelineError):
+            raise event
+        self._on_event(session_id, event)
 
     def _release(self, release: Release) -> None:
         if release.side is Side.VERIFIER:
@@ -129,10 +123,6 @@ class VirtualCluster:
             self._draft.release(
                 release.session_id, release.lease_epoch, append_from=release.append_from, appended=release.appended
             )
-
-    def _tick(self) -> None:
-        self._tick_at = None
-        self.rounds.tick(self.now)
 
     def _receive_verifies(self, tasks: Sequence[VerifyTask]) -> None:
         for task in tasks:

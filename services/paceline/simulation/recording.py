@@ -8,9 +8,24 @@ from functools import cached_property
 from itertools import takewhile
 from typing import NamedTuple
 
-from paceline.advisor.workload import Exchange
+from paceline.types.params import SamplingParams
 
 MAX_DRAFT_TOKENS = 8  # the longest fixed length that is reported, and the longest recorded block
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """A prompt and the target's answer, which is empty until it has been generated."""
+
+    kind: str
+    prompt: tuple[int, ...]
+    sampling: SamplingParams
+    output: tuple[int, ...] = ()
+    kind_count: int = 0  # requests of its kind in the traffic that was sampled; 0 if it stands only for itself
+
+    @property
+    def tokens(self) -> tuple[int, ...]:
+        return (*self.prompt, *self.output)
 
 
 class Prediction(NamedTuple):

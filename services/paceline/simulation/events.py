@@ -21,7 +21,7 @@ class EventQueue:
         heapq.heappush(self._events, (time_s, next(self._order), action))
 
     def after(self, delay_s: float, action: Action) -> None:
-        self.at(self.now + delay_s, action)
+        self.at(self.now + max(0.0, delay_s), action)
 
     def run_next(self) -> None:
         self.now, _, action = heapq.heappop(self._events)

@@ -10,16 +10,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from paceline.advisor.recording import Prediction, Recording
-from paceline.advisor.simulation.events import StepClock
-from paceline.advisor.step_times import StepTimes
-from paceline.advisor.workload import Exchange
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, SliceResult, StepPlan, StepResult
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.simulation.events import StepClock
+from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.simulation.step_times import StepTimes
 from paceline.speculation.length import DraftLength, LengthPolicy
 from paceline.types.capabilities import Capabilities
 from paceline.types.messages import Proposal, SparseDistribution

@@ -1,0 +1,1 @@
+"""The services' cores in virtual time, for the advisor, benchmarks and fault tests."""

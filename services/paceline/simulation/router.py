@@ -1,0 +1,68 @@
+"""Drives the router's rounds in virtual time. A subclass supplies the network and the workers."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import partial
+
+from paceline.router.rounds.actions import Open
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+from paceline.router.rounds.workers import Workers
+from paceline.simulation.events import EventQueue
+from paceline.types.errors import PacelineError
+from paceline.types.messages import DraftTask, VerifyTask
+from paceline.types.requests import Event
+from paceline.types.workers import Release
+
+
+class VirtualRouter(ABC):
+    def __init__(self, events: EventQueue, policy: RoundPolicy) -> None:
+        self.rounds = Rounds(
+            policy, Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
+        )
+        self._events = events
+        self._tick_at: float | None = None
+
+    @property
+    def now(self) -> float:
+        return self._events.now
+
+    def _flush(self) -> None:
+        while actions := self.rounds.take_actions():
+            for address, drafts in actions.drafts.items():
+                self._request_drafts(address, drafts)
+            for address, verifies in actions.verifies.items():
+                self._request_verdicts(address, verifies)
+            for call in actions.opens:
+                self._open(call)
+            for release in actions.releases:
+                self._release(release)
+            for session_id, event in actions.events:
+                self._deliver(session_id, event)
+        deadline = self.rounds.next_deadline()
+        if deadline is not None and deadline != self._tick_at:
+            self._tick_at = deadline
+            self._events.at(max(deadline, self.now), partial(self._tick, deadline))
+
+    def _tick(self, deadline: float) -> None:
+        if self._tick_at == deadline:
+            self._tick_at = None
+            self.rounds.tick(self.now)
+            self._flush()
+
+    @abstractmethod
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None: ...
+
+    @abstractmethod
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None: ...
+
+    @abstractmethod
+    def _open(self, call: Open) -> None: ...
+
+    @abstractmethod
+    def _release(self, release: Release) -> None: ...
+
+    @abstractmethod
+    def _deliver(self, session_id: str, event: Event | PacelineError) -> None: ...
