@@ -18,6 +18,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a draft model, or of a 3B with --auto"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
+        "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
         "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
         "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),

@@ -1,0 +1,1 @@
+"""What each part of the speculation policy gains, in virtual time."""

@@ -1,0 +1,62 @@
+"""Replaces each part of the speculation policy with a trivial alternative, in virtual time on a recorded pair.
+
+A part must gain 2 %, as the geometric mean over the texts, at some load with CPU or GPU step times.
+Drafting ahead is off, because it is charged real host time and the results would vary.
+"""
+
+from __future__ import annotations
+
+import sys
+from argparse import ArgumentParser
+from collections import defaultdict
+from statistics import geometric_mean
+
+from bench.lib import report, stats
+from bench.lib.arguments import SampleSize, base_parser
+from bench.speculation.ablation.cases import HARDWARE, serving_time_s, texts
+from bench.speculation.ablation.variants import ABLATIONS
+from bench.speculation.pair import cases, workload
+from bench.speculation.replay.recording import Recording, load_recording, recording_file
+
+BAR = 1.02
+_MIN_REQUESTS = 6
+_CASES = ("simulated",)
+
+
+def parser() -> ArgumentParser:
+    options = base_parser(__doc__)
+    cases.add_options(options, _CASES, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(128, quick=32))
+    return options
+
+
+def measure(recording: Recording) -> bool:
+    variants = {variant for pair in ABLATIONS.values() for variant in pair}
+    gains = defaultdict(list)
+    print("SIMULATED; throughput with each part, as a multiple of that without it")
+    for label, hardware in HARDWARE.items():
+        for num_streams in hardware.loads:
+            by_text = {
+                name: {variant: serving_time_s(text, hardware, num_streams, variant) for variant in variants}
+                for name, text in texts(recording, max(_MIN_REQUESTS, 3 * num_streams // 2)).items()
+            }
+            print(f"{label} step times, concurrency {num_streams}: mean ({', '.join(by_text)})")
+            for part, (with_part, without) in ABLATIONS.items():
+                ratios = [seconds[without] / seconds[with_part] for seconds in by_text.values()]
+                gains[part].append(geometric_mean(ratios))
+                print(f"  {part}: {gains[part][-1]:.3f} ({', '.join(f'{ratio:.3f}' for ratio in ratios)})", flush=True)
+    met = [stats.at_least(f"{part}, at its best load", max(means), BAR) for part, means in gains.items()]
+    return all(met)
+
+
+def main(argv: list[str]) -> int:
+    arguments = cases.parse_options("ablation", parser(), _CASES, argv)
+    prompts = workload.load(arguments.prompts, arguments.per_kind)
+    recording = load_recording(recording_file(arguments.model, arguments.draft_model, prompts))
+    with report.save_if_requested("ablation", arguments):
+        print(report.header("ablation", argv))
+        passed = measure([output[: arguments.max_tokens] for output in recording])
+    return cases.exit_status({"simulated": passed}, check=arguments.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,64 @@
+"""Trivial alternatives to the deciders. Each withholds the input that its decider needs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from paceline.drafters.interface import DraftRequest, DraftSession
+from paceline.drafters.model import ModelDrafter
+from paceline.speculation.pricing import FREE
+from paceline.types.messages import Proposal, VerifyResult, VerifyTask
+from paceline.verifier.verifier import Verifier
+
+FIXED_K = 4
+
+
+class FixedLengthDrafter(ModelDrafter):
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return super().propose([replace(one, prices=FREE, max_tokens=min(one.max_tokens, FIXED_K)) for one in requests])
+
+
+class EagerPrefillDrafter(ModelDrafter):
+    def open(self, session: DraftSession) -> None:
+        session.defer_prefill = False
+        super().open(session)
+
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return super().propose([replace(request, load=None) for request in requests])
+
+
+class UntrimmedVerifier:
+    """Drops the confidences of drafts, so that only the token budget limits them."""
+
+    def __init__(self, verifier: Verifier[Any, Any]) -> None:
+        self._verifier = verifier
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._verifier, name)
+
+    def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
+        return self._verifier.submit(router_id, replace(task, proposal=replace(task.proposal, confidence=())), now)
+
+
+@dataclass(frozen=True)
+class Variant:
+    drafter: type[ModelDrafter] = ModelDrafter
+    fixed_k: bool = False
+    lookups: bool = True
+    trims: bool = True
+    trees: bool = True
+
+
+_DEFAULT = Variant()
+_CHAINS = Variant(trees=False)  # the baseline where an alternative could not price leaves
+
+ABLATIONS = {  # with the part, and without it
+    f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
+    f"draft length, against {FIXED_K} tokens": (_CHAINS, replace(_CHAINS, drafter=FixedLengthDrafter)),
+    "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
+    "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),
+    "draft scheduler, against verifying all": (_CHAINS, replace(_CHAINS, trims=False)),
+    "tree drafts, against chains": (_DEFAULT, _CHAINS),
+}
