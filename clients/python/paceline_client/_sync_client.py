@@ -178,7 +178,7 @@ class Client:
     def generate(self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]) -> Generation:
         """Generate a completion and return it once it is finished. Raises ``PacelineError``.
 
-        The server sends 16 to 80 rounds at once, so an error's ``received`` may lack the last. Use ``stream`` to
+        The server sends 16 rounds or more at once, so an error's ``received`` may lack some. Use ``stream`` to
         get every round immediately.
 
         Args:

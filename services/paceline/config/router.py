@@ -117,7 +117,7 @@ class RouterConfig(ServiceConfig):
     heartbeat_timeout_ms: float = Field(5_000.0, gt=0)
     """A verifier that sends nothing, not even a heartbeat, for this long is suspect: its sessions move as soon as
     another verifier has capacity. Opening a session times out after twice this."""
-    credit: int = Field(64, ge=1, le=256)
+    credit: int = Field(128, ge=1, le=256)
     """Rounds that a verifier may decode ahead of the router while a request waits for no drafts. With 1, every step
     waits for the router."""
     cohorts: int = Field(0, ge=0, le=2)

@@ -135,6 +135,7 @@ class Link(Generic[TaskT]):
         self._perf = perf
         self._router_id = router_id
         self._stub: Any = None
+        self._batches_releases = False  # learned from the connected worker's first reply
         self._outbox: list[TaskT] = []
         self._wake = asyncio.Event()
         self._lost = asyncio.Event()
@@ -180,15 +181,23 @@ class Link(Generic[TaskT]):
             raise Unavailable(f"a {self._adapter.side.value} worker did not report its incarnation")
         return str(response.incarnation)
 
-    async def release(self, call: Release) -> None:
-        """Release a session. Raises PacelineError."""
-        request = common.ReleaseRequest(
-            session_id=call.session_id,
-            lease_epoch=call.lease_epoch,
-            appended=call.appended,
-            append_from=call.append_from,
-        )
-        await self._call("Release", request, RELEASE_TIMEOUT_S)
+    async def release(self, *calls: Release) -> None:
+        """Release sessions, in one RPC if the worker can take that. Raises PacelineError."""
+        requests = [
+            common.ReleaseRequest(
+                session_id=call.session_id,
+                lease_epoch=call.lease_epoch,
+                appended=call.appended,
+                append_from=call.append_from,
+            )
+            for call in calls
+        ]
+        while requests:
+            request = requests.pop(0)
+            if self._batches_releases and sum(item.ByteSize() for item in (request, *requests)) <= MAX_BATCH_BYTES:
+                request.more.extend(requests)
+                requests = []
+            self._batches_releases = (await self._call("Release", request, RELEASE_TIMEOUT_S)).takes_more
 
     async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
         if self._stub is None:
@@ -237,7 +246,7 @@ class Link(Generic[TaskT]):
         self._router_id = f"{self._base_id}.{self.counters.connects}"
         self._lost.clear()
         call = stub.Rounds()
-        self._stub = stub
+        self._stub, self._batches_releases = stub, False
         self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
         self._listener.up(self._adapter.side, self.address, info, self._router_id)
         spawn = asyncio.get_running_loop().create_task

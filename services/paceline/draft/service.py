@@ -356,12 +356,10 @@ class DraftService(WorkerService, DraftServiceServicer):
         model_id = self._worker.model_id(opening.drafter)
         return common.OpenResponse(incarnation=self._worker.incarnation, model_id=model_id)
 
-    async def Release(self, request: common.ReleaseRequest, context: Context) -> common.ReleaseResponse:  # noqa: N802
-        released = self._worker.release(
+    def _release(self, request: common.ReleaseRequest) -> bool:
+        return self._worker.release(
             request.session_id, request.lease_epoch, append_from=request.append_from, appended=request.appended
         )
-        self._changed()
-        return common.ReleaseResponse(released=released)
 
     async def Features(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.FeatureChunk], context: Context

@@ -230,9 +230,12 @@ class Driver:
             self._links[Side.VERIFIER, address].put(verifies)
         for opening in actions.opens:
             self._spawn(self._open(opening))
+        releases: dict[WorkerKey, list[Release]] = {}
         for release in actions.releases:
+            releases.setdefault((release.side, release.address), []).append(release)
+        for calls in releases.values():
             if len(self._calls) < MAX_PENDING_CALLS:
-                self._spawn(self._release(release))
+                self._spawn(self._release(calls))
         for session_id, event in actions.events:
             self._deliver(session_id, event)
 
@@ -271,11 +274,11 @@ class Driver:
             self._rounds.opened(call, incarnation, self._clock())
         self.flush()
 
-    async def _release(self, call: Release) -> None:
+    async def _release(self, calls: Sequence[Release]) -> None:
         try:
-            await self._link(call).release(call)
+            await self._link(calls[0]).release(*calls)
         except PacelineError as error:
-            log.debug("release of %s on %s: %s", call.session_id, call.address, error)
+            log.debug("release of %d sessions on %s: %s", len(calls), calls[0].address, error)
 
     def workers(self) -> tuple[WorkerState, ...]:
         """Return the state of every worker, verifiers first."""

@@ -256,9 +256,12 @@ class WorkerService(ABC):
         return self.description
 
     async def Release(self, request: common.ReleaseRequest, context: Context) -> common.ReleaseResponse:  # noqa: N802
-        released = self._core.release(request.session_id, request.lease_epoch)
+        released = [self._release(item) for item in (request, *request.more)]
         self._changed()
-        return common.ReleaseResponse(released=released)
+        return common.ReleaseResponse(released=released[0], takes_more=True)
+
+    def _release(self, request: common.ReleaseRequest) -> bool:
+        return self._core.release(request.session_id, request.lease_epoch)
 
     async def Drain(  # noqa: N802
         self, request: common.DrainRequest, context: Context

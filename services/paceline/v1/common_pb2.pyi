@@ -230,22 +230,26 @@ class OpenResponse(_message.Message):
     def __init__(self, incarnation: _Optional[str] = ..., model_id: _Optional[str] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "appended", "append_from")
+    __slots__ = ("session_id", "lease_epoch", "appended", "append_from", "more")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ...) -> None: ...
+    more: _containers.RepeatedCompositeFieldContainer[ReleaseRequest]
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., more: _Optional[_Iterable[_Union[ReleaseRequest, _Mapping]]] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
-    __slots__ = ("released",)
+    __slots__ = ("released", "takes_more")
     RELEASED_FIELD_NUMBER: _ClassVar[int]
+    TAKES_MORE_FIELD_NUMBER: _ClassVar[int]
     released: bool
-    def __init__(self, released: _Optional[bool] = ...) -> None: ...
+    takes_more: bool
+    def __init__(self, released: _Optional[bool] = ..., takes_more: _Optional[bool] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

@@ -53,7 +53,7 @@ PlanT = TypeVar("PlanT")
 ResultT = TypeVar("ResultT")
 
 SESSIONS_PER_MERGED_ROUND = 2
-MAX_HOLD_S = 0.5
+MAX_HOLD_S = 1.0
 
 
 class RoundOutput:

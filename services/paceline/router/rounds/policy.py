@@ -15,7 +15,7 @@ class RoundPolicy:
     grace_s: float = 4.0  # how long a running request waits while no verifier of its model is up
     retry_max_s: float = 2.0
     default_draft_tokens: int = 8
-    credit: int = 64  # rounds that a verifier may run ahead of the router; 1 makes it wait for every task
+    credit: int = 128  # rounds that a verifier may run ahead of the router; 1 makes it wait for every task
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
     max_draft_leaves: int = 8
