@@ -106,6 +106,16 @@ async def test_the_end_of_a_routers_last_stream_releases_its_sessions() -> None:
         assert not (await cluster.stub.Release(common.ReleaseRequest(session_id="other", lease_epoch=1))).released
 
 
+async def test_one_call_releases_several_sessions() -> None:
+    async with served(NgramDrafter()) as cluster:
+        for name in "abcd":
+            await cluster.open(opening(name, PROMPT))
+        more = [common.ReleaseRequest(session_id=name, lease_epoch=1) for name in "bc"]
+        response = await cluster.stub.Release(common.ReleaseRequest(session_id="a", lease_epoch=1, more=more))
+        assert response.takes_more
+        assert cluster.worker.sessions == 1
+
+
 async def test_a_draining_worker_reports_it_refuses_new_sessions_and_serves_existing_ones() -> None:
     async with served(NgramDrafter()) as cluster:
         await cluster.open(opening("s", PROMPT))
