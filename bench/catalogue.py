@@ -18,6 +18,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a draft model, or of a 3B with --auto"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
+        "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
         "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
         "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),
@@ -34,7 +35,6 @@ GROUPS: dict[str, dict[str, Run]] = {
     "Serving": {
         "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
-        "rounds": Run("bench.serving.rounds", "Router CPU time per round"),
         "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
