@@ -181,8 +181,8 @@ parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and v
 	$(BIN)/python -m pytest tests/deploy/test_advised_settings.py
 	.venv-vllm/bin/python -m pytest tests/vllm/test_advised_command.py
 
-vllm-bench: $(VLLM_STAMP) ## Compare Paceline's host time per step with that of vLLM's scheduler
-	TORCHDYNAMO_DISABLE=0 .venv-vllm/bin/python -m tests.vllm.on_cpu vllm_host --check --report
+vllm-bench: $(VLLM_STAMP) ## Compare Paceline's throughput with that of `vllm serve`, on a simulated GPU
+	.venv-vllm/bin/python -m tests.vllm.on_cpu vllm_pace --check --report
 
 gpu: ## Check correctness and measure speed on your GPU
 	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu

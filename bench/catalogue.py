@@ -46,7 +46,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "vLLM engine": {
         "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
-        "vllm_host": Run("bench.vllm_engine.host_time", "Host time per step against vLLM's scheduler", "vllm-bench"),
+        "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", "vllm-bench"),
     },
     "Prefix cache": {
         "cache": Run("bench.cache.transfer", "KV transfer rate and lookup latency with Redis"),

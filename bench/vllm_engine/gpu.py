@@ -55,8 +55,8 @@ class Workload:
     async def time(self, name: str, url: str) -> dict[int, float]:
         rates = {}
         for concurrency, (warm_up, timed) in self.timed.items():
-            await servers.tokens_per_second(url, warm_up, self.max_tokens // 4, concurrency)
-            rates[concurrency] = await servers.tokens_per_second(url, timed, self.max_tokens, concurrency)
+            await servers.take_sample(url, warm_up, max_tokens=self.max_tokens // 4)
+            rates[concurrency], _ = await servers.take_sample(url, timed[:concurrency], max_tokens=self.max_tokens)
             print(f"{name}, {concurrency} at a time: {rates[concurrency]:.4g} tokens/s", flush=True)
         return rates
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import socket
@@ -11,8 +12,9 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import aiohttp
 import httpx
 
 MODEL_NAME = "target"
@@ -63,23 +65,48 @@ def client(url: str) -> httpx.AsyncClient:
     return httpx.AsyncClient(base_url=url, timeout=TIMEOUT_S, trust_env=False, limits=httpx.Limits())
 
 
+def _body(prompt: Sequence[int], **options: Any) -> dict[str, Any]:
+    return {"model": MODEL_NAME, "prompt": list(prompt), "ignore_eos": True, "temperature": 0, **options}
+
+
 async def complete(http: httpx.AsyncClient, prompt: Sequence[int], **options: Any) -> Any:
-    body = {"model": MODEL_NAME, "prompt": list(prompt), "ignore_eos": True, "temperature": 0, **options}
-    response = await http.post("/v1/completions", json=body)
+    response = await http.post("/v1/completions", json=_body(prompt, **options))
     if not response.is_success:
         raise RuntimeError(f"{response.url} answered {response.status_code}: {response.text}")
     return response.json()
 
 
-async def tokens_per_second(url: str, prompts: Sequence[Sequence[int]], max_tokens: int, concurrency: int) -> float:
-    """Complete the prompts greedily, ``concurrency`` at a time. The time includes their prefills."""
-    slots = asyncio.Semaphore(concurrency)
+class Sample(NamedTuple):
+    tokens_per_s: float
+    texts: list[str]
 
-    async def count_tokens(http: httpx.AsyncClient, prompt: Sequence[int]) -> int:
-        async with slots:
-            return int((await complete(http, prompt, max_tokens=max_tokens))["usage"]["completion_tokens"])
 
-    async with client(url) as http:
+async def take_sample(url: str, prompts: Sequence[Sequence[int]], *, stream: bool = False, **options: Any) -> Sample:
+    """Complete the prompts concurrently, by default greedily. The time includes their prefills.
+
+    The client shares the servers' cores, so it uses aiohttp, which is cheaper than httpx, and parses afterwards.
+    """
+    if stream:
+        options |= {"stream": True, "stream_options": {"include_usage": True}}
+
+    async def read(http: aiohttp.ClientSession, prompt: Sequence[int]) -> bytes:
+        async with http.post("/v1/completions", json=_body(prompt, **options)) as response:
+            if not response.ok:
+                raise RuntimeError(f"{response.url} answered {response.status}: {await response.text()}")
+            return await response.read()
+
+    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(TIMEOUT_S)
+    async with aiohttp.ClientSession(url, connector=connector, timeout=timeout) as http:
         started_s = time.perf_counter()
-        counts = await asyncio.gather(*(count_tokens(http, prompt) for prompt in prompts))
-        return sum(counts) / (time.perf_counter() - started_s)
+        bodies = await asyncio.gather(*(read(http, prompt) for prompt in prompts))
+        elapsed_s = time.perf_counter() - started_s
+    responses = [_events(body) if stream else [json.loads(body)] for body in bodies]
+    texts = ["".join(choice["text"] for event in events for choice in event["choices"]) for events in responses]
+    return Sample(sum(events[-1]["usage"]["completion_tokens"] for events in responses) / elapsed_s, texts)
+
+
+def _events(body: bytes) -> list[Any]:
+    events = [json.loads(line.removeprefix(b"data: ")) for line in body.splitlines() if line.startswith(b"data: {")]
+    if not (events and events[-1].get("usage")):
+        raise RuntimeError(f"a stream ended early, with {body[-500:]!r}")
+    return events
