@@ -2,12 +2,38 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig, WorkerConfig
+
+
+class DraftVllmConfig(StrictConfig):
+    """Settings of a draft model on vLLM."""
+
+    args: tuple[str, ...] = ()
+    """vLLM's own engine arguments, such as [--quantization=fp8]. They win over the other settings."""
+
+
+class DraftEngineConfig(EngineConfig):
+    """A draft model and the engine that runs it."""
+
+    name: Literal["auto", "native", "vllm"] = "auto"
+    """`auto` is `vllm` on a GPU and `native` on a CPU. If vLLM is missing or cannot run the model, `auto` warns and
+    uses `native`, whereas `vllm` fails."""
+    vllm: DraftVllmConfig = DraftVllmConfig()
+
+    @model_validator(mode="after")
+    def _check_engine_settings(self) -> Self:
+        if self.name == "native" and self.vllm.args:
+            raise ValueError("vllm.args needs name: vllm or auto")
+        return self
+
+    @property
+    def tries_vllm(self) -> bool:
+        return self.name == "vllm" or (self.name == "auto" and self.device.startswith("cuda"))
 
 
 class HiddenDrafterConfig(StrictConfig):
@@ -53,7 +79,7 @@ class DraftConfig(WorkerConfig):
 
     alias_scope = "draft"
 
-    engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
+    engine: DraftEngineConfig | None = DraftEngineConfig(model="demo@layers=6")
     """The draft model of the `model` drafter. Null runs without one, which is the default with
     `hidden.checkpoint` unless another setting names `model`."""
     target: str = ""
@@ -83,6 +109,13 @@ class DraftConfig(WorkerConfig):
     continuation: ContinuationConfig = ContinuationConfig()
     """Settings of the `continuation` drafter."""
 
+    @field_validator("engine", mode="before")
+    @classmethod
+    def _accept_any_engine_config(cls, engine: object) -> object:
+        if isinstance(engine, EngineConfig) and not isinstance(engine, DraftEngineConfig):
+            return engine.model_dump(include=set(EngineConfig.model_fields), exclude_unset=True)
+        return engine
+
     @model_validator(mode="before")
     @classmethod
     def _checkpoint_replaces_demo_model(cls, values: object) -> object:
@@ -100,6 +133,6 @@ class DraftConfig(WorkerConfig):
         return 8 * self.continuation.tokens * self.continuation.tenants
 
     @property
-    def loaded_engine(self) -> EngineConfig | None:
+    def loaded_engine(self) -> DraftEngineConfig | None:
         """``engine``, unless the `model` drafter is not offered."""
         return self.engine if self.drafters is None or "model" in self.drafters else None

@@ -17,7 +17,7 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
+from paceline.drafters.selection import auto_model, default_drafter, drafter_names
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -61,7 +61,7 @@ def assemble(config: DraftConfig, progress: Progress) -> list[OfferedDrafter]:
 
     Raises:
         InvalidRequest: a drafter or model is unknown, or settings conflict.
-        Unsupported, Unavailable: see ``load_engine``.
+        Unsupported, Unavailable: see ``load_draft_engine``.
     """
     names = drafter_names(config)
     if not set(names) - {AUTO}:
@@ -183,18 +183,17 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     if config.engine is None:
         raise InvalidRequest("engine", expected="a model for the drafter `model`", got=None)
     # Importing torch takes seconds, and lookup-only workers do not need it.
+    from paceline.draft.engines import load_draft_engine  # noqa: PLC0415
     from paceline.drafters.model import ModelDrafter  # noqa: PLC0415
     from paceline.drafters.translation.drafter import TranslatingDrafter  # noqa: PLC0415
     from paceline.drafters.translation.translator import Translator  # noqa: PLC0415
-    from paceline.engine.assembly import EngineSpec, load_engine  # noqa: PLC0415
     from paceline.engine.grammar import make_grammars  # noqa: PLC0415
 
     target_files = _target_tokenizer(config.target, progress) if config.target else None
-    spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
-    loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
-    info = loaded.engine.info
+    engine, files = load_draft_engine(config, progress)
+    info = engine.info
     progress(f"drafter model: {info.model_id}, {info.kv_tokens} KV tokens")
-    files, vocab_size, eos = loaded.tokenizer_files, info.vocab_size, info.eos_token_ids
+    vocab_size, eos = info.vocab_size, info.eos_token_ids
     if target_files is not None and text.vocabularies_differ(files, target_files):
         translator = Translator(files, target_files)
         # Routers pair drafters by the vocabulary of their proposals.
@@ -216,11 +215,11 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     )
     grammars = make_grammars(files, eos=eos, vocab_size=vocab_size).prepare()
     return OfferedDrafter(
-        create(loaded.engine, grammars=grammars),
+        create(engine, grammars=grammars),
         model,
         info.kv_tokens,
         resources=info.resources,
-        used_kv_tokens=lambda: loaded.engine.num_used_kv_tokens,
+        used_kv_tokens=lambda: engine.num_used_kv_tokens,
         grammars=grammars,
     )
 

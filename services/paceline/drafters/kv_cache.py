@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftSession
-from paceline.engine.interface import Engine
+from paceline.engine.interface import PagedEngine
 from paceline.engine.kv_cache.pages import KvRequest
 
 RESERVE_TOKENS = 64  # reservations grow by multiples of this
@@ -40,7 +40,7 @@ class DraftKvCache:
         reclaim: frees pages that are worth less than any session's, and returns whether there were any.
     """
 
-    def __init__(self, engine: Engine, reclaim: Callable[[], bool]) -> None:
+    def __init__(self, engine: PagedEngine, reclaim: Callable[[], bool]) -> None:
         self._engine = engine
         self._reclaim = reclaim
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first

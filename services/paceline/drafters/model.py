@@ -31,7 +31,7 @@ from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
 from paceline.engine.grammar import Grammars
-from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, Engine, ForkingEngine
+from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, ForkingEngine, PagedEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
 from paceline.speculation.length import DraftedToken, LengthPolicy
@@ -59,7 +59,9 @@ class ModelDrafter:
     name = "model"
     needs_features = False
 
-    def __init__(self, engine: Engine, *, grammars: Grammars | None = None, step_tokens: int | None = None) -> None:
+    def __init__(
+        self, engine: PagedEngine, *, grammars: Grammars | None = None, step_tokens: int | None = None
+    ) -> None:
         self._engine = engine
         self._info = engine.info
         self._processors = DraftProcessors(

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 
 from paceline.drafters.interface import DraftSession
 from paceline.engine import isolation
-from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
+from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, PagedEngine, Slice, SliceResult, StepPlan
+from paceline.sampling.alternatives import runners_up_of
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.length import DraftLength
@@ -86,7 +87,8 @@ class ModelDraft:
         if NO_TOKEN in result.samples:
             self.stopped = True
         elif result.samples:
-            runners_up = _runners_up(result) if step_slice.alternatives and result.distributions else ()
+            ranked = step_slice.alternatives and result.distributions
+            runners_up = runners_up_of(result.distributions[0], result.samples[0]) if ranked else ()
             self.append(result.samples[0], result.confidence, runners_up)
             self.append_forced()
 
@@ -135,14 +137,7 @@ class ModelDraft:
         return self.state.length.trim(drafted)
 
 
-def _runners_up(result: SliceResult) -> list[tuple[int, float]]:
-    likeliest = result.distributions[0]
-    others = dict(zip(likeliest.ids, likeliest.probabilities, strict=True))
-    own = others.pop(result.samples[0], 0.0)
-    return [(token, probability / own) for token, probability in others.items()] if own else []
-
-
-def engine_step(engine: Engine, runs: Sequence[ModelDraft], rows: int) -> float:
+def engine_step(engine: PagedEngine, runs: Sequence[ModelDraft], rows: int) -> float:
     """Run one general step of at most ``rows`` rows and return its duration in seconds."""
     slices: list[tuple[ModelDraft, Slice]] = []
     for run in runs:

@@ -157,7 +157,7 @@ def _device_warnings(spec: EngineSpec) -> Iterator[str]:
         return
     yield (
         f"on {spec.device} the native engine is a slow reference implementation in plain torch; "
-        "run verifiers on GPUs with --engine vllm (engine.name: vllm)"
+        "run models on GPUs with --engine vllm (engine.name: vllm)"
     )
     if spec.weights:
         yield (

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from paceline.engine.interface import DraftLoopResult, DraftSequence, Slice, StepPlan
 from paceline.engine.transfer import index_tensor, upload
+from paceline.sampling.alternatives import likeliest_tokens, runners_up_of
 from paceline.sampling.device_sampler import DeviceSampler
 from paceline.sampling.sampler import NO_TOKEN, Row
 
@@ -25,9 +26,11 @@ _PLACEHOLDER = (0,)  # stands for a token that only the device knows
 class LoopSampler:
     """Samples greedy and seeded rows without logits processors, and leaves the tokens on the device."""
 
-    def __init__(self, vocab_size: int, device: torch.device) -> None:
+    def __init__(self, vocab_size: int, device: torch.device, compile_backend: str | None = None) -> None:
         self._device = device
-        self._sampler = DeviceSampler(vocab_size, lambda array: upload(torch.from_numpy(array), device))
+        self._sampler = DeviceSampler(
+            vocab_size, lambda array: upload(torch.from_numpy(array), device), compile_backend=compile_backend
+        )
         self._sampler.warm_up(max_rows=2)  # otherwise the first round would load kernels and upload constants
 
     def __call__(self, logits: Tensor, rows: Sequence[Row]) -> Tensor:
@@ -78,9 +81,8 @@ class DeviceDraftLoop:
             # A failed row's negative token must not reach the embedding: on CUDA that would end the process.
             inputs = None if sampled is None else sampled[: len(active)].clamp(min=0)
             logits = self._forward(StepPlan(step, slices), inputs).float()
-            sampled = self._sample(logits, [Row(one.sampling, one.first_noise_position, one.choice) for one in slices])
-            highest = logits.softmax(1).amax(1)
-            outputs.append(torch.stack((sampled.double(), highest.double()), dim=1))
+            sampled = self._sample(logits, _rows(slices))
+            outputs.append(_with_confidences(sampled, logits))
         on_host = torch.cat(outputs).tolist()
         tokens: list[list[int]] = [[] for _ in sequences]
         confidences: list[list[float]] = [[] for _ in sequences]
@@ -88,6 +90,39 @@ class DeviceDraftLoop:
             tokens[index].append(int(token))
             confidences[index].append(confidence)
         return DraftLoopResult(tokens, confidences, time.perf_counter() - started)
+
+
+class DeviceDraftStepper:
+    """Implements ``DraftStepper``, for callers that need each token on the host. The logits stay on the device."""
+
+    def __init__(self, forward: Callable[[StepPlan], Tensor], sample: LoopSampler) -> None:
+        self._forward = forward
+        self._sample = sample
+
+    @torch.inference_mode()
+    def step(self, sequences: Sequence[DraftSequence]) -> float:
+        started = time.perf_counter()
+        slices = tuple(_slice(sequence, 0) for sequence in sequences)
+        logits, rows = self._forward(StepPlan(0, slices)).float(), _rows(slices)
+        outputs = _with_confidences(self._sample(logits, rows), logits)
+        count = max(sequence.num_runners_up for sequence in sequences)
+        likeliest = likeliest_tokens(logits, rows, 1 + count) if count else ()
+        for row, (sequence, (token, confidence)) in enumerate(zip(sequences, outputs.tolist(), strict=True)):
+            sequence.sampled, sequence.confidence, sequence.logits = int(token), confidence, logits[row]
+            sequence.runners_up = runners_up_of(likeliest[row], int(token))[: sequence.num_runners_up] if count else ()
+        return time.perf_counter() - started
+
+    def run_consecutively(self, steps: Callable[[], None]) -> None:
+        steps()
+
+
+def _with_confidences(sampled: Tensor, logits: Tensor) -> Tensor:
+    """Return float64 [R, 2], so that one copy takes both to the host."""
+    return torch.stack((sampled.double(), logits.softmax(1).amax(1).double()), dim=1)
+
+
+def _rows(slices: Sequence[Slice]) -> list[Row]:
+    return [Row(piece.sampling, piece.first_noise_position, piece.choice) for piece in slices]
 
 
 def _slice(sequence: DraftSequence, step: int) -> Slice:

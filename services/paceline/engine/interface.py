@@ -228,12 +228,11 @@ class EngineInfo:
     resources: ComputeResources | None = None  # None if the engine does not know them
 
 
-class Engine(Protocol):
-    @property
-    def info(self) -> EngineInfo: ...
+class PagedEngine(Protocol):
+    """Steps over a paged KV cache, which is all that a draft model needs."""
 
     @property
-    def blocks(self) -> Blocks: ...
+    def info(self) -> EngineInfo: ...
 
     @property
     def num_used_kv_tokens(self) -> int:
@@ -272,6 +271,16 @@ class Engine(Protocol):
     def check(self) -> None:
         """Run a dummy row, which raises if the engine itself is broken."""
 
+    def cost_curve(self) -> tuple[tuple[int, float], ...]:
+        """Return measured (rows, seconds per step) pairs, by ascending rows."""
+
+
+class Engine(PagedEngine, Protocol):
+    """Also serves a verifier's cache tiers and context features."""
+
+    @property
+    def blocks(self) -> Blocks: ...
+
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
         """Locate the features of a reserved session's positions [start, end), which need not be computed yet.
 
@@ -282,12 +291,9 @@ class Engine(Protocol):
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
         """Return each range's features as contiguous little-endian rows in the engine's dtype."""
 
-    def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """Return measured (rows, seconds per step) pairs, by ascending rows."""
-
 
 @runtime_checkable
-class ForkingEngine(Engine, Protocol):
+class ForkingEngine(PagedEngine, Protocol):
     def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
         """Start a session on the KV entries of its parent's first ``length`` positions. False if it does not fit.
 

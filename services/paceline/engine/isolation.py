@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline.engine.interface import Engine, Slice, SliceResult, StepPlan, StepResult
+from paceline.engine.interface import PagedEngine, Slice, SliceResult, StepPlan, StepResult
 from paceline.runtime.failure_isolation import isolate_failures
 from paceline.sampling.sampler import NO_TOKEN
 
 
-def step(engine: Engine, plan: StepPlan) -> StepResult:
+def step(engine: PagedEngine, plan: StepPlan) -> StepResult:
     """Run a step. If it raises, retry the slices in smaller batches and return an error for those that still fail.
 
     The other results are unaffected, because steps are batch-invariant and a retried slice rewrites the same entries.

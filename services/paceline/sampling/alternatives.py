@@ -29,6 +29,13 @@ def likeliest_tokens(logits: Tensor, rows: Sequence[Row], count: int) -> list[Sp
     return [SparseDistribution(tuple(ids), tuple(values)) for ids, values in ranked]
 
 
+def runners_up_of(likeliest: SparseDistribution, sampled: int) -> tuple[tuple[int, float], ...]:
+    """Return the other tokens with their odds against the sampled one, if that is among the likeliest."""
+    others = dict(zip(likeliest.ids, likeliest.probabilities, strict=True))
+    own = others.pop(sampled, 0.0)
+    return tuple((token, probability / own) for token, probability in others.items()) if own else ()
+
+
 def _noise_in_logits(logits: Tensor, tokens: Tensor, rows: Sequence[Row]) -> Tensor:
     """Return each shortlisted token's Gumbel noise times the temperature. ``logits`` are in descending order."""
     device = logits.device

@@ -56,7 +56,7 @@ class TranslatedDraft(ModelDraft):
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
         super().apply_result(step_slice, replace(result, samples=()))
         if result.logits is not None and not self.stopped:
-            self._choose(self._options(result.logits.cpu()))
+            self._choose(self._options(result.logits))
 
     def apply_fast_step(self) -> None:
         sequence = self.sequence
@@ -78,7 +78,7 @@ class TranslatedDraft(ModelDraft):
         return super().proposal(drafter, model_id)
 
     def _options(self, raw_logits: Tensor) -> list[Option]:
-        logits = raw_logits.float().numpy()[: len(self.translator.output_pieces)]
+        logits = raw_logits.cpu().float().numpy()[: len(self.translator.output_pieces)]
         if self.remainder:
             return healing_options(self.translator, logits, self.remainder)
         return likeliest_options(self.translator, self._processed(logits))

@@ -18,7 +18,7 @@ from paceline.drafters.translation.draft import TranslatedDraft
 from paceline.drafters.translation.output import TargetTokens
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.grammar import Grammars
-from paceline.engine.interface import DraftSequence, Engine
+from paceline.engine.interface import DraftSequence, PagedEngine
 from paceline.types.params import SamplingParams
 
 MAX_STEPS_PER_TOKEN = 3  # on average over a draft, as for three digits or the bytes of a Chinese character
@@ -32,7 +32,7 @@ class TranslatingDrafter(ModelDrafter):
 
     def __init__(
         self,
-        engine: Engine,
+        engine: PagedEngine,
         translator: Translator,
         *,
         grammars: Grammars | None = None,

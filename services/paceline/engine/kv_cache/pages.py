@@ -66,6 +66,7 @@ class _Plan(Protocol):
 class SessionPages:
     """One session's page table. Invariant: published <= length <= reserved <= capacity."""
 
+    page_size: int
     pages: list[int] = field(default_factory=list)
     length: int = 0  # positions written and still valid
     reserved: int = 0  # positions the session may grow to
@@ -76,12 +77,12 @@ class SessionPages:
 
     @property
     def capacity(self) -> int:
-        return len(self.pages) * PAGE
+        return len(self.pages) * self.page_size
 
     @property
     def published(self) -> int:
         """Number of leading positions that are read-only."""
-        return len(self.hashes) * PAGE
+        return len(self.hashes) * self.page_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,8 +103,9 @@ class PendingPrefix:
 class BlockTable:
     """Allocates pages and validates step plans against them. Invariant: free + held + idle pages == total."""
 
-    def __init__(self, kv_tokens: int) -> None:
-        self.total = max(1, kv_tokens // PAGE)
+    def __init__(self, kv_tokens: int, page_size: int = PAGE) -> None:
+        self.page_size = page_size
+        self.total = max(1, kv_tokens // self.page_size)
         self._free = list(range(self.total, 0, -1))  # page 0 is the zero page
         self._sessions: dict[str, SessionPages] = {}
         self._ref_counts = [0] * (self.total + 1)
@@ -113,7 +115,7 @@ class BlockTable:
 
     @property
     def tokens(self) -> int:
-        return self.total * PAGE
+        return self.total * self.page_size
 
     @property
     def held_tokens(self) -> int:
@@ -122,17 +124,17 @@ class BlockTable:
     @property
     def free_tokens(self) -> int:
         """Positions on free and idle pages."""
-        return (len(self._free) + self._index.idle) * PAGE
+        return (len(self._free) + self._index.idle) * self.page_size
 
     def reserve(self, session_id: str, max_len: int) -> list[int] | None:
         """Grow a session to ``max_len`` positions. Returns the new pages, or None if there are too few."""
         assert max_len > 0, max_len
         session = self._sessions.get(session_id)
-        missing = _num_pages(max_len) - (len(session.pages) if session else 0)
+        missing = self._num_pages(max_len) - (len(session.pages) if session else 0)
         if missing > len(self._free) + self._index.idle:
             return None
         if session is None:
-            session = self._sessions[session_id] = SessionPages()
+            session = self._sessions[session_id] = SessionPages(self.page_size)
         new_pages = [self._allocate_page() for _ in range(missing)]
         session.pages += new_pages
         session.reserved = max(session.reserved, max_len)
@@ -147,14 +149,14 @@ class BlockTable:
         pages: list[int] = []
         hashes: list[bytes] = []
         if request.share:  # the last token is always computed, for its logits
-            pages, hashes = self._index.match(salt, request.tokens[:-1], page=PAGE)
-        num_new = _num_pages(request.max_len) - len(pages)
-        if num_new + _num_pages(request.headroom) > self._num_available(pages):
+            pages, hashes = self._index.match(salt, request.tokens[:-1], page=self.page_size)
+        num_new = self._num_pages(request.max_len) - len(pages)
+        if num_new + self._num_pages(request.headroom) > self._num_available(pages):
             return None
         self._hold(pages)
         new_pages = [self._allocate_page() for _ in range(num_new)]
-        length = len(pages) * PAGE
-        session = SessionPages([*pages, *new_pages], length, request.max_len, salt, hashes, len(hashes))
+        length = len(pages) * self.page_size
+        session = SessionPages(self.page_size, [*pages, *new_pages], length, request.max_len, salt, hashes, len(hashes))
         self._sessions[request.session_id] = session
         return Allocation(length, new_pages)
 
@@ -167,14 +169,14 @@ class BlockTable:
         assert fork_id not in self._sessions, fork_id
         assert length <= parent.length, f"{parent_id}: forks at {length}, holds {parent.length}"
         assert length < max_len, (length, max_len)
-        shared = parent.pages[: length // PAGE]
-        num_new = _num_pages(max_len) - len(shared)
+        shared = parent.pages[: length // self.page_size]
+        num_new = self._num_pages(max_len) - len(shared)
         if num_new > self._num_available(()):
             return None
         for page in shared:  # the parent holds them, so they are not idle
             self._ref_counts[page] += 1
         new_pages = [self._allocate_page() for _ in range(num_new)]
-        self._sessions[fork_id] = SessionPages([*shared, *new_pages], length, max_len, is_fork=True)
+        self._sessions[fork_id] = SessionPages(self.page_size, [*shared, *new_pages], length, max_len, is_fork=True)
         return new_pages
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> int:
@@ -183,9 +185,9 @@ class BlockTable:
         assert length <= session.length, f"{session_id}: publishes {length}, holds {session.length}"
         assert session.salt, f"{session_id} does not share"
         first = len(session.hashes)
-        for index in range(first, length // PAGE):
+        for index in range(first, length // self.page_size):
             parent = session.hashes[-1] if session.hashes else session.salt
-            page_hash = hash_page(parent, tokens[index * PAGE : (index + 1) * PAGE])
+            page_hash = hash_page(parent, tokens[index * self.page_size : (index + 1) * self.page_size])
             session.hashes.append(page_hash)
             self._index.add(page_hash, session.pages[index])
         return len(session.hashes) - first
@@ -237,7 +239,7 @@ class BlockTable:
 
     def lacks(self, session_id: str, segment: str, start: int, end: int) -> bool:
         """Return whether any of a session's positions in [start, end) lacks a feature segment."""
-        pages = self.session_pages(session_id).pages[start // PAGE : _num_pages(end)]
+        pages = self.session_pages(session_id).pages[start // self.page_size : self._num_pages(end)]
         return bool(self._missing_features) and segment in self.missing_features(pages)
 
     def __contains__(self, session_id: str) -> bool:
@@ -248,11 +250,11 @@ class BlockTable:
         return self._sessions[session_id]
 
     def slots(self, session_id: str, start: int, end: int) -> tuple[int, ...]:
-        """Return the slot mapping (page * PAGE + offset) of a session's positions in [start, end)."""
+        """Return the slot mapping (page * page_size + offset) of a session's positions in [start, end)."""
         session = self.session_pages(session_id)
         assert 0 <= start <= end <= session.capacity, (session_id, start, end, session.capacity)
-        pages = session.pages
-        return tuple(pages[position // PAGE] * PAGE + position % PAGE for position in range(start, end))
+        pages, size = session.pages, self.page_size
+        return tuple(pages[position // size] * size + position % size for position in range(start, end))
 
     def begin(self, plan: _Plan) -> None:
         """Validate a plan and truncate each session to its slice's start, before the step overwrites anything."""
@@ -269,7 +271,9 @@ class BlockTable:
         assert start <= session.length, f"{session_id}: start {start}, holds {session.length}"
         assert end <= session.reserved, f"{session_id}: end {end}, reserved {session.reserved}"
         assert start >= session.published, f"{session_id}: start {start}, published {session.published}"
-        assert self._ref_counts[session.pages[start // PAGE]] == 1, f"{session_id}: start {start} is shared by a fork"
+        assert self._ref_counts[session.pages[start // self.page_size]] == 1, (
+            f"{session_id}: start {start} is shared by a fork"
+        )
 
     def commit(self, plan: _Plan) -> None:
         """Extend each session by the positions that a successful step wrote."""
@@ -329,6 +333,5 @@ class BlockTable:
         self._ref_counts[page] += 1
         return page
 
-
-def _num_pages(positions: int) -> int:
-    return -(-positions // PAGE)
+    def _num_pages(self, positions: int) -> int:
+        return -(-positions // self.page_size)

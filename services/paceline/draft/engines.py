@@ -1,0 +1,62 @@
+"""Loads a draft model on vLLM or on the native engine."""
+
+from __future__ import annotations
+
+import gc
+
+from paceline.config.draft import DraftConfig, DraftEngineConfig
+from paceline.drafters.selection import draft_weights
+from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.interface import PagedEngine
+from paceline.engine.loader import resolver
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.runtime.command import Progress
+from paceline.runtime.process import WARNING
+from paceline.types.capabilities import VLLM
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.vllm_adapter import environment, release
+
+
+def load_draft_engine(config: DraftConfig, progress: Progress) -> tuple[PagedEngine, dict[str, bytes]]:
+    """Return the engine and its tokenizer's files. Raises what ``load_engine`` does."""
+    engine = config.engine
+    assert engine is not None
+    if engine.tries_vllm:
+        try:
+            return _load_vllm(engine, progress)
+        except Unsupported as error:
+            if engine.name == VLLM:
+                raise
+            progress(f"{WARNING}the draft model falls back from vLLM to the native engine: {error.hint}")
+        gc.collect()  # a failed start may have left weights on the GPU
+    elif engine.vllm.args:
+        progress(f"{WARNING}engine.vllm.args has no effect, since the draft model runs on the CPU")
+    spec = EngineSpec(
+        **engine.model_dump(exclude={"name", "vllm"}),
+        host_reserved_bytes=config.host_cache_bytes,
+        preferred_weights=draft_weights(config),
+    )
+    loaded = load_engine(spec, progress)
+    return loaded.engine, loaded.tokenizer_files
+
+
+def _load_vllm(config: DraftEngineConfig, progress: Progress) -> tuple[PagedEngine, dict[str, bytes]]:
+    """Raises Unsupported where the native engine may still work, and InvalidRequest for wrong settings."""
+    if config.weights:
+        hint = "vLLM takes --quantization in engine.vllm.args instead of engine.weights"
+        raise Unsupported("engine.weights", got=config.weights, hint=hint)
+    try:
+        release.require_supported(release.installed_release())
+    except InvalidRequest as error:
+        hint = f"expected {error.expected}, found {error.got}; {error.hint}"
+        raise Unsupported("engine.name", got=VLLM, hint=hint) from error
+    if config.model.partition(":")[0] == "fake" or resolver.parse(config.model).layers is not None:
+        raise Unsupported("engine.model", got=config.model, hint="vLLM cannot drop layers or run fake models")
+    model = resolver.expanded(resolver.resolve(config.model, progress), progress)
+    progress(f"loading {model.model_id} from {model.folder} with vLLM")
+    environment.set_defaults()
+    try:
+        from paceline.vllm_adapter.draft import loading  # noqa: PLC0415  # vLLM is optional
+    except ImportError as error:
+        raise Unsupported("engine.name", got=VLLM, hint=f"vLLM cannot be imported: {error}") from error
+    return loading.load(config, model), tokenizer_files(model.folder, model.sampling)

@@ -1,0 +1,1 @@
+"""Draft models on vLLM's model runner."""

@@ -1,0 +1,66 @@
+"""A cluster whose target and draft model both run on vLLM."""
+
+import asyncio
+import json
+
+import torch
+from paceline.local.cluster import ClusterSpec
+from paceline.sampling.sampler import Row, sample
+from paceline.types.params import SamplingParams
+from paceline_client import AsyncClient, Speculation
+
+from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
+from tests.vllm.cpu_settings import CPU_ARGS
+from tests.vllm.kit import K, reference_tokens, save_tiny
+
+PROMPT = list(range(40, 60))
+LENGTH = {"max_tokens": 24, "ignore_eos": True}
+
+
+@torch.no_grad()
+def save_pair(folder):
+    """The draft model is the target with a noisy LM head, so it is sometimes right."""
+    target, draft = save_tiny(folder / "target"), save_tiny(folder / "draft")
+    draft.load_state_dict(target.state_dict())
+    draft.lm_head.weight += 0.04 * torch.randn_like(draft.lm_head.weight)
+    draft.save_pretrained(folder / "draft")
+    return target, draft
+
+
+async def test_tokens_accepted_counts_and_proposers_are_as_predicted(tmp_path):
+    target, draft = save_pair(tmp_path)
+
+    async def check(client, sampling):
+        async with client.stream(PROMPT, **sampling, **LENGTH, speculation=Speculation("fixed", K, "model")) as stream:
+            chunks = [chunk async for chunk in stream]
+        params = SamplingParams(**sampling, **LENGTH)
+        tokens = reference_tokens(target, PROMPT, params)
+        assert [token.id for chunk in chunks for token in chunk.tokens] == tokens
+        logits = draft(torch.tensor([PROMPT + tokens[:-1]])).logits[0, len(PROMPT) - 1 :].detach()
+        drafts = sample(logits, [Row(params, position) for position in range(len(tokens))]).tolist()
+        for chunk in chunks:
+            misses = (i for i in range(chunk.verified) if drafts[chunk.index + i] != tokens[chunk.index + i])
+            assert chunk.accepted == next(misses, chunk.verified), chunk
+            proposers = ["small" if index < chunk.accepted else None for index in range(len(chunk.tokens))]
+            assert [token.proposer_model_id for token in chunk.tokens] == proposers
+        assert 3 < sum(chunk.accepted for chunk in chunks) < sum(chunk.verified for chunk in chunks)
+
+    spec = ClusterSpec(
+        model=str(tmp_path / "target"),
+        draft_model=str(tmp_path / "draft"),
+        engine="vllm",
+        engine_args=CPU_ARGS,
+        settings=(
+            *PATIENT,
+            "router.generation_config=false",
+            f"verifier.engine.vllm.num_speculative_tokens={K}",
+            "draft.engine.name=vllm",
+            "draft.engine.model_id=small",
+            f"draft.engine.vllm.args={json.dumps(CPU_ARGS)}",
+        ),
+    )
+    with hosted_cluster(spec) as hosted:
+        await hosted.until_healthy()
+        async with logs_on_failure(hosted.log_tails), AsyncClient(hosted.address) as client:
+            samplings = ({"temperature": 0.0}, {"temperature": 0.9, "top_p": 0.95, "seed": 11})
+            await asyncio.gather(*(check(client, sampling) for sampling in samplings))
