@@ -42,14 +42,15 @@ def verifier_config(model, *args, max_padded_rows=None, **settings):
 
 
 @torch.inference_mode()
-def reference_tokens(model, prompt, params, *, choice=0, eos=(IM_END,), grammar=None):
+def reference_tokens(model, prompt, params, *, choice=0, eos=(IM_END,), grammar=None, prompt_len=None):
     """Decode ``params.max_tokens`` tokens with transformers and the native sampler, ignoring stop conditions."""
     vocab_size = model.config.get_text_config().vocab_size
+    prompt_len = prompt_len or len(prompt)  # the rest of ``prompt`` is earlier output
     processor = make_logits_processor(
-        params, prompt, prompt_len=len(prompt), vocab_size=vocab_size, eos=eos, grammar=grammar
+        params, prompt, prompt_len=prompt_len, vocab_size=vocab_size, eos=eos, grammar=grammar
     )
     tokens, inputs, cache = [], list(prompt), None
-    for position in range(params.max_tokens):
+    for position in range(len(prompt) - prompt_len, len(prompt) - prompt_len + params.max_tokens):
         output = model(torch.tensor([inputs]), past_key_values=cache, use_cache=True)
         cache = output.past_key_values
         inputs = sample(output.logits[0, -1:], [Row(params, position, choice, processor and processor.row())]).tolist()
