@@ -25,7 +25,7 @@ USER 10001:10001
 EXPOSE 8000 9000 9002
 ENTRYPOINT ["python", "-m", "paceline.router"]
 
-# The verifier for GPUs. vLLM's image has the CUDA compiler and the prebuilt kernels that vLLM needs at run time.
+# Verifiers and draft models on GPUs. vLLM's image has the CUDA compiler and prebuilt kernels that it needs at run time.
 FROM vllm/vllm-openai:v0.35.0 AS verifier-vllm
 ENV PYTHONUNBUFFERED=1 GRPC_VERBOSITY=ERROR VLLM_NO_USAGE_STATS=1
 LABEL org.opencontainers.image.title=paceline org.opencontainers.image.licenses=Apache-2.0

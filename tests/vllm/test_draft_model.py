@@ -64,14 +64,14 @@ def expected(model, state, count, outcome=()):
     return tuple(reference_tokens(model, tokens, params, choice=state.choice, prompt_len=state.prompt_len))
 
 
-def run_rounds(drafter, states, num_rounds, model=None):
+def run_rounds(drafter, states, num_rounds, model=None, k=K):
     """Accept every number of drafts in turn, and compare the drafts with the model's if it is given."""
     for round_index in range(num_rounds):
-        proposals = drafter.propose([DraftRequest(state.session_id, len(state.tokens), K) for state in states])
+        proposals = drafter.propose([DraftRequest(state.session_id, len(state.tokens), k) for state in states])
         for index, (state, proposal) in enumerate(zip(states, proposals, strict=True)):
-            assert len(proposal.tokens) == K
-            assert model is None or proposal.tokens == expected(model, state, K)
-            state.tokens += [*proposal.tokens[: K - (index + round_index) % (K + 1)], round_index]
+            assert len(proposal.tokens) == k
+            assert model is None or proposal.tokens == expected(model, state, k)
+            state.tokens += [*proposal.tokens[: k - (index + round_index) % (k + 1)], round_index]
 
 
 @pytest.fixture(scope="module")
@@ -118,6 +118,7 @@ class TestDefaultSizes:
         logits = model(torch.tensor([[4, 5, 6, *result.tokens[0][:-1]]])).logits[0, 2:]
         assert result.confidences[0] == pytest.approx(logits.softmax(1).amax(1).tolist(), abs=1e-3)
 
+    @pytest.mark.quick
     def test_a_streamed_draft_grows_chunk_by_chunk_and_is_rolled_back(self, engine, model):
         drafter = ModelDrafter(engine)
         with opened(drafter, [(PAGE - 4, GREEDY), (9, SEEDED)]) as states:
@@ -140,8 +141,8 @@ class TestDefaultSizes:
                 results += drafter.draft_ahead([], lambda: 0.0, lambda: False)
             candidates = results[-1].candidates.by_outcome
             assert candidates
-            for outcome, proposal in candidates.items():
-                assert proposal.tokens == expected(model, state, K, outcome)
+            for outcome, candidate in candidates.items():
+                assert candidate.proposal.tokens == expected(model, state, K, outcome)
 
     @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, BIASED])
     def test_translated_drafts_equal_the_native_engines(self, engine, folder, sampling):
@@ -160,8 +161,8 @@ class TestDefaultSizes:
         assert any(native)
         assert list(drafts(engine)) == native
 
-    @pytest.mark.parametrize(("num_sessions", "num_rounds"), [(1, K + 1), (16, 2), (256, 2)])
-    def test_an_h100_would_run_every_decode_step_as_a_full_graph(self, engine, monkeypatch, num_sessions, num_rounds):
+    @pytest.mark.parametrize(("num_sessions", "k"), [(1, K), (16, 2), (256, 1)])
+    def test_an_h100_would_run_every_decode_step_as_a_full_graph(self, engine, monkeypatch, num_sessions, k):
         drafter, h100 = ModelDrafter(engine), h100_dispatcher(engine.core.vllm_config)
         manager = engine.core.model_executor.driver_worker.model_runner.cudagraph_manager
         dispatch, modes = manager.dispatch, []
@@ -174,8 +175,14 @@ class TestDefaultSizes:
         with opened(drafter, [(2, GREEDY)] * num_sessions) as states:
             assert set(modes) == {CUDAGraphMode.PIECEWISE}  # the prefill
             modes.clear()
-            run_rounds(drafter, states, num_rounds)
-        assert modes == [CUDAGraphMode.FULL] * K * num_rounds
+            run_rounds(drafter, states, k + 1, k=k)
+        assert modes == [CUDAGraphMode.FULL] * k * (k + 1)
+
+
+def test_the_start_up_check_passes_with_a_real_model_in_bfloat16():
+    engine = load("demo", "--dtype=bfloat16", "--max-num-seqs=8", kv_tokens=512)
+    engine.core.shutdown()
+    assert engine.info.numerics["dtype"] == "bfloat16"
 
 
 def test_sessions_may_outnumber_vllms_requests(folder, model):

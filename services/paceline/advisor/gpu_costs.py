@@ -19,6 +19,7 @@ REPORT_PREFIX = "step costs: "
 BANDWIDTH_EFFICIENCY = 0.75
 COMPUTE_EFFICIENCY = 0.5
 LAYER_OVERHEAD_S = 50e-6  # the latency of a layer's small kernels in a CUDA graph
+EAGER_LAYER_OVERHEAD_S = 850e-6  # the native engine launches about 85 kernels per layer, at 10 µs each
 _MAX_FIRST_STEP_S = 10.0
 _MIN_TIME_RATIO = 0.25  # to a smaller step; noise explains no more
 _MAX_REPORT_BYTES = 16 << 20
@@ -78,11 +79,11 @@ def read_gpu_report(path: Path) -> GpuReport:
 
 
 def estimate_step_times(
-    sheet: DataSheet, size: Footprint, context_tokens: float, *, rows_per_session: int = 1
+    sheet: DataSheet, size: Footprint, context_tokens: float, *, rows_per_session: int = 1, eager: bool = False
 ) -> StepTimes:
     """A roofline for a dense 16-bit model: a step either reads the weights once or is bound by its arithmetic."""
     bytes_per_s = BANDWIDTH_EFFICIENCY * sheet.bytes_per_s
     row_s = rows_per_session * 2 * size.weights / _BYTES_PER_PARAMETER / (COMPUTE_EFFICIENCY * sheet.flops)
-    overhead_s = size.layers * LAYER_OVERHEAD_S
+    overhead_s = size.layers * (EAGER_LAYER_OVERHEAD_S if eager else LAYER_OVERHEAD_S)
     points = tuple((rows, overhead_s + max(size.weights / bytes_per_s, rows * row_s)) for rows in _ROWS)
     return StepTimes(points, context_tokens * size.kv_per_token / bytes_per_s, 1 / rows_per_session)

@@ -89,7 +89,9 @@ class DataSheetGpu(Hardware):
     def draft_times(self, candidate: DrafterOption, exchanges: Sequence[Exchange]) -> StepTimes:
         size = self._files.draft_footprint(candidate, on_gpu=True)
         if candidate.method not in CHECKPOINT_METHODS:
-            return estimate_step_times(self._sheet, size, _mean_context(exchanges))
+            # vLLM cannot run these two, so they get no CUDA graphs.
+            eager = candidate.method == "self" or resolver.parse(candidate.model).layers is not None
+            return estimate_step_times(self._sheet, size, _mean_context(exchanges), eager=eager)
         if candidate.method != "eagle3":
             return estimate_step_times(self._sheet, size, _mean_context(exchanges), rows_per_session=MAX_DRAFT_TOKENS)
         step = estimate_step_times(self._sheet, size, _mean_context(exchanges))  # EAGLE-3 takes one for each token

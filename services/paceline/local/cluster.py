@@ -76,6 +76,8 @@ class LocalWorkers:
         self._any_failed = False
         self._memory: MemoryPlan = {}
         self._environments: dict[str, dict[str, str]] = {}  # by process name
+        self._draft_values: dict[str, Any] = {}  # their devices, as numbered in their environment
+        self._drafts_start_first = False
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -95,6 +97,7 @@ class LocalWorkers:
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
+        self._place_draft_model(progress)
         requested = self.spec
         if is_choice_open(requested):
             # The target comes first, so that no draft is downloaded for one that is refused.
@@ -134,8 +137,20 @@ class LocalWorkers:
             del engines["verifier"]
         return fetch_weights(located, [engine.model for engine in engines.values()], progress)
 
+    def _place_draft_model(self, progress: Progress) -> None:
+        """Move the draft model to a GPU that vLLM's verifiers leave free. Blocks."""
+        spec, configs = self.spec, self._configurations
+        if not configs.draft_model_wants_gpu or vllm_launch.runs_on_cpu(release.installed_release()):
+            return
+        device = vllm_launch.spare_device(vllm_launch.visible_gpus(), spec.verifiers, configs.verifier.engine.vllm.args)
+        if device is not None and configs.draft_devices() == {"cpu"}:
+            self._use(replace(spec, settings=(*spec.settings, f"draft.engine.device={device}")))
+        else:
+            share = "--set draft.engine.device=cuda -- --gpu-memory-utilization=0.7"
+            progress(f"draft: the draft model runs on the CPU; to share a GPU, add {share}")
+
     def _plan_vllm(self, configs: Configurations, progress: Progress) -> None:
-        """Check vLLM's release and divide the GPUs among the verifiers. Blocks."""
+        """Check vLLM's release and divide the GPUs among the workers. Blocks."""
         installed = release.installed_release()
         release.require_supported(installed)
         if vllm_launch.runs_on_cpu(installed):
@@ -146,9 +161,17 @@ class LocalWorkers:
         )
         if not gpus:
             progress("warning: found no NVIDIA GPU; vLLM will fail unless it was built for another device")
-        for index, share in enumerate(shares):
-            self._environments[f"verifier-{index}"] = {vllm_launch.VISIBLE_DEVICES: share}
-            progress(f"verifier-{index}: {vllm_launch.VISIBLE_DEVICES}={share}")
+        visible = {f"verifier-{index}": share for index, share in enumerate(shares)}
+        devices = {section: name for section, name in configs.draft_device_by_section().items() if name != "cpu"}
+        draft_gpus = vllm_launch.gpus_of(gpus, devices.values())
+        if draft_gpus and len(set(devices.values())) == 1:  # otherwise CUDA also takes memory on the first GPU
+            visible |= {f"draft-{index}": draft_gpus[0] for index in range(self.spec.drafts)}
+            self._draft_values = {section: {"device": "cuda"} for section in devices}
+        # vLLM counts what other processes allocate during its start as its own, and so would size its cache by chance.
+        self._drafts_start_first = not set(draft_gpus).isdisjoint(",".join(shares or gpus).split(","))
+        for name, share in visible.items():
+            self._environments[name] = {vllm_launch.VISIBLE_DEVICES: share}
+            progress(f"{name}: {vllm_launch.VISIBLE_DEVICES}={share}")
 
     async def start(self) -> None:
         """Start all processes concurrently and wait until they are ready.
@@ -161,6 +184,7 @@ class LocalWorkers:
         if self.spec.has_auto_draft:
             await asyncio.to_thread(self.prepare, lambda line: None)
         elif self._configurations.uses_vllm and not self._environments:
+            await asyncio.to_thread(self._place_draft_model, lambda line: None)
             await asyncio.to_thread(self._plan_vllm, self._configurations, lambda line: None)
         try:
             self._make_log_dir()
@@ -253,14 +277,17 @@ class LocalWorkers:
         await self._supervisor.start(*await self._prepare_workers())
 
     async def _prepare_workers(self) -> list[ProcessSpec]:
-        """Start the shared cache, and return the specifications of the workers that will use it."""
+        """Start the shared cache and any workers that must go first, and return the other workers' specifications."""
         section = cast(CacheSection, self._configurations.of("cache", {}))
         free_cpus = self._configurations.free_cpus()
         self._cache = SharedCache(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
         await self._cache.start()
-        names = [f"verifier-{index}" for index in range(self.spec.verifiers)]
-        names += [f"draft-{index}" for index in range(self.spec.drafts)]
-        return [self._process_spec(name, {}) for name in names]
+        verifiers = [self._process_spec(f"verifier-{index}", {}) for index in range(self.spec.verifiers)]
+        drafts = [self._process_spec(f"draft-{index}", self._draft_values) for index in range(self.spec.drafts)]
+        if self._drafts_start_first:
+            await self._supervisor.start(*drafts)
+            return verifiers
+        return verifiers + drafts
 
     def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
@@ -279,7 +306,8 @@ class LocalWorkers:
 
     @property
     def _ready_timeout_s(self) -> float:
-        return self.start_timeout_s + (_VLLM_START_S if self._configurations.uses_vllm else 0)
+        configs = self._configurations
+        return self.start_timeout_s + (_VLLM_START_S if configs.uses_vllm or configs.drafts_with_vllm else 0)
 
     def _make_log_dir(self) -> None:
         if self.spec.log_dir is None:

@@ -13,7 +13,7 @@ from pydantic import Field
 from paceline.config.aliases import rename_keys, rename_overrides
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
+from paceline.config.draft import DraftConfig, DraftEngineConfig
 from paceline.config.loading import COMMAND_LINE, build, parse_override, read_config
 from paceline.config.router import RouterConfig
 from paceline.config.values import Override, flatten
@@ -188,9 +188,25 @@ class Configurations:
 
     def draft_devices(self) -> set[str]:
         """The devices on which draft workers run a model."""
+        return set(self.draft_device_by_section().values())
+
+    def draft_device_by_section(self) -> dict[str, str]:
         draft = self.draft
-        models = (draft.loaded_engine, draft.hidden if draft.hidden.checkpoint else None)
-        return {model.device for model in models if model is not None and self._spec.drafts}
+        models = {"engine": draft.loaded_engine, "hidden": draft.hidden if draft.hidden.checkpoint else None}
+        return {section: model.device for section, model in models.items() if model is not None and self._spec.drafts}
+
+    @property
+    def drafts_with_vllm(self) -> bool:
+        engine = self.engines().get("draft")
+        return isinstance(engine, DraftEngineConfig) and engine.tries_vllm
+
+    @property
+    def draft_model_wants_gpu(self) -> bool:
+        """Whether a draft model for vLLM verifiers is on the CPU only by default."""
+        engine = self.engines().get("draft")
+        if not self.uses_vllm or not isinstance(engine, DraftEngineConfig):
+            return False
+        return engine.name != NATIVE and not engine.weights and not self.overrides("draft", "engine.device")
 
     def engines(self) -> dict[str, EngineConfig]:
         """The engines that workers will load, by service."""

@@ -30,7 +30,7 @@ class Supervisor:
         children = [self._add(spec) for spec in specs]
         tasks = [asyncio.create_task(child.start()) for child in children]
         if last is not None:
-            tasks.append(asyncio.create_task(self._start_last(children, last)))
+            tasks.append(asyncio.create_task(self._start_last([*self.children.values()], last)))
         try:
             return list(await asyncio.gather(*tasks))
         except BaseException:

@@ -49,6 +49,18 @@ def num_processes(args: Sequence[str]) -> int:
     return 1 if ranks == 1 else 1 + ranks
 
 
+def gpus_of(gpus: Sequence[str], devices: Collection[str]) -> list[str]:
+    """Return the GPUs that torch devices such as cuda:1 stand for."""
+    indices = {device.partition(":")[2] or "0" for device in devices if device.startswith("cuda")}
+    return [gpu for index, gpu in enumerate(gpus) if str(index) in indices]
+
+
+def spare_device(gpus: Sequence[str], verifiers: int, args: Sequence[str]) -> str | None:
+    """Return the last GPU as a torch device, if the verifiers do not need it."""
+    places_itself = _value_of(args, (*_OTHER_HOSTS, "--device-ids")) is not None
+    return f"cuda:{len(gpus) - 1}" if len(gpus) > verifiers * num_ranks(args) and not places_itself else None
+
+
 def divide_gpus(gpus: Sequence[str], verifiers: int, args: Sequence[str], draft_devices: Collection[str]) -> list[str]:
     """Return each verifier's CUDA_VISIBLE_DEVICES, or nothing if a single verifier may see all GPUs.
 
@@ -65,8 +77,7 @@ def divide_gpus(gpus: Sequence[str], verifiers: int, args: Sequence[str], draft_
             got=len(gpus),
             hint=f"lower --verifiers or --tensor-parallel-size, or list the GPUs in {VISIBLE_DEVICES}",
         )
-    taken = {device.partition(":")[2] or "0" for device in draft_devices if device.startswith("cuda")}
-    free = [gpu for index, gpu in enumerate(gpus) if str(index) not in taken]
+    free = [gpu for gpu in gpus if gpu not in gpus_of(gpus, draft_devices)]
     if len(free) < needed:
         if _value_of(args, _MEMORY_LIMITS) is None:
             raise InvalidRequest(

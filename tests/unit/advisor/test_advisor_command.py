@@ -196,6 +196,13 @@ def test_a_data_sheet_step_reads_the_weights_until_it_is_compute_bound():
     assert times.session_s == pytest.approx(1e-4)
 
 
+def test_a_draft_step_without_cuda_graphs_is_slower_than_a_large_targets():
+    sheet = DataSheet("X", 80 << 30, bytes_per_s=3e12, flops=900e12, source="")
+    small, large = Footprint(12 * 10**8, 0, 0, layers=28), Footprint(16 * 10**9, 0, 0, layers=36)
+    graphs_s, eager_s = (estimate_step_times(sheet, small, 0, eager=eager).seconds(1) for eager in (False, True))
+    assert graphs_s < estimate_step_times(sheet, large, 0).seconds(1) < eager_s
+
+
 @pytest.mark.parametrize("steps", [((1, 0.02), (1, 0.03)), ((1, 0.03), (2, 0.001)), ((1, 20), (64, 30))])
 def test_an_implausible_gpu_report_is_refused(tmp_path, capsys, steps):
     write_report(tmp_path, steps)

@@ -11,10 +11,11 @@ import pytest
 from click.testing import CliRunner
 from paceline.cli.doctor import Severity, check_vllm
 from paceline.cli.main import paceline
+from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
 from paceline.engine.loader.resolver import LocalModel
-from paceline.local.child import Child, ProcessSpec, StartFailed
+from paceline.local.child import Child, ChildState, ProcessSpec, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
@@ -81,6 +82,37 @@ async def test_verifiers_get_their_arguments_verbatim_and_gpus_of_their_own(inst
     assert config.engine.name == "vllm"
     assert config.engine.vllm.args == ("--dtype=bfloat16", "--enforce-eager", *arguments)
     assert (visible["verifier-0"], visible["verifier-1"]) == ("4,5", "6,7")
+
+
+@pytest.mark.parametrize(
+    ("gpus", "settings", "expected"),
+    [
+        ("4,5", (), ("4", "5", "cuda")),
+        ("4,5", ("draft.engine.device=cpu",), ("4,5", "4,5", "cpu")),
+        ("4", (), ("4", "4", "cpu")),
+        ("4", ("draft.engine.device=cuda:0",), ("4", "4", "cuda")),
+    ],
+)
+async def test_a_draft_model_takes_a_spare_gpu_and_starts_first_on_a_shared_one(
+    install, tmp_path, monkeypatch, *, gpus, settings, expected
+):
+    install()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", gpus)
+    options = {"engine_args": ("--gpu-memory-utilization=0.7",), "commands": service_commands(tmp_path)}
+    spec = ClusterSpec(model="fake", draft_model="fake", engine="vllm", settings=settings, **options)
+    ready_before_verifier = []
+
+    def observe(name, state, _):
+        if name == "draft-0" and state is ChildState.READY:
+            ready_before_verifier.append(not (cluster.log_dir / "verifier-0.log").exists())
+
+    cluster = LocalCluster(spec, observe=observe)
+    async with cluster:
+        workers = (psutil.Process(cluster.processes[name].pid) for name in ("verifier-0", "draft-0"))
+        device = load(DraftConfig, str(cluster.log_dir / "draft-0.yaml")).engine.device
+        assert (*(worker.environ()["CUDA_VISIBLE_DEVICES"] for worker in workers), device) == expected
+        assert cluster.drafts[0] in (cluster.log_dir / "router.yaml").read_text()
+    assert ready_before_verifier == [expected == ("4", "4", "cuda")]
 
 
 def test_verifiers_on_a_cpu_need_no_gpus(install, monkeypatch):

@@ -25,3 +25,14 @@
 {{- end -}}
 {{ toJson (dict "engine" $engine "target" $target) }}
 {{- end }}
+
+{{/* Not empty if a draft pool needs the vLLM image. Takes its unit. A digest pins an image, so `auto` does not change it. */}}
+{{- define "paceline.draftsWithVllm" -}}
+{{- $engine := .values.config.engine | default dict -}}
+{{- $name := $engine.name | default "auto" -}}
+{{- if and (eq $name "vllm") (not .values.device) -}}
+{{- fail (printf "drafts.%s.device: expected a GPU resource such as nvidia.com/gpu, as the engine is vllm" .pool) -}}
+{{- else if or (eq $name "vllm") (and (eq $name "auto") $engine .values.device (not .values.digest)) -}}
+true
+{{- end -}}
+{{- end }}

@@ -5,7 +5,7 @@ Most of these templates take a *unit*, a dict that describes a group of identica
   component  router, verifier, draft, …
   pool       the worker pool's name; empty for other components
   values     its values, merged over the defaults
-  vllm       whether it is a pool of verifiers that run vLLM
+  vllm       whether its workers run vLLM
   devices    how many of `values.device` each pod of a worker pool gets
 */}}
 
@@ -36,7 +36,7 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{- $name := printf "%s-%s-%s" (include "paceline.name" $) $component $pool -}}
 {{- $values := mergeOverwrite (dict "config" dict) (deepCopy $.Values.pool) (deepCopy $given) -}}
 {{- $unit := dict "name" $name "component" $component "pool" $pool "values" $values "devices" 1 -}}
-{{- if eq (($values.config.engine).name | default "") "vllm" -}}
+{{- if and (eq $component "verifier") (eq (($values.config.engine).name | default "") "vllm") -}}
 {{- $_ := set $unit "vllm" true -}}
 {{- $_ = set $unit "devices" (include "paceline.vllm.ranks" $unit | atoi) -}}
 {{- include "paceline.vllm.check" $unit -}}
@@ -48,6 +48,9 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{- range $units -}}
 {{- if and (eq .component "draft") (ne (.values.draftModel | default "none") "none") -}}
 {{- $_ := set .values "config" (mergeOverwrite (include "paceline.draftModel" (list . $units) | fromJson) .values.config) -}}
+{{- end -}}
+{{- if and (eq .component "draft") (include "paceline.draftsWithVllm" .) -}}
+{{- $_ := set . "vllm" true -}}
 {{- end -}}
 {{- end -}}
 {{ toJson $units }}
@@ -120,7 +123,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* A Paceline container. Everything except the workers runs the router image. */}}
+{{/* A Paceline container. Everything except the workers runs the router image, and all vLLM pools share one. */}}
 {{- define "paceline.container" -}}
 {{- $image := .root.Values.image -}}
 {{- $variant := empty .vllm | ternary (empty .values.device | ternary "" "-cuda") "-vllm" -}}
@@ -128,7 +131,7 @@ securityContext:
 {{- $tag := typeOf $image.tag | regexMatch "int|float|Number" | ternary (int64 $image.tag | toString) $image.tag -}}
 {{- $tag = printf "%s%s" ($tag | default .root.Chart.AppVersion) $variant -}}
 {{- $digest := empty .pool | ternary .root.Values.router.digest .values.digest -}}
-image: {{ $image.repository }}/{{ empty .pool | ternary "router" .component }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
+image: {{ $image.repository }}/{{ empty .pool | ternary "router" (empty .vllm | ternary .component "verifier") }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
 {{ include "paceline.confined" . }}
 {{- end }}
 
