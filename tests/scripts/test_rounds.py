@@ -17,6 +17,7 @@ from paceline.types.capabilities import VLLM, Capabilities
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (
     GRAMMAR,
+    HEAD,
     Candidate,
     Candidates,
     DraftResult,
@@ -35,7 +36,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event, Started
-from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
 
 from tests.scripts import check
 from tests.unit.router.router_workers import VLLM_CAPABILITIES
@@ -58,6 +59,7 @@ class Router:
         verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
                  [step=SECONDS]                 its step time; with ``drafter NAME ahead``, rounds ask to draft ahead
                  [credit=N]                     the most rounds that it runs for one task
+                 [head=MODEL]                   its own drafter
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
                   [relaxed=0.5]
@@ -136,6 +138,7 @@ class Router:
             cost_curve=((1, float(options["step"])),) if "step" in options else (),
             resources=ComputeResources(name),
             max_credit=int(options.get("credit", 1)),
+            head=HeadInfo(options["head"], "h") if "head" in options else None,
         )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
@@ -249,14 +252,14 @@ def _tokens(text: str) -> tuple[int, ...]:
 
 
 def _verdict(task: VerifyTask, words: tuple[str, ...]) -> Verdict:
-    """Build the verdict of a target that generates these tokens. ``end`` finishes; ``grammar`` marks them as forced."""
+    """Build the verdict of a target that generates these tokens. ``end`` finishes; ``grammar`` or ``head`` drafted."""
     tokens = tuple(int(word) for word in words if word.isdigit())
     finish = Finish(FinishReason.STOP) if "end" in words else None
     if not tokens:
         return Verdict((), (), 0, 0)
-    if GRAMMAR in words:
+    if drafter := next((word for word in words if word in {GRAMMAR, HEAD}), ""):
         sources = (*(TokenSource.ACCEPTED,) * (len(tokens) - 1), TokenSource.BONUS)
-        return Verdict(tokens, sources, len(tokens) - 1, len(tokens) - 1, finish=finish, drafter=GRAMMAR)
+        return Verdict(tokens, sources, len(tokens) - 1, len(tokens) - 1, finish=finish, drafter=drafter)
     drafted = task.proposal.tokens
     accepted = 0
     while accepted < min(len(drafted), len(tokens)) and drafted[accepted] == tokens[accepted]:

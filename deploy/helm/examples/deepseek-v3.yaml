@@ -1,5 +1,6 @@
-# DeepSeek-V3.1 in FP8 on vLLM, over the eight H200s of one node, with lookup drafters on CPUs. The claim `models` needs
-# room for about 700 GB, which the first pod downloads. This example has not run on a GPU.
+# DeepSeek-V3.1 in FP8 on vLLM, over the eight H200s of one node, drafting with its own MTP head. Lookups on CPUs
+# take the head's place where they are better. The claim `models` needs room for about 700 GB, which the first pod
+# downloads. This example has not run on a GPU.
 verifiers:
   main:
     model: deepseek-ai/DeepSeek-V3.1
@@ -14,7 +15,7 @@ verifiers:
       engine:
         name: vllm
         vllm:
-          args: [--tensor-parallel-size=8, --enable-expert-parallel, --max-model-len=65536]
+          args: [--tensor-parallel-size=8, --enable-expert-parallel, --max-model-len=65536, --spec-method=mtp]
           num_speculative_tokens: 3  # each draft token activates more experts
 drafts:
   main:

@@ -15,6 +15,7 @@ from paceline.audit.records import SOURCE_LETTERS, Record
 from paceline.audit.shared_inputs import InputUnpacker
 from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
+from paceline.types.messages import HEAD
 
 RESPONSE_ID_PREFIXES = ("chatcmpl-", "cmpl-", "resp_", "msg_")  # The HTTP API puts one before the request id.
 MAX_FINDINGS = 8  # per response
@@ -94,6 +95,8 @@ def _tokens(record: Record, pairing: Record) -> Iterator[AuditedToken]:
         verified = letter in "AC"
         model = record.get("proposer", "") if accepted else pairing.get("model", "")
         key = "fingerprint" if not accepted else "draft_fingerprint" if model == pairing.get("draft_model") else ""
+        if accepted and record.get("drafter") == HEAD:
+            key = "head_fingerprint"
         columns = (record.get(name, ())[position:] for name in ("ids", "texts", "permille"))
         token_id, text, permille = (column[0] if column else None for column in columns)
         yield AuditedToken(

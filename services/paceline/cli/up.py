@@ -25,6 +25,7 @@ from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
+from paceline.local.vllm_launch import configures_head
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import NOTE, handled_signals
@@ -180,7 +181,7 @@ async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:
     model = cluster.router.model_id if cluster.router else ""
     for line in next_steps(cluster.http_url, cluster.grpc_address, model, keys=keys):
         click.echo(line, err=True)
-    if not cluster.drafts:
+    if not cluster.drafts and not configures_head(Configurations(cluster.spec).verifier.engine.vllm.args):
         click.echo("speculation    off: no draft workers; see --drafts", err=True)
     elif measure:
         click.echo(f"speculation    {await measure_speedup(cluster.grpc_address, DEMO_PROMPTS)}", err=True)

@@ -16,6 +16,7 @@ from paceline.cli.options import DEFAULT_GRPC_ADDRESS
 from paceline.cli.streaming import INTERACTIVE_RETRY
 from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import LOOKUPS, auto_model, default_drafter, drafter_names
+from paceline.types.messages import HEAD
 from paceline.types.workers import AUTO
 
 SAMPLE_TOKENS = 48
@@ -39,6 +40,8 @@ def next_steps(http_url: str, grpc_address: str, model: str, *, keys: bool) -> I
 def active_drafters(config: DraftConfig, router_default: str) -> str:
     """Describe the drafters that run by default and those that a request must name."""
     names, default = drafter_names(config), router_default or default_drafter(config)
+    if default == HEAD:
+        return f"{HEAD}; only on request: {', '.join(names)}"
     if default not in names:
         return f"none: the default drafter {default} is not among {', '.join(names)}"
     active = [name for name in names if name in {*LOOKUPS, auto_model(config)}] if default == AUTO else [default]

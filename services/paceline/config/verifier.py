@@ -56,7 +56,8 @@ class VllmConfig(StrictConfig):
     """Settings of the vLLM engine."""
 
     args: tuple[str, ...] = ()
-    """vLLM's own engine arguments, such as [--tensor-parallel-size=2, --max-model-len=8192]."""
+    """vLLM's own engine arguments, such as [--tensor-parallel-size=2, --max-model-len=8192]. With
+    --spec-method=mtp or --speculative-config, an MTP, EAGLE-3 or DSpark head drafts inside the verifier."""
     num_speculative_tokens: int = Field(7, ge=1, le=64)
     """Maximum number of draft tokens per round. vLLM captures CUDA graphs and reserves recurrent state for it."""
     max_padded_rows: int | None = Field(None, ge=0)

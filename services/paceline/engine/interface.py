@@ -22,7 +22,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Draft, Leaf, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
-from paceline.types.workers import ComputeResources
+from paceline.types.workers import ComputeResources, HeadInfo
 
 RUNNERS_UP = 3  # per draft token, as candidates for leaves
 MAX_RUNNERS_UP = 11  # that a DraftStepper can return
@@ -226,6 +226,7 @@ class EngineInfo:
     feature_dtype: str = "bfloat16"
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if the engine does not know them
+    head: HeadInfo | None = None
 
 
 class PagedEngine(Protocol):

@@ -1,4 +1,4 @@
-"""Resolves ``--draft-model auto`` to the best draft of the catalogue that fits in memory and can be fetched."""
+"""Resolves ``--draft-model auto`` to the checkpoint's own head, or the best usable draft of the catalogue."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
 from paceline.local.draft_ranking import DraftOption, RankedDraft, rank_drafts
 from paceline.local.memory import has_room_for_draft
+from paceline.local.own_head import find_own_head
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
+from paceline.local.vllm_launch import configures_head
 from paceline.types.errors import PacelineError
 from paceline.types.workers import AUTO
 
@@ -71,13 +73,29 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
     if target is None:
         return DraftChoice(plain, "lookups only, since no model predicts a fake one")
     if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
-        return _lookups(spec, "a draft model's step takes longer than that of most targets on a GPU")
+        return _choose_head(spec, target) or _lookups(
+            spec, "a draft model's step takes longer than that of most targets on a GPU"
+        )
     if target.layers is not None:
         return _lookups(spec, "no model predicts a truncated one")
     shipped = catalogue.shipped_drafter(target)
     if shipped and spec.drafter_checkpoint is None and not configs.overrides("draft", "hidden.checkpoint"):
         return DraftChoice(replace(plain, drafter_checkpoint=shipped), shipped_summary)
     return _best_draft_model(spec, target, available, progress)
+
+
+def _choose_head(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
+    configs, plain = Configurations(spec), without_draft_model(spec)
+    vllm = configs.verifier.engine.vllm
+    if configures_head(vllm.args):
+        return DraftChoice(plain, "the head that vLLM's arguments name, and lookups")
+    if not configs.uses_vllm or configs.verifier.projectors or (head := find_own_head(target.folder)) is None:
+        return None
+    key = "engine.vllm.num_speculative_tokens"
+    length = () if configs.overrides("verifier", key) else (f"verifier.{key}={head.num_tokens}",)
+    args = (*spec.engine_args, f"--spec-method={head.method}")
+    summary = f"the checkpoint's own {head.method} head, and lookups; --draft-model none starts without it"
+    return DraftChoice(replace(plain, engine_args=args, settings=(*plain.settings, *length)), summary)
 
 
 def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, progress: Progress) -> DraftChoice:

@@ -61,6 +61,12 @@ def spare_device(gpus: Sequence[str], verifiers: int, args: Sequence[str]) -> st
     return f"cuda:{len(gpus) - 1}" if len(gpus) > verifiers * num_ranks(args) and not places_itself else None
 
 
+def configures_head(args: Sequence[str]) -> bool:
+    """Whether there is a --speculative-config in any spelling, or a shorthand for its method or model."""
+    keys = [arg.partition(".")[0] for arg in args]
+    return _value_of(keys, ("--speculative-config", "-sc", "--spec-method", "--spec-model")) is not None
+
+
 def divide_gpus(gpus: Sequence[str], verifiers: int, args: Sequence[str], draft_devices: Collection[str]) -> list[str]:
     """Return each verifier's CUDA_VISIBLE_DEVICES, or nothing if a single verifier may see all GPUs.
 

@@ -16,7 +16,7 @@ from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fi
 from paceline.text.output_processor import resume as replay_output
 from paceline.types.capabilities import required_options
 from paceline.types.errors import InvalidRequest, NotFound, Unavailable, Unsupported, quoted
-from paceline.types.messages import Finish
+from paceline.types.messages import HEAD, Finish
 from paceline.types.params import SamplingParams
 from paceline.types.requests import MAX_CHOICES, SEED_BITS, Model, Request, Resume, SamplingRequest
 from paceline.types.workers import VerifierInfo
@@ -208,7 +208,7 @@ def _check_prompt_logprobs(sampling: SamplingParams, prompt_len: int) -> None:
 def _check_drafter(name: str, model: VerifierInfo, workers: Workers) -> None:
     """Check that a requested drafter is offered. While no draft worker is up, any name is accepted."""
     offered = workers.drafters(model)
-    if name and offered and name not in offered:
+    if name and set(offered) - {HEAD} and name not in offered:
         raise InvalidRequest("speculation.drafter", expected=f"one of {', '.join(offered)}", got=name)
 
 

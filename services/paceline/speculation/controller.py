@@ -12,6 +12,8 @@ Where the drafter can work while the verifier decodes on, none of this is risked
 requests drafts, and they show what waiting would have gained. It waits only if that beats using them late. A batch
 decides together and on measurements alone, since a few waiting requests delay it as much as all of them would.
 
+If the verifier has a head, a step without remote drafts commits several tokens. Gains are then counted in such steps.
+
 Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
 confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
 """
@@ -26,6 +28,7 @@ from functools import cached_property
 from itertools import pairwise, repeat
 
 from paceline.speculation.acceptance import AcceptanceTable
+from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import Proposal
 from paceline.types.moving_average import Ema
@@ -103,6 +106,7 @@ class DraftedRound:
     prefill: PrefillState = PrefillState.DONE  # of the draft model; until then only lookups take part
     prefill_s: float = 0.0  # waited for prefills, in addition to ``wait_s``
     drafting_share: float = 1.0  # of the batch's requests; they are charged for the wait of all
+    accepted_later: int = 0  # of a late draft, beyond the tokens that one step can verify
 
 
 class SharedGain:
@@ -173,6 +177,7 @@ class SpeculationController:
         self.stats = stats
         self.uses_late_drafts = False  # set by the caller, which knows the workers
         self.may_stream = False  # likewise
+        self.head: HeadAcceptance | None = None  # likewise
         self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
         self._shared = stats.gain  # of rounds like its last one
         self._gain = 0.0
@@ -205,7 +210,7 @@ class SpeculationController:
     def _expects_gain(self) -> bool:
         if self.uses_late_drafts and self._load > 1:
             return self._shared.measured > MIN_BATCH_GAIN or self._gain > MAX_PRIOR
-        if self.uses_late_drafts and self._shared.losing:
+        if self.uses_late_drafts and (self._shared.losing or self.head is not None):
             return self._gain > 0
         if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
             return True
@@ -291,7 +296,7 @@ class SpeculationController:
         steps_late = _steps_late(
             self.stats.first_chunk_s.get(drafted.wait_s) if self.streams else drafted.wait_s, costs
         )
-        accepted_late = max(0, drafted.accepted - steps_late)
+        accepted_late = max(0.0, self._steps_saved(drafted.accepted + drafted.accepted_later) - steps_late)
         self.stats.accepted_late.add(accepted_late)
         if steps_late > max(MIN_PROBE_INTERVAL, drafted.verified):
             self._slow_interval = min(MAX_PROBE_INTERVAL, SLOW_BACKOFF * self._slow_interval)
@@ -299,15 +304,19 @@ class SpeculationController:
         self._slow_interval = MIN_PROBE_INTERVAL
         return 0 if accepted_late or self.stats.accepted_late.get(0.0) >= MIN_LATE_GAIN else probe_interval(costs)
 
+    def _steps_saved(self, num_accepted: int) -> float:
+        return num_accepted if self.head is None else (1 + num_accepted) / (1 + self.head.mean) - 1
+
     def _net_gain(self, drafted: DraftedRound, costs: StepCosts) -> float:
         """Return the tokens that a round gains by waiting, compared with decoding on."""
         wait_cost = costs.plain.cost(drafted.wait_s / (drafted.drafting_share * costs.batch_size))
         rows_cost = costs.plain.cost(costs.per_request_s(drafted.verified) - costs.plain.token_s)
-        gain = drafted.accepted - rows_cost - wait_cost
+        steps_saved = self._steps_saved(drafted.accepted) if drafted.verified else 0.0
+        gain = steps_saved - rows_cost - wait_cost
         if not self.uses_late_drafts:
             return gain
         steps_late = _steps_late(drafted.wait_s, costs)
-        late_gain_per_step = LATE_YIELD * max(0.0, drafted.accepted - rows_cost - steps_late) / (1 + steps_late)
+        late_gain_per_step = LATE_YIELD * max(0.0, steps_saved - rows_cost - steps_late) / (1 + steps_late)
         if self.may_stream and costs.batch_size > 1:
             late_gain_per_step = self.stats.stream_gain(costs)
         return gain - late_gain_per_step * (1 + costs.plain.cost(drafted.wait_s / costs.batch_size))

@@ -58,6 +58,8 @@ class Pairing:
     draft_model: str = ""
     draft_fingerprint: str = ""
     draft_incarnation: str = ""
+    head_model: str = ""
+    head_fingerprint: str = ""
 
 
 UNPAIRED = Pairing()

@@ -266,6 +266,7 @@ EMPTY_PROPOSAL = Proposal(())
 
 GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
 PREDICTION = "prediction"  # the same for tokens from a request's predicted output
+HEAD = "head"  # the name of the drafter inside a verifier's engine
 
 
 class Candidate(NamedTuple):
@@ -319,6 +320,7 @@ class VerifyTask:
     is_update: bool = False  # that round has been started; this only brings new credit, a new feed or late drafts
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
     max_merged_rounds: int = 1  # consecutive rounds without drafts that may share a verdict
+    max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

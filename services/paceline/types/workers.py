@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from paceline.types.capabilities import Capabilities
+from paceline.types.messages import HEAD
 from paceline.types.vocabulary import VocabularyDigest
 
 AUTO = "auto"  # the drafter that combines lookups and a model
@@ -37,6 +38,14 @@ class ComputeResources:
 
 
 @dataclass(frozen=True, slots=True)
+class HeadInfo:
+    """A drafter that runs inside a verifier's engine."""
+
+    model_id: str
+    fingerprint: str  # of the checkpoint that holds its weights
+
+
+@dataclass(frozen=True, slots=True)
 class VerifierInfo:
     incarnation: str
     model_id: str
@@ -57,6 +66,7 @@ class VerifierInfo:
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if not reported
     max_credit: int = 1  # the most rounds that it runs for one task
+    head: HeadInfo | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +163,7 @@ class DraftInfo:
             return f"its sampler version is {self.sampler_version} and the verifier's is {verifier.sampler_version}"
         if not drafter.fits(verifier):
             return drafter.tokenizer_mismatch(verifier) or "its checkpoint is not among the verifier's `projectors`"
-        chosen = self.drafter_for(default, verifier)
+        chosen = DrafterInfo(HEAD) if default == HEAD and verifier.head else self.drafter_for(default, verifier)
         if chosen is None:
             return f"the default drafter is {default or self.default_drafter}, which is not available"
         if self.has_lookups(chosen):

@@ -49,7 +49,7 @@ class TenantUsage(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ...) -> None: ...
 
 class VerifierDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class VerifierDescription(_message.Message):
     CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
     RESOURCES_FIELD_NUMBER: _ClassVar[int]
     MAX_CREDIT_FIELD_NUMBER: _ClassVar[int]
+    HEAD_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -72,7 +73,16 @@ class VerifierDescription(_message.Message):
     capabilities: Capabilities
     resources: _common_pb2.ComputeResources
     max_credit: int
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ...) -> None: ...
+    head: HeadDescription
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ...) -> None: ...
+
+class HeadDescription(_message.Message):
+    __slots__ = ("model_id", "fingerprint")
+    MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    model_id: str
+    fingerprint: str
+    def __init__(self, model_id: _Optional[str] = ..., fingerprint: _Optional[str] = ...) -> None: ...
 
 class Capabilities(_message.Message):
     __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "tree_drafts")
@@ -101,7 +111,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +126,7 @@ class VerifyTask(_message.Message):
     IS_UPDATE_FIELD_NUMBER: _ClassVar[int]
     ROUND_SPANS_FIELD_NUMBER: _ClassVar[int]
     MAX_MERGED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    MAX_HEAD_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     draft_tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
@@ -130,7 +141,8 @@ class VerifyTask(_message.Message):
     is_update: bool
     round_spans: bool
     max_merged_rounds: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ...) -> None: ...
+    max_head_drafts: int
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
     __slots__ = ("router_id", "tasks")

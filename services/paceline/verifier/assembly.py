@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -183,6 +183,7 @@ def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierD
     limits = verifier.limits
     return pb.VerifierDescription(
         max_credit=MAX_CREDIT,
+        head=pb.HeadDescription(**asdict(info.head)) if info.head else None,
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
         incarnation=verifier.incarnation,

@@ -13,7 +13,15 @@ LAG_DIVISOR = 4  # routers renew at half the credit, so one that leaves a quarte
 class Credit:
     """Granted by the task that starts a round, and replaced by the next such task."""
 
-    __slots__ = ("_first_round", "_round_spans", "lag_round", "last_round", "late_draft", "max_merged_rounds")
+    __slots__ = (
+        "_first_round",
+        "_round_spans",
+        "lag_round",
+        "last_round",
+        "late_draft",
+        "max_head_drafts",
+        "max_merged_rounds",
+    )
 
     def __init__(self, task: VerifyTask) -> None:
         self._first_round = task.fence.round_id
@@ -48,3 +56,4 @@ class Credit:
         self.lag_round = self.last_round - rounds // LAG_DIVISOR
         self._round_spans = task.round_spans
         self.max_merged_rounds = task.max_merged_rounds
+        self.max_head_drafts = task.max_head_drafts

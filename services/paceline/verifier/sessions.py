@@ -18,6 +18,7 @@ from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavai
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
     GRAMMAR,
+    HEAD,
     NO_TRACE,
     Draft,
     Fence,
@@ -39,6 +40,7 @@ from paceline.v1 import common_pb2
 from paceline.verifier.credit import Credit
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
+UNKNOWN_DRAFT = NO_TOKEN - 1  # equals no sample
 RETRY_FULL_S = 1.0  # a running request has to finish first
 PREEMPT_IDLE_S = 1.0  # a session without a round for this long has a slow client, and is preempted first
 
@@ -143,7 +145,8 @@ class PendingRound:
     drafts: tuple[int, ...]
     arrived_s: float
     credit: Credit
-    from_grammar: bool = False  # the drafts are tokens forced by the grammar, not the proposal's
+    drafter: str = ""  # GRAMMAR or HEAD, if the drafts are not the proposal's
+    max_head_drafts: int = 0
     tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
     step_s: float = 0.0  # total time in steps
@@ -156,6 +159,10 @@ class PendingRound:
         return self.task.fence
 
     @property
+    def from_grammar(self) -> bool:
+        return self.drafter == GRAMMAR
+
+    @property
     def is_last_on_credit(self) -> bool:
         return self.task.fence.round_id + self.num_held >= self.credit.last_round
 
@@ -163,6 +170,11 @@ class PendingRound:
     def num_nodes(self) -> int:
         """The number of drafts and leaves."""
         return len(self.drafts if self.tree is None else self.tree.nodes)
+
+    def use_head_drafts(self, accepted: Sequence[int], num_drafts: int) -> None:
+        """Record that the step verified the head's drafts. The rejected ones never leave the device."""
+        self.drafts = (*accepted, *(UNKNOWN_DRAFT,) * (num_drafts - len(accepted)))
+        self.drafter = HEAD
 
     def likeliest(self, num_nodes: int) -> tuple[tuple[int, ...], tuple[Leaf, ...]]:
         """Return the drafts and leaves that a step with room for ``num_nodes`` verifies."""
@@ -318,7 +330,7 @@ class VerifierSession:
             logprobs=result.scores.samples[:num_committed],
             prompt_logprobs=prompt_logprobs,
             lossy=any(result.relaxed[:num_committed]),
-            drafter=GRAMMAR if pending.from_grammar else "",
+            drafter=pending.drafter,
             cached=min(self.num_cached_tokens, prompt_len) if len(self.ledger.tokens) == prompt_len else 0,
         )
         self.prompt_logprobs = None

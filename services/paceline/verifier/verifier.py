@@ -29,6 +29,7 @@ from paceline.speculation.draft_scheduler import DraftScheduler
 from paceline.text.output_processor import Detokenizer
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
+    GRAMMAR,
     Fence,
     Resync,
     ResyncReason,
@@ -289,9 +290,12 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size
         )
         forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
-        pending = PendingRound(task, drafts or forced, now, credit, from_grammar=bool(forced))
+        pending = PendingRound(task, drafts or forced, now, credit, GRAMMAR if forced else "")
+        if self.info.head is not None:
+            pending.max_head_drafts = min(credit.max_head_drafts, max_drafts, session.output.remaining - 1)
         pending.may_merge = (
             not proposal.tokens
+            and not pending.max_head_drafts
             and session.logits_processor is None
             and session.ledger.opening.sampling.logprobs is None
             and session.ledger.last_round_id is not None

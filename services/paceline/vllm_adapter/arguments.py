@@ -14,6 +14,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.engine.layers.projection import Projector
 from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter import head
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
 from paceline.vllm_adapter.speculator import speculator_options
 from paceline.vllm_adapter.widths import width_schedule
@@ -27,7 +28,6 @@ RESERVED = {
     "model": "set engine.model",
     "tokenizer": "the tokenizer comes from engine.model",
     "revision": "download that revision and set engine.model to its folder",
-    "speculative_config": "drafts come from draft workers; see engine.vllm.num_speculative_tokens",
     "worker_cls": "Paceline brings its own worker",
     "logits_processors": _OWN_SAMPLER,
     "logprobs_mode": _OWN_SAMPLER,
@@ -38,6 +38,7 @@ RESERVED = {
     "pipeline_parallel_size": "drafts cannot be injected into a pipeline; use --tensor-parallel-size",
     "data_parallel_size": _MORE_VERIFIERS,
 }
+_SHORTHANDS = {"method": "spec_method", "model": "spec_model", "num_speculative_tokens": "spec_tokens"}
 
 
 class _Parser(FlexibleArgumentParser):
@@ -53,6 +54,8 @@ def parse(arguments: Sequence[str]) -> EngineArgs:
     for name, hint in RESERVED.items():
         if parsed[name] != defaults[name]:
             raise InvalidRequest(FIELD, expected=f"no --{name.replace('_', '-')}", got=parsed[name], hint=hint)
+    shorthands = {key: parsed.pop(name) for key, name in _SHORTHANDS.items()}
+    parsed["speculative_config"] = head.checked_options(parsed["speculative_config"], shorthands)
     return EngineArgs(**{field.name: parsed[field.name] for field in fields(EngineArgs) if field.name in parsed})
 
 
@@ -64,11 +67,15 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
     args.skip_tokenizer_init = True
     args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]
-    args.speculative_config = {
+    has_head = args.speculative_config is not None
+    if has_head and projectors:
+        hint = "the head takes the hidden states; with `paceline up`, pass --drafter-checkpoint none"
+        raise InvalidRequest("projectors", expected=f"none with {head.FIELD}", got=list(config.projectors), hint=hint)
+    args.speculative_config = args.speculative_config or {
         "method": VERIFIER_METHOD,
-        "num_speculative_tokens": engine.vllm.num_speculative_tokens,
         "speculator_options": speculator_options([Path(name).expanduser() for name in config.projectors], projectors),
     }
+    args.speculative_config.setdefault("num_speculative_tokens", engine.vllm.num_speculative_tokens)
     args.language_model_only = True  # requests are text, so a multimodal model needs no encoder
     if args.dtype == "auto" and engine.dtype != "bfloat16":  # bfloat16 is only the default, which older GPUs lack
         args.dtype = engine.dtype
@@ -82,7 +89,7 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.max_num_batched_tokens = max(args.max_num_batched_tokens, args.max_num_seqs)
     if not config.share_prefixes:
         args.enable_prefix_caching = False
-    elif _wants_tiers(config.cache):
+    elif wants_tiers(config.cache) and not has_head:
         args.kv_transfer_config = KVTransferConfig(
             kv_connector="PacelineConnector",
             kv_connector_module_path="paceline.vllm_adapter.kv_connector",
@@ -91,7 +98,7 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
     return args
 
 
-def _wants_tiers(cache: CacheConfig) -> bool:
+def wants_tiers(cache: CacheConfig) -> bool:
     """The default memory tier alone is smaller than a GPU's own cache, so it would only cost copies."""
     has_stores = bool(cache.redis or cache.folder or cache.more_folders)
     return cache.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)

@@ -80,6 +80,7 @@ class VllmEngine:
         self.core = core
         self.block_cache: BlockCache | None = None  # if vLLM has Paceline's KV connector
         self.runs_ahead = bool(core.vllm_config.scheduler_config.async_scheduling)
+        self.needs_exact_lengths = False  # on the host, which lacks them while drafts are in flight
         self._scheduler = core.scheduler
         self._rank_died = rank_died
         self._entries: dict[int, _Entry] = {}  # by the verifier's request id
@@ -176,6 +177,8 @@ class VllmEngine:
         A request whose next step needs its tokens on the host, for masks or drafts, would run in every second step.
         """
         if not (self.runs_ahead and self._in_flight[0].schedule.total_num_scheduled_tokens):
+            return []
+        if self.needs_exact_lengths and self._in_flight[0].schedule.scheduled_spec_decode_tokens:
             return []
         able = {entry for entry, item in rounds.items() if item.continues and not entry.has_masks}
         if 2 * len(able) <= len(rounds):

@@ -24,7 +24,7 @@ from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
-from paceline.vllm_adapter import arguments
+from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.registration import register
@@ -41,8 +41,12 @@ def load(
     config: VerifierConfig, model: LocalModel, progress: Progress, projectors: Sequence[Projector] = ()
 ) -> VllmEngine:
     """Raises InvalidRequest if vLLM rejects the model or the arguments, and EngineFailed if the probe fails."""
-    engine = start(config, model, projectors)
+    engine = start(config, model, projectors, progress)
     try:
+        if engine.info.head is not None:
+            progress(f"the head {engine.info.head.model_id} drafts up to {engine.max_draft_tokens} tokens per round")
+            if arguments.wants_tiers(config.cache):
+                progress("serving without cache tiers: a head's pages depend on the next token, which their keys omit")
         progress("probing vLLM with known drafts")
         batch_invariant = _probe_every_shape(engine)
         engine.measured_costs = round_probe.measure_costs(engine)
@@ -58,10 +62,16 @@ def load(
     return engine
 
 
-def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projector] = ()) -> VllmEngine:
+def start(
+    config: VerifierConfig, model: LocalModel, projectors: Sequence[Projector] = (), progress: Progress | None = None
+) -> VllmEngine:
     """Start vLLM without probing it."""
     register()
     args = arguments.build(config, model.folder, projectors)
+    model_id, head_info = config.engine.model_id or model.model_id, None
+    if args.speculative_config["method"] in head.METHODS:
+        target = replace(model, model_id=model_id)
+        args.speculative_config, head_info = head.locate(args.speculative_config, target, progress)
     weights = fingerprint(model.folder)
     rank_died = threading.Event()
     try:
@@ -79,9 +89,11 @@ def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projec
     captured = core.model_executor.collective_rpc("graph_widths")[0]
     max_padded_rows = config.engine.vllm.max_padded_rows
     widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
-    info = _describe(vllm_config, model, config.engine.model_id or model.model_id, weights)
+    info = _describe(vllm_config, model, model_id, weights)
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
-    engine = VllmEngine(core, replace(info, features=features), widths, rank_died)
+    engine = VllmEngine(core, replace(info, features=features, head=head_info), widths, rank_died)
+    if model_config.use_mla:
+        engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
     if vllm_config.kv_transfer_config is not None:
         engine.block_cache = VllmBlockCache(core)
     return engine

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,13 @@ class VerifierWorker(PlatformWorker):
     def graph_widths(self) -> dict[int, int]:
         """Only workers know this: they lower the graph mode if the attention backend does not support it."""
         return captured_widths(self.model_runner.cudagraph_manager)
+
+    def mla_decodes_any_width(self) -> bool:
+        """Other MLA backends may verify drafts as a prefill, whose context length they take from the host."""
+        groups = chain.from_iterable(self.model_runner.attn_groups)
+        builders = (builder for group in groups for builder in group.metadata_builders)
+        kinds = {builder.query_len_support.name for builder in builders if hasattr(builder, "query_len_support")}
+        return kinds == {"VARLEN"}
 
     @cached_property
     def processor(self) -> AgreementProcessor:

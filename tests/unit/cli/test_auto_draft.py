@@ -6,6 +6,7 @@ import subprocess
 import sys
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import yaml
 from paceline.engine.loader import resolver
@@ -15,7 +16,9 @@ from paceline.local.catalogue import GENERAL_DRAFT, Shape, draft_models
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.draft_ranking import DraftOption, rank_drafts, step_seconds
 from paceline.local.memory import plan_memory
+from paceline.local.own_head import find_own_head
 from paceline.local.spec import SHIPPED, Configurations
+from safetensors.numpy import save_file
 
 from tests.mock_hub import mock_hub
 from tests.unit.cli.cli_scripted import service_commands
@@ -219,3 +222,40 @@ def test_a_draft_that_cannot_be_downloaded_is_passed_over(spec, tmp_path):
     assert "draft: downloading Qwen/Qwen3-1.7B" in online
     for output in (online, cached):
         assert output.splitlines()[-1].startswith("Qwen/Qwen3-1.7B, a smaller model")
+
+
+MTP_CONFIG, MTP_TENSOR = {"model_type": "deepseek_v3", "num_nextn_predict_layers": 1}, "model.layers.61.eh_proj.weight"
+
+
+@pytest.mark.parametrize(
+    ("config", "tensor", "expected"),
+    [
+        (MTP_CONFIG, MTP_TENSOR, ("mtp", 3)),
+        (MTP_CONFIG, "lm_head.weight", None),
+        (MTP_CONFIG | {"model_type": ["unknown"]}, MTP_TENSOR, None),
+        ({"model_type": "qwen3_next"}, "mtp.fc.weight", ("mtp", 3)),
+        ({"model_type": "deepseek_v41", "dspark_block_size": 5}, "mtp.2.markov_head.markov_w1.weight", ("dspark", 5)),
+    ],
+)
+def test_a_checkpoint_has_a_head_only_with_its_weights(tmp_path, config, tensor, expected):
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert find_own_head(tmp_path) is None
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {tensor: "shard"}}))
+    assert find_own_head(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "args", "num_tokens"),
+    [
+        ({}, ("--spec-method=mtp",), 3),
+        ({"settings": ("verifier.engine.vllm.num_speculative_tokens=1",)}, ("--spec-method=mtp",), 1),
+        ({"engine_args": ("--speculative_config.method=dspark",)}, ("--speculative_config.method=dspark",), 7),
+    ],
+)
+def test_vllm_gets_the_checkpoints_own_head_unless_another_is_named(tmp_path, fields, args, num_tokens):
+    (tmp_path / "config.json").write_text(json.dumps(MTP_CONFIG))
+    save_file({MTP_TENSOR: np.zeros(1)}, tmp_path / "model.safetensors")
+    spec = ClusterSpec(model=str(tmp_path), engine="vllm", draft_model="auto", **fields)
+    configs = Configurations(choose_draft(spec, resolver.locate(spec.model), GIB, print).spec)
+    vllm = configs.verifier.engine.vllm
+    assert (vllm.args, vllm.num_speculative_tokens, configs.draft.engine) == (args, num_tokens, None)

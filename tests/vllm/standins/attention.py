@@ -13,7 +13,6 @@ def store(key, value, key_cache, value_cache, slot_mapping, *_, **options):
 
 
 def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, scale, block_table, **options):
-    assert options["causal"], options
     assert not options["softcap"], options
     assert options["alibi_slopes"] is None, options
     assert options["s_aux"] is None, options
@@ -24,6 +23,7 @@ def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, 
         blocks = table_row[: -(-seq_len // block_size)].long()
         keys, values = (cache[blocks].transpose(0, 1).flatten(1, 2)[:, :seq_len] for cache in (key_cache, value_cache))
         visible = torch.ones(end - start, seq_len, dtype=torch.bool).tril(seq_len - (end - start))
+        visible |= not options["causal"]
         output[start:end] = torch.nn.functional.scaled_dot_product_attention(
             query[start:end].transpose(0, 1), keys, values, visible, scale=scale, enable_gqa=True
         ).transpose(0, 1)

@@ -32,7 +32,7 @@ class CreditGrants:
         """Recall or renew the credit of a session whose round is on its verifier, if either is due."""
         credit = _credit(session, cohorts)
         remaining = session.last_credited_round - session.round_id + 1
-        if remaining > credit or (credit > 1 and remaining <= credit // 2):
+        if not session.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
             self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
 
     def forward(self, session: Session, cohorts: Cohorts, proposal: Proposal) -> None:
@@ -56,6 +56,7 @@ class CreditGrants:
             is_update=is_update,
             round_spans=self._round_spans,
             max_merged_rounds=max(1, credit // MERGES_PER_CREDIT) if _may_merge(session) else 1,
+            max_head_drafts=session.max_head_drafts,
         )
         self._state.actions.verifies[session.verifier.worker].append(task)
 

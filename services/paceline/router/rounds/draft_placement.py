@@ -5,18 +5,22 @@ Sessions leave a draining draft worker immediately, and a round that was waiting
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from paceline.router.rounds.draft_prefill import defers_prefill
+from paceline.router.rounds.heads import DraftSources, draft_sources
 from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.pending_draft import PendingDraft
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker
 from paceline.speculation.controller import DrafterStats, SpeculationController
+from paceline.speculation.head import HeadAcceptance, shared_acceptance
 from paceline.speculation.steering import DraftLimits, Scope, Steering
 from paceline.types.features import Feed
-from paceline.types.messages import EMPTY_PROPOSAL
-from paceline.types.params import SpeculationMode
-from paceline.types.workers import DrafterInfo, DraftInfo, Side
+from paceline.types.messages import EMPTY_PROPOSAL, HEAD
+from paceline.types.moving_average import Ema
+from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side
 
 
 class DraftPlacement:
@@ -25,6 +29,7 @@ class DraftPlacement:
         self._leases = leases
         self._steering = Steering()
         self._drafter_stats: dict[tuple[str, DrafterInfo], DrafterStats] = {}  # by target model and drafter
+        self._head_acceptance: dict[HeadInfo | None, Ema] = defaultdict(shared_acceptance)
 
     def up(self, address: str, info: DraftInfo, router_id: str, now: float) -> None:
         self.down(address, now)
@@ -47,11 +52,11 @@ class DraftPlacement:
             self.switch(self._state.sessions[session_id], now, release=True)
 
     def place(self, session: Session, now: float) -> None:
-        """Open the session on a draft worker if it uses speculation. If none is available, retry later."""
-        speculation = session.spec.speculation
-        if speculation.mode is SpeculationMode.OFF or speculation.max_draft_tokens == 0:
+        """Open the session on a draft worker if it needs one. If none is available, retry later."""
+        session.remote_drafter = self._sources(session).remote_drafter
+        if session.remote_drafter is None:
             return
-        found = self._select_drafter(session, session.spec.drafter)
+        found = self._select_drafter(session, session.remote_drafter)
         if found is None:
             self._leases.schedule_placement(session, Side.DRAFT, now + self._state.policy.retry_max_s, self.place)
             return
@@ -67,6 +72,7 @@ class DraftPlacement:
         session.draft.drafter = drafter
         session.draft.is_fallback = fallback is not None
         session.draft.limits = self._limits(session, worker.address, drafter)
+        self._limit_head(session)
         if drafter.needs_features:
             session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
 
@@ -84,15 +90,16 @@ class DraftPlacement:
         worker = self._state.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
         if worker is None or not worker.breaker.record_timeout(session.pending_draft.started_at, now):
             return
-        if self._state.workers.has_other_draft_worker(worker.address, session.model, session.spec.drafter):
+        if self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or ""):
             for session_id in sorted(worker.sessions):
                 self.switch(self._state.sessions[session_id], now, release=True)
 
-    def check_feed(self, session: Session, now: float) -> None:
-        """Look for another drafter if the session's new verifier cannot supply the features of this one."""
+    def check_verifier(self, session: Session, now: float) -> None:
+        """Adapt to the session's new verifier, which may have another head or lack the features of its drafter."""
         feed = session.draft.feed if session.draft is not None else None
         if feed is not None and feed.projector not in session.model.projectors:
             self.switch(session, now, release=True)
+        self._review_sources(session, now)
 
     def steer(self, steering: Steering, now: float) -> None:
         """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
@@ -106,6 +113,7 @@ class DraftPlacement:
                 deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
                 if lease.is_fallback or deprioritised or lease.limits.fallback:
                     self.switch(session, now, release=True)
+            self._review_sources(session, now)
 
     def switch(self, session: Session, now: float, *, release: bool) -> None:
         """Drop the draft lease and look for another draft worker. Rounds run without drafts meanwhile."""
@@ -113,6 +121,23 @@ class DraftPlacement:
         if session.phase is Phase.DRAFTING:
             self._state.finish_drafting(session, EMPTY_PROPOSAL, now)
         self.place(session, now)
+
+    def _sources(self, session: Session) -> DraftSources:
+        is_fallback = session.draft is not None and session.draft.limits.fallback == HEAD
+        return draft_sources(session.spec, self._state.model_of(session), self._steering, head_is_fallback=is_fallback)
+
+    def _review_sources(self, session: Session, now: float) -> None:
+        if self._sources(session).remote_drafter != session.remote_drafter:
+            self.switch(session, now, release=True)
+        self._limit_head(session)
+
+    def _limit_head(self, session: Session) -> None:
+        max_drafts = self._sources(session).max_head_drafts
+        if max_drafts != session.max_head_drafts:
+            shared = self._head_acceptance[self._state.model_of(session).head]
+            session.head = HeadAcceptance(shared) if max_drafts else None
+            session.max_head_drafts = max_drafts
+            session.renewal_round = 0  # at once, since the limit travels with the credit
 
     def _select_drafter(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)

@@ -95,7 +95,10 @@ def _take_late_turn(session: Session, cohorts: Cohorts, now: float) -> bool:
 
 
 def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position: int | None = None) -> Proposal:
-    """Cut a proposal to the vocabulary and the guardrails' limits. In ``auto`` mode, ensure that it has confidences."""
+    """Cut a proposal to the vocabulary and the guardrails' limits.
+
+    In ``auto`` mode, ensure that it has confidences, and drop it if the verifier's head would do better.
+    """
     if len(proposal.tokens) > session.pending_draft.max_tokens:
         return EMPTY_PROPOSAL
     proposal = truncate_to_vocab(proposal, session.model.vocab_size)
@@ -104,7 +107,10 @@ def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position
             proposal = proposal.prefix(max_k)
     if session.controller is None or not session.is_auto:
         return proposal
-    return session.controller.with_confidences(proposal, session.tokens, position)
+    proposal = session.controller.with_confidences(proposal, session.tokens, position)
+    if session.head is not None and session.head.beats(proposal.confidence[: session.model.max_draft_tokens]):
+        return EMPTY_PROPOSAL
+    return proposal
 
 
 def truncate_to_vocab(proposal: Proposal, vocab_size: int) -> Proposal:
@@ -127,11 +133,15 @@ def _max_draft_tokens(session: Session, lease: Lease, worker: KnownDraftWorker, 
     model = session.model
     remaining = min(session.max_seq_len, model.context_length) - len(session.tokens) - 1  # for the bonus token
     max_k = lease.limits.max_k
-    limit = max(0, min(max_k, remaining, worker.info.max_draft_tokens or max_k, model.max_draft_tokens or max_k))
+    limit = max(0, min(max_k, remaining, worker.info.max_draft_tokens or max_k))
+    step_limit = min(limit, model.max_draft_tokens or limit)
     if (requested := session.spec.speculation.max_draft_tokens) is not None:
-        return min(requested, limit), 0
+        return min(requested, step_limit), 0
     has_lookups = lease.drafter is not None and worker.info.has_lookups(lease.drafter)
-    return min(policy.default_draft_tokens, limit), min(policy.max_lookup_tokens, limit) if has_lookups else 0
+    # A head overtakes one step's worth of late drafts before they arrive.
+    spans_steps = session.head is not None and session.on_credit
+    max_lookup_tokens = min(policy.max_lookup_tokens, limit if spans_steps else step_limit)
+    return min(policy.default_draft_tokens, step_limit), max_lookup_tokens if has_lookups else 0
 
 
 def _retry_at_prediction(session: Session, controller: SpeculationController) -> None:

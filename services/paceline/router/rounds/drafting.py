@@ -22,6 +22,7 @@ from paceline.speculation.controller import DraftedRound, probe_interval
 from paceline.speculation.late_draft import LateDraft
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
+    HEAD,
     Candidates,
     DraftResult,
     DraftTask,
@@ -56,6 +57,7 @@ class Drafting:
             must_wait = shared or lease.feed is not None or session.spec.sampling.rejects
             session.controller.uses_late_drafts = session.is_auto and cohorts.credit > 1 and not must_wait
             session.controller.may_stream = session.controller.uses_late_drafts and _may_stream(session, lease)
+            session.controller.head = session.head
             is_tentative = session.controller.uses_late_drafts and not session.rounds_on_verifier
             if is_tentative:  # the load may grow during the prefill, so nobody else waits yet
                 session.controller.update_load(len(cohorts) + 1)
@@ -159,10 +161,14 @@ class Drafting:
         session.late_draft = None
         session.pending_draft.abandon()
         wait_s = session.late_draft_s + cohorts.lockstep_s
+        num_drafts, num_matching = len(draft.proposal.tokens), draft.num_matching(session.tokens)
+        if session.head is not None:
+            num_drafts = min(num_drafts, session.model.max_draft_tokens)
         drafted = DraftedRound(
             wait_s,
-            len(draft.proposal.tokens),
-            draft.num_matching(session.tokens),
+            num_drafts,
+            min(num_drafts, num_matching),
+            accepted_later=max(0, num_matching - num_drafts),
             drafting_share=cohorts.share_with_drafter,
         )
         interval = session.controller.observe_late(drafted, cohorts.costs)
@@ -173,6 +179,9 @@ class Drafting:
 
     def observe(self, session: Session, verdict: Verdict, cohorts: Cohorts, now: float) -> None:
         """Learn from a committed round."""
+        is_heads_turn = verdict.drafter == HEAD or not verdict.verify_len  # the largest batches get no drafts
+        if session.head is not None and is_heads_turn and session.rounds_on_verifier > 1:
+            session.head.observe(verdict.accepted)
         if (late := session.late_draft) is not None and _is_spent(session, late, now):
             self._score_late(session, late, cohorts)
         if session.controller is None or not session.num_requested_tokens or not session.is_auto:
@@ -202,9 +211,9 @@ def _is_spent(session: Session, draft: LateDraft, now: float) -> bool:
 
 
 def _may_stream(session: Session, lease: Lease) -> bool:
-    """A stream would exceed a draft length that the client or a guardrail set."""
+    """A stream would exceed a draft length that the client or a guardrail set, and fall behind a head."""
     is_limited = session.spec.speculation.max_draft_tokens is not None or bool(lease.limits.by_proposer)
-    return lease.drafter is not None and lease.drafter.drafts_ahead and not is_limited
+    return lease.drafter is not None and lease.drafter.drafts_ahead and not is_limited and session.head is None
 
 
 def _pays_for_batch(session: Session, cohorts: Cohorts) -> bool:

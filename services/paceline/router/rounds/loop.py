@@ -29,6 +29,7 @@ from paceline.types.errors import StaleLease, dead_end
 from paceline.types.facts import AheadOutcome
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
+    HEAD,
     Fence,
     Finish,
     Resync,
@@ -165,6 +166,9 @@ class RoundLoop:
         proposal = session.proposal
         by_verifier = verdict.drafter  # set if the verifier drafted the tokens itself
         drafted = len(proposal.tokens) + (verdict.verify_len if by_verifier else 0)
+        proposer_model_id = by_verifier or proposal.proposer_model_id
+        if by_verifier == HEAD and session.model.head is not None:
+            drafted, proposer_model_id = verdict.verify_len, session.model.head.model_id
         committed = Committed(
             index=session.output_len,
             verdict=verdict,
@@ -172,7 +176,7 @@ class RoundLoop:
             lease_epoch=session.epoch,
             drafted=drafted,
             drafter=by_verifier or proposal.drafter,
-            proposer_model_id=by_verifier or proposal.proposer_model_id,
+            proposer_model_id=proposer_model_id,
             confidence=() if by_verifier else proposal.confidence,
         )
         session.tokens.extend(verdict.tokens)

@@ -176,7 +176,7 @@ class Rounds:
             return
         self._leases.release_draining(session)
         self._verifiers.opened(session, self.workers.verifiers[call.address].info)
-        self._drafts.check_feed(session, now)
+        self._drafts.check_verifier(session, now)
         self._loop.begin(session, now)
         self._loop.dispatch(now)
 

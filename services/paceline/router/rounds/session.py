@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.router.rounds.affinity import prefix_hashes
 from paceline.router.rounds.pending_draft import PendingDraft
 from paceline.speculation.ahead import ExpectedCandidates
 from paceline.speculation.controller import SpeculationController
+from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.late_draft import LateDraft
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.steering import UNLIMITED, DraftLimits
@@ -89,6 +90,11 @@ class Session:
 
     Invariant: ``tokens`` is the prompt plus every committed token, and ``digest`` covers exactly these.
     """
+
+    # The sources of drafts, which ``draft_placement`` sets.
+    remote_drafter: str | None = None
+    max_head_drafts = 0
+    head: HeadAcceptance | None = None  # set while the head may draft
 
     def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
         self.spec = spec
@@ -170,6 +176,8 @@ class Session:
             if draft is not None and draft.drafter is not None:
                 values += draft.drafter.name, draft.drafter.model_id, draft.drafter.fingerprint, draft.incarnation
             self.pairing = Pairing(*values)
+            if (head := self.model.head) is not None:
+                self.pairing = replace(self.pairing, head_model=head.model_id, head_fingerprint=head.fingerprint)
             self.pairing_epochs = epochs
 
     def fence(self, lease: Lease) -> Fence:

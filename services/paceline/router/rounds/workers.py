@@ -12,7 +12,7 @@ from paceline.router.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.speculation.ahead import AheadMode, may_draft_ahead
 from paceline.types.errors import NotFound, quoted
-from paceline.types.messages import StepReport
+from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model
 from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 
@@ -257,7 +257,8 @@ class Workers:
         return self._best_verifier(name, options).info
 
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
-        return tuple(sorted({drafter for _, drafter in self._compatible_drafters(info)}))
+        heads = {HEAD for verifier in self._known(info.model_id) if verifier.info.head is not None}
+        return tuple(sorted(heads | {drafter for _, drafter in self._compatible_drafters(info)}))
 
     def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
         """Return the draft worker's drafters that some live verifier does not use by default."""

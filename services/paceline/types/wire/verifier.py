@@ -45,7 +45,7 @@ from paceline.types.wire.common import (
     to_trace,
 )
 from paceline.types.wire.features import from_feed, to_feed
-from paceline.types.workers import CacheTier, VerifierInfo
+from paceline.types.workers import CacheTier, HeadInfo, VerifierInfo
 from paceline.v1 import verifier_pb2
 
 _SOURCES = {int(source): source for source in TokenSource}
@@ -76,6 +76,7 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.drafter = proposal.drafter
     message.proposer_model_id = proposal.proposer_model_id
     message.features_later = task.features_later
+    message.max_head_drafts = task.max_head_drafts
     if task.credit > 1 or task.is_update:
         message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
         message.max_merged_rounds = task.max_merged_rounds
@@ -109,6 +110,7 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.is_update,
         message.round_spans,
         message.max_merged_rounds or 1,
+        message.max_head_drafts,
     )
 
 
@@ -276,4 +278,5 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else Capabilities(),
         resources=from_resources(message.resources),
         max_credit=message.max_credit or 1,
+        head=HeadInfo(message.head.model_id, message.head.fingerprint) if message.HasField("head") else None,
     )

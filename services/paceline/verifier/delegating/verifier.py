@@ -159,7 +159,17 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         if later_drafts:
             confidence = late.confidence
         processor = session.logits_processor
-        return Round(request_id, ledger.opening, ledger.tokens, drafts, processor, confidence, continues, later_drafts)
+        return Round(
+            request_id,
+            ledger.opening,
+            ledger.tokens,
+            drafts,
+            processor,
+            confidence,
+            continues,
+            later_drafts,
+            pending.max_head_drafts,
+        )
 
     def _select_drafts(self, now: float, offers: Sequence[DraftOffer], widths: Sequence[int]) -> Sequence[int]:
         """Runs in the engine's thread, while nothing else changes the scheduler. The engine has the token budget."""
@@ -204,6 +214,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
                 self._keep_features(session, item.features, item.features.start + item.num_rows)
             return None
         del self._pending[session]
+        if item.from_head:
+            pending.use_head_drafts(item.tokens[:-1], item.num_drafts)
         # The samples after a rejected draft are never read.
         samples = tuple(item.tokens) + (NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens))
         outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores), now)

@@ -1,0 +1,43 @@
+"""Divides a session's drafting between its verifier's head and a remote drafter.
+
+requested drafter      head   remote drafter
+`head`                 yes    none
+none, with a fixed K   yes    none, since every round would wait for it; the default if there is a prediction
+none or `auto`         yes    as requested
+any other              no     as requested
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from paceline.router.rounds.session import SessionSpec
+from paceline.speculation.steering import Scope, Steering
+from paceline.types.messages import HEAD
+from paceline.types.params import SpeculationMode
+from paceline.types.workers import AUTO, VerifierInfo
+
+
+class DraftSources(NamedTuple):
+    max_head_drafts: int
+    remote_drafter: str | None  # empty selects the draft worker's default
+
+
+def draft_sources(
+    spec: SessionSpec, verifier: VerifierInfo, steering: Steering, *, head_is_fallback: bool = False
+) -> DraftSources:
+    """``head_is_fallback`` says that a guardrail has replaced the session's remote drafter with the head."""
+    mode, requested_k, sampling = spec.speculation.mode, spec.speculation.max_draft_tokens, spec.sampling
+    if mode is SpeculationMode.OFF or requested_k == 0:
+        return DraftSources(0, None)
+    remote = None if spec.drafter == HEAD else spec.drafter
+    # Masks are computed on the host, which never sees a head's drafts.
+    has_masks = sampling.grammar is not None or sampling.bad_words or sampling.min_tokens
+    if verifier.head is None or has_masks or not (spec.drafter in {"", AUTO, HEAD} or head_is_fallback):
+        return DraftSources(0, remote)
+    scope = Scope(verifier.head.model_id, verifier.model_id, spec.tenant, spec.domain)
+    limits = steering.limits(scope, with_lookups=False)
+    max_drafts = min(limits.max_k, verifier.max_draft_tokens, requested_k or limits.max_k)
+    if max_drafts and mode is SpeculationMode.FIXED and not spec.drafter and not spec.prediction:
+        remote = None
+    return DraftSources(max_drafts, limits.fallback or remote)

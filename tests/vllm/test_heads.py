@@ -1,0 +1,115 @@
+"""vLLM's own speculators as drafters: transformers' tokens, the predicted acceptance, and the true proposer."""
+
+from collections import Counter
+
+import pytest
+from paceline.types.messages import GRAMMAR, HEAD
+from paceline.types.params import Grammar, GrammarKind
+from paceline.verifier.assembly import load
+
+from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
+from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
+from tests.vllm.kit import K, verifier_config
+
+pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # imported for vLLM's heads
+
+CREDIT = 64
+KV_TOKENS = 256
+SEEDED = {"temperature": 0.3, "seed": 5}  # a head drafts its argmax, which a hot sample would rarely equal
+REMOTE = ""
+
+
+@pytest.fixture(scope="module", params=[save_mtp, save_eagle3, save_dspark], ids=["mtp", "eagle3", "dspark"])
+def head(request, tmp_path_factory):
+    return request.param(tmp_path_factory.mktemp("head"))
+
+
+@pytest.fixture(scope="module")
+def target(head):
+    block_size = 16 if head.target.config.model_type == "deepseek_v3" else 32  # as vLLM's CPU backends require
+    config = verifier_config(
+        head.folder,
+        *head.args,
+        f"--max-model-len={CONTEXT}",
+        f"--block-size={block_size}",
+        f"--num-gpu-blocks-override={KV_TOKENS // block_size + 1}",
+        f"--max-num-batched-tokens={2 * STEP_TOKENS}",
+        max_padded_rows=2 * (K + 1),
+    )
+    loaded = load(config, lambda line: None)
+    yield config, loaded, head.target
+    loaded.engine.close()
+
+
+@pytest.fixture
+def harness(target):
+    harness = Harness(*target)
+    yield harness
+    harness.close()
+
+
+def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0):
+    """Finish sessions, given as (session, head drafts), and check each round. Return accepted tokens by drafter."""
+    rng, offered, accepted = harness.rng, set(), Counter()
+    for _ in range(MAX_STEPS):
+        for session, limit in limits:
+            sends_drafts = rng.random() < remote_share
+            if session.done:
+                harness.release(session)
+            elif session.task is None or sends_drafts:
+                drafts = [token ^ (rng.random() < 0.1) for token in session.true_drafts(12 * sends_drafts)]
+                offered.update((id(session), *pair) for pair in enumerate(drafts, len(session.tokens)))
+                is_update = session.task is not None
+                harness.submit(session, drafts, credit=credit, is_update=is_update, max_head_drafts=limit)
+        if all(session.done for session, _ in limits):
+            break
+        harness.step()
+    for session, limit in limits:
+        assert session.verdicts[-1].finish
+        assert session.tokens == session.expected[: len(session.tokens)]
+        start = 0
+        for verdict in session.verdicts:
+            if verdict.drafter == HEAD:
+                text = [*session.opening.tokens, *session.tokens[:start]]
+                assert 0 < verdict.verify_len <= limit
+                assert verdict.accepted == head.num_accepted(text, session.expected[start:], verdict.verify_len)
+            elif verdict.drafter == REMOTE:
+                assert {(id(session), *p) for p in enumerate(verdict.tokens[: verdict.accepted], start)} <= offered
+            accepted[verdict.drafter] += verdict.accepted
+            start += len(verdict.tokens)
+    return accepted
+
+
+@pytest.mark.parametrize("credit", [1, CREDIT])
+def test_every_round_verifies_the_heads_drafts_up_to_its_limit(harness, head, credit):
+    assert harness.verifier.info.head.model_id == head.model_id
+    cases = ((K, {}), (2, {**SEEDED, "logprobs": 1}), (0, {"max_tokens": 5}))
+    limits = [(harness.open(random_prompt(credit + k), params(**{"max_tokens": 20, **o})), k) for k, o in cases]
+    accepted = run(harness, head, limits, credit=credit)
+    for session, limit in limits[:2]:
+        assert session.verdicts[1].verify_len == limit
+        assert {verdict.drafter for verdict in session.verdicts[1:-1]} == {HEAD}
+    assert 5 < accepted[HEAD] < sum(verdict.verify_len for session, _ in limits for verdict in session.verdicts)
+
+
+def test_late_remote_drafts_take_the_heads_place_also_under_preemption(harness, head):
+    limits = [(harness.open(random_prompt(seed, 112), params(max_tokens=40)), K) for seed in (10, 11)]
+    accepted = run(harness, head, limits, remote_share=0.25)
+    assert min(accepted[HEAD], accepted[REMOTE]) > 3
+    assert harness.reports[-1].preemptions > harness.reports[0].preemptions
+
+
+def test_a_stop_string_ends_an_accepted_run_and_a_grammar_gets_no_head_drafts(harness, head):
+    prompt, tokens = next(
+        (prompt, tokens)
+        for prompt in map(random_prompt, range(20, 400))
+        if max((tokens := harness.expected(prompt, params(max_tokens=3)))[:2]) < 128
+        and tokens[0] != tokens[1]
+        and head.drafts([*prompt, tokens[0]], 2) == tokens[1:]
+    )
+    stopped = harness.open(prompt, params(stop=(chr(tokens[1]),)))
+    guided = harness.open(prompt, params(max_tokens=8, grammar=Grammar(GrammarKind.REGEX, "[a-f]{2}-xyz-[0-9]{20}")))
+    free = harness.open(random_prompt(12), params(frequency_penalty=1.0))
+    run(harness, head, [(stopped, K), (guided, K), (free, K)])
+    assert (stopped.text, stopped.tokens, stopped.verdicts[-1].drafter) == (chr(tokens[0]), tokens[:2], HEAD)
+    assert {verdict.drafter for verdict in guided.verdicts if verdict.verify_len} == {GRAMMAR}
