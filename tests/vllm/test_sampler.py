@@ -21,6 +21,7 @@ from vllm import sampling_params
 from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, LogitsProcRequestState
 
 from tests.host_syncs import host_syncs
+from tests.operators import OperatorLog
 from tests.vllm.kit import K, reference_tokens, save_tiny, verifier_config
 
 V = 5003
@@ -46,6 +47,11 @@ def add(processor, slot, params):
     return processor.add_request(slot, sampling_params.SamplingParams(temperature=0.0, extra_args=extra_args))
 
 
+def add_warm_up_requests(processor):
+    for slot in range(NUM_SLOTS):
+        processor.add_request(slot, sampling_params.SamplingParams.for_sampler_warmup())
+
+
 def make_context(requests):
     slots = np.array([slot for slot, *_ in requests], dtype=np.int32)
     rows = torch.tensor([(slot, offset) for slot, count, *_ in requests for offset in range(count)])
@@ -53,13 +59,13 @@ def make_context(requests):
     return LogitsContext(rows[:, 0], torch.from_numpy(slots), slots, rows[:, 1], torch.zeros_like(pos), pos, slots)
 
 
-def begin_step(processor):
+def begin_step(processor, *, masked=True):
     batch = SimpleNamespace(
         req_ids=[str(slot) for slot, *_ in REQUESTS],
         idx_mapping_np=make_context(REQUESTS).idx_mapping_np,
         cu_num_logits_np=np.cumsum([0, *(count for _, count, *_ in REQUESTS)], dtype=np.int32),
     )
-    processor.begin_step(batch, {str(slot): masks for slot, _, _, masks in REQUESTS if masks})
+    processor.begin_step(batch, {str(slot): masks for slot, _, _, masks in REQUESTS if masks and masked})
 
 
 def native_tokens(logits, requests):
@@ -75,8 +81,9 @@ def native_tokens(logits, requests):
 def processor():
     prompt_len = SimpleNamespace(np=PROMPT_LENS)
     states = LogitsProcRequestState(torch.device("cpu"), NUM_SLOTS, V, None, prompt_len, None, None)
-    processor = AgreementProcessor(SimpleNamespace(num_speculative_tokens=K), states)
-    processor.apply(torch.zeros(1, V), make_context([(0, 1)]))  # as vLLM's memory profile does
+    config = SimpleNamespace(num_speculative_tokens=K, parallel_config=SimpleNamespace(tensor_parallel_size=1))
+    processor = AgreementProcessor(config, states)
+    add_warm_up_requests(processor)
     for slot, _, params, _ in REQUESTS:
         add(processor, slot, SamplingParams(50.0, top_k=2))  # the slot's previous request
         assert add(processor, slot, params) == (params is not None)
@@ -109,6 +116,15 @@ def test_a_dummy_batch_needs_no_begin_step(processor, logits):
     requests = [(slot, 1, params, []) for slot, _, params, _ in REQUESTS]
     expected = native_tokens(logits[:5], requests)
     assert processor.apply(logits[:5], make_context(requests)).argmax(1).tolist() == expected
+
+
+def test_vllms_warm_up_sorts_every_verified_row_and_keeps_its_logits(processor, logits):
+    add_warm_up_requests(processor)
+    begin_step(processor, masked=False)
+    with OperatorLog() as operators:
+        processed = processor.apply(logits.clone(), make_context(REQUESTS))
+    assert operators.shapes("sort") == [logits.shape]
+    assert torch.equal(processed, logits)
 
 
 class MultiplesOfThree:

@@ -79,10 +79,15 @@ class DeviceSampler:
         log_min_p = math.log(min_p) if min_p else -math.inf
         return 0, temperature, top_k, top_p, log_min_p, seed & 0xFFFFFFFF, seed >> 32, choice, prompt_len, num_sorted
 
-    def warm_up(self, max_rows: int) -> None:
+    def warm_up(self, max_rows: int, on_all_ranks: Callable[[bool], bool] | None = None) -> None:
         """Run every variant at its largest size, which compiles it and reaches its peak memory. This synchronises.
 
         Compiled code is kept only if it samples the same tokens as eager code: inductor has miscompiled the race.
+
+        Args:
+            on_all_ranks: A collective AND, if several ranks sample the same rows. Compiled and eager code may decide a
+                near-tie differently, so either all ranks keep the compiled code or none does. A later failure of that
+                code is then raised, because one rank must not fall back alone.
         """
         num_rows = max(2, min(max_rows, self._max_pass_rows))
         device = self._masked.device
@@ -96,13 +101,14 @@ class DeviceSampler:
 
         compiled = self._truncate, self._race
         sampled = torch.cat([run(0), run(5)])
-        if not any(function.is_compiled for function in compiled):
-            return
         self._truncate, self._race = _Compiled(_truncate, None), _Compiled(_race, None)
-        if int((torch.cat([run(0), run(5)]) != sampled).sum()) <= 1:  # rounding may decide a near-tie
-            self._truncate, self._race = compiled
-        else:
+        usable = all(function.is_compiled for function in compiled)
+        if usable and int((torch.cat([run(0), run(5)]) != sampled).sum()) > 1:  # rounding may decide a near-tie
             log.warning("the compiled sampler gives wrong tokens, so it runs eagerly, which is slower")
+            usable = False
+        if usable if on_all_ranks is None else on_all_ranks(usable):
+            self._truncate, self._race = compiled
+            self._truncate.may_fall_back = self._race.may_fall_back = on_all_ranks is None
 
     def sample(
         self, logits: Tensor, positions: Tensor, rows: NDArray[np.int64], options: Options
@@ -117,16 +123,26 @@ class DeviceSampler:
         options[:, _ROW] = rows
         passes = []
         for start in range(0, len(rows), self._max_pass_rows):
-            part = options[start : start + self._max_pass_rows]
-            if len(part) == 1:  # torch.compile would compile again for a size of 1
-                part = part.repeat(2, axis=0)
+            part = _at_least_two(options[start : start + self._max_pass_rows])
             table = self._upload(part)
             index = table[:, _ROW].long()
-            selected = logits.index_select(0, index)
-            if num_sorted := int(part[:, _NUM_SORTED].max()):
-                selected = self._truncate(selected, table, num_sorted)
+            selected = self._select_truncated(logits, index, table, part[:, _NUM_SORTED])
             passes.append((index, self._race(selected, table, positions.index_select(0, index))))
         return passes
+
+    def _select_truncated(self, logits: Tensor, index: Tensor, table: Tensor, depths: NDArray[np.float64]) -> Tensor:
+        """Return ``logits[index]`` after top-k and top-p. Each row is sorted only to the depth that it needs."""
+        groups = []
+        for depth in sorted(set(depths.tolist()) - {0}, reverse=True):
+            (members,) = (depths == depth).nonzero()
+            if len(members) == len(depths):
+                return self._truncate(logits.index_select(0, index), table, int(depth))
+            group = self._upload(_at_least_two(members))
+            groups.append((group, self._truncate(logits.index_select(0, index[group]), table[group], int(depth))))
+        selected = logits.index_select(0, index)  # only now, so that the warm-up's peak memory is not exceeded
+        for group, truncated in groups:
+            selected.index_copy_(0, group, truncated)
+        return selected
 
     def forbid(self, logits: Tensor, rows: Sequence[int], tokens: Sequence[int]) -> None:
         """Mask each (row, token) pair in place."""
@@ -142,6 +158,11 @@ class DeviceSampler:
             logits.index_copy_(0, index, logits.index_select(0, index).masked_fill_(forbidden, -math.inf))
 
 
+def _at_least_two(rows: NDArray[Any]) -> NDArray[Any]:
+    """Repeat a single row, for which torch.compile would compile again."""
+    return rows.repeat(2, axis=0) if len(rows) == 1 else rows
+
+
 class _Compiled:
     """A pure function of tensors with any number of rows above 1. It runs eagerly if it fails to compile."""
 
@@ -149,6 +170,7 @@ class _Compiled:
         self._eager = function
         self._compiled = torch.compile(function, fullgraph=True, dynamic=False, backend=backend) if backend else None
         self._seen: set[int | None] = set()
+        self.may_fall_back = True
 
     @property
     def is_compiled(self) -> bool:
@@ -164,7 +186,9 @@ class _Compiled:
                         if isinstance(tensor, Tensor):
                             torch._dynamo.maybe_mark_dynamic(tensor, 0)  # noqa: SLF001
                 return self._compiled(logits, table, argument)
-            except Exception as error:  # noqa: BLE001  # an error that is not the compiler's is raised again below
+            except Exception as error:  # an error that is not the compiler's is raised again below
+                if not self.may_fall_back:
+                    raise
                 log.warning("torch.compile failed, so the sampler runs eagerly, which is slower: %s", error)
                 self._compiled = None
         return self._eager(logits, table, argument)

@@ -11,9 +11,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from vllm.config import VllmConfig
+from vllm.distributed import get_tp_group
 from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams
 from vllm.utils.torch_utils import async_tensor_h2d
@@ -22,6 +24,9 @@ from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, 
 
 from paceline.sampling.device_sampler import NUM_COLUMNS, DeviceSampler
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
+
+# Top-p alone sorts the whole vocabulary, which takes the most memory.
+_WARM_UP_OPTIONS = SamplerOptions(temperature=1.0, top_k=0, top_p=0.5, min_p=0.0, seed=0, choice=0)
 
 
 class AgreementProcessor(LogitsProcessor):
@@ -36,9 +41,11 @@ class AgreementProcessor(LogitsProcessor):
         self._sampler = DeviceSampler(req_states.vocab_size, upload, compile_backend=backend)
         self._prompt_len = req_states.prompt_len
         self._max_rows = num_slots * (vllm_config.num_speculative_tokens + 1)
+        self._on_all_ranks = _on_all_ranks if vllm_config.parallel_config.tensor_parallel_size > 1 else None
         self._warmed_up = False
         self._top_logit = upload(np.array([np.finfo(np.float32).max]))
         self._is_sampled = np.zeros(num_slots, dtype=bool)
+        self._is_warm_up = np.zeros(num_slots, dtype=bool)
         self._options = np.zeros((num_slots, NUM_COLUMNS))
         self._num_rows = np.zeros(num_slots, dtype=np.int64)
         self._masks: Mapping[str, Sequence[RowMask]] = {}
@@ -46,9 +53,17 @@ class AgreementProcessor(LogitsProcessor):
     def add_request(self, req_idx: int, sampling_params: SamplingParams) -> bool:
         options: SamplerOptions | None = (sampling_params.extra_args or {}).get(OPTIONS_KEY)
         self._is_sampled[req_idx] = False
+        # Only vLLM's own warm-up requests are not greedy. It sizes the KV cache from the peak memory of their steps,
+        # so those must include our sampler.
+        self._is_warm_up[req_idx] = options is None and sampling_params.temperature > 0
+        if self._is_warm_up[req_idx]:
+            options = _WARM_UP_OPTIONS
         if options is None:
             return False
         if options.temperature > 0:
+            if not self._warmed_up:  # every rank adds every request, so they all reach the collective
+                self._sampler.warm_up(self._max_rows, self._on_all_ranks)
+                self._warmed_up = True
             self._is_sampled[req_idx] = True
             prompt_len = int(self._prompt_len.np[req_idx])
             self._options[req_idx] = self._sampler.encode(**options._asdict(), prompt_len=prompt_len)
@@ -60,10 +75,6 @@ class AgreementProcessor(LogitsProcessor):
 
     def apply(self, logits: Tensor, ctx: LogitsContext) -> Tensor:
         """``ctx`` may cover only some of the batch's requests, or a dummy batch that had no ``begin_step``."""
-        if not self._warmed_up:
-            # On a GPU the first call is in vLLM's memory profile, so the KV cache leaves room for the sampler.
-            self._sampler.warm_up(self._max_rows)
-            self._warmed_up = True
         slots = ctx.idx_mapping_np
         if not self._masks and not self._is_sampled[slots].any():
             return logits
@@ -72,8 +83,10 @@ class AgreementProcessor(LogitsProcessor):
             self._apply_masks(logits, slots, num_rows)
         row_slots = slots.repeat(num_rows)
         (rows,) = self._is_sampled[row_slots].nonzero()
-        for samples in self._sampler.sample(logits, ctx.pos, rows, self._options.take(row_slots[rows], axis=0)):
-            logits.index_put_(samples, self._top_logit)
+        passes = self._sampler.sample(logits, ctx.pos, rows, self._options.take(row_slots[rows], axis=0))
+        if not self._is_warm_up[slots].any():  # vLLM would divide the top logit by their temperature, and overflow
+            for samples in passes:
+                logits.index_put_(samples, self._top_logit)
         return logits
 
     def _count_rows(self, slots: NDArray[np.int32], total: int) -> NDArray[np.int64]:
@@ -104,3 +117,9 @@ class AgreementProcessor(LogitsProcessor):
         if forbidden_rows:
             self._sampler.forbid(logits, forbidden_rows, forbidden_tokens)
         self._sampler.allow_only(logits, grammar_rows, grammar_bits)
+
+
+def _on_all_ranks(condition: bool) -> bool:
+    votes = torch.tensor([int(condition)], device="cpu")
+    torch.distributed.all_reduce(votes, torch.distributed.ReduceOp.MIN, group=get_tp_group().cpu_group)
+    return bool(votes)

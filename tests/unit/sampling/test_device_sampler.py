@@ -13,6 +13,7 @@ from paceline.types.params import MIN_TEMPERATURE, SamplingParams
 
 from tests.fake_device import FAKE_DEVICE, FakeDeviceMode
 from tests.host_syncs import host_syncs
+from tests.operators import OperatorLog
 
 PROMPT_LEN = 7
 LARGE = 3 * NUM_CANDIDATES + 37
@@ -106,6 +107,14 @@ def test_broken_rows_yield_a_token_of_the_vocabulary_and_leave_other_rows_alone(
     assert tokens[5:] == sample(logits[5:], rows[5:]).tolist()
 
 
+def test_only_the_rows_that_need_it_are_sorted():
+    rows = make_rows(30, [{"top_p": 0.9}, {"top_k": 5}, {"top_k": 9, "top_p": 0.9}, *[{}] * 7])
+    with OperatorLog() as operators:
+        draw(normal(30, LARGE), rows)
+    assert operators.shapes("sort") == [(3, LARGE)]
+    assert operators.shapes("topk") == [(6, LARGE), (30, LARGE)]  # top-k, then one race for all
+
+
 def test_masks_change_only_their_own_rows_and_tokens():
     logits = normal(5, 21)
     allowed = (normal(3, 21) > 0).numpy()
@@ -124,7 +133,7 @@ def mask_and_sample(sampler, logits, inputs):
     return sampler.sample(logits, *inputs)
 
 
-@pytest.mark.parametrize("filters", [UNTRUNCATED, PARTIAL_SORT, FULL_SORT])
+@pytest.mark.parametrize("filters", [UNTRUNCATED, PARTIAL_SORT, FULL_SORT, FILTERS[::3]])
 def test_sampling_never_synchronises(filters):
     sampler = DeviceSampler(LARGE, torch.from_numpy)
     sampler.warm_up(1)
@@ -169,7 +178,7 @@ def test_the_warm_up_compiles_every_graph_and_they_give_the_same_tokens():
     sampler = DeviceSampler(LARGE, torch.from_numpy, compile_backend=backend)
     sampler.warm_up(5)
     assert len(graphs) == 3  # the race, and truncation after a partial and a full sort
-    for count, filters in ((1, UNTRUNCATED), (1, FULL_SORT), (2, PARTIAL_SORT), (10, FILTERS), (24, FILTERS)):
+    for count, filters in ((1, UNTRUNCATED), (1, FULL_SORT), (2, PARTIAL_SORT), (9, FILTERS), (24, FILTERS)):
         rows, logits = make_rows(count, filters, [1.0]), normal(count, LARGE)
         assert draw(logits, rows, sampler) == sample(logits, rows).tolist()
     assert len(graphs) == 3
@@ -185,6 +194,33 @@ def test_the_warm_up_discards_compiled_code_that_samples_other_tokens(caplog):
     assert "wrong tokens" in caplog.text
     rows, logits = make_rows(12), normal(12, 300)
     assert draw(logits, rows, sampler) == sample(logits, rows).tolist()
+
+
+@pytest.mark.usefixtures("dynamo")
+def test_ranks_fall_back_together_or_not_at_all():
+    votes, faults = [], []
+
+    def backend(graph, _inputs):
+        def run(*inputs):
+            if faults:
+                raise RuntimeError(faults[0])
+            return graph.forward(*inputs)
+
+        return run
+
+    def rank(others_compiled):
+        sampler = DeviceSampler(300, torch.from_numpy, compile_backend=backend)
+        sampler.warm_up(4, lambda vote: votes.append(vote) or (vote and others_compiled))
+        return sampler
+
+    compiled, outvoted = rank(True), rank(False)
+    faults.append("launch failed")
+    failed = rank(True)
+    assert votes == [True, True, False]
+    rows, logits = make_rows(12), normal(12, 300)
+    assert draw(logits, rows, outvoted) == draw(logits, rows, failed) == sample(logits, rows).tolist()
+    with pytest.raises(RuntimeError, match="launch failed"):
+        draw(logits, rows, compiled)
 
 
 @pytest.mark.usefixtures("dynamo")
