@@ -14,7 +14,7 @@ _INDEXING = (aten.index, aten.index_put, aten.index_put_)
 _DATA_DEPENDENT = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 
 
-def _is_blocking_copy(func, args, kwargs):
+def is_blocking_copy(func, args, kwargs):
     if func is Tensor.to:
         moves = "device" in kwargs or any(isinstance(arg, (str, torch.device)) for arg in args)
         return moves and not kwargs.get("non_blocking")
@@ -23,13 +23,19 @@ def _is_blocking_copy(func, args, kwargs):
     return func in _READS or func is Tensor.new_tensor or (func in _FROM_HOST and "device" in kwargs)
 
 
+def is_data_dependent(func, args):
+    if func.overloadpacket in _INDEXING:
+        return any(index is not None and index.dtype == torch.bool for index in args[1])
+    return not _DATA_DEPENDENT.isdisjoint(func.tags)
+
+
 class _Copies(TorchFunctionMode):
     def __init__(self, syncs):
         super().__init__()
         self.syncs = syncs
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
-        if _is_blocking_copy(func, args, kwargs or {}):
+        if is_blocking_copy(func, args, kwargs or {}):
             self.syncs.append(func.__name__)
         return func(*args, **(kwargs or {}))
 
@@ -40,11 +46,7 @@ class _DataDependentOps(TorchDispatchMode):
         self.syncs = syncs
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        if func.overloadpacket in _INDEXING:
-            waits = any(index is not None and index.dtype == torch.bool for index in args[1])
-        else:
-            waits = not _DATA_DEPENDENT.isdisjoint(func.tags)
-        if waits:
+        if is_data_dependent(func, args):
             self.syncs.append(func.overloadpacket.__name__)
         return func(*args, **(kwargs or {}))
 

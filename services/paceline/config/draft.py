@@ -47,6 +47,8 @@ class HiddenDrafterConfig(StrictConfig):
     """Data type of weights and contexts."""
     device: str = "cpu"
     """cpu, cuda or cuda:N."""
+    cuda_graphs: bool = True
+    """On a GPU, capture the drafter as CUDA graphs at start-up. They are used only if they match eager execution."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads per forward pass. Defaults to all cores. The setting is per process, and `engine.threads` wins."""
     context_tokens: int = Field(65536, ge=256)

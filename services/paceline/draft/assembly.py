@@ -243,6 +243,7 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
     from paceline.engine.backends.registry import select_backend  # noqa: PLC0415
     from paceline.engine.devices import require_device  # noqa: PLC0415
+    from paceline.engine.graphs import CudaCapture  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     checkpoint = read_config(folder)
@@ -261,7 +262,13 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
         progress(f"{WARNING}{choice.warning}")
     int8 = config.auto_weights and dtype == torch.bfloat16
     loaded = load_drafter(
-        folder, resolver.resolve(target, progress), choice, tokens=settings.context_tokens, dtype=dtype, int8=int8
+        folder,
+        resolver.resolve(target, progress),
+        choice,
+        tokens=settings.context_tokens,
+        dtype=dtype,
+        int8=int8,
+        capture=CudaCapture(device) if device.type == "cuda" and settings.cuda_graphs else None,
     )
     drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {checkpoint.draft_tokens} tokens, backend {loaded.backend}")

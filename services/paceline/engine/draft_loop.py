@@ -38,23 +38,10 @@ class LoopSampler:
         peaks, tokens = logits.max(1)
         if seeded := [index for index, row in enumerate(rows) if not row.params.greedy]:
             positions = index_tensor([row.position for row in rows], self._device)
-            options = np.array([self._encode(rows[index]) for index in seeded], dtype=np.float64)
+            options = np.array([self._sampler.encode_row(rows[index]) for index in seeded], dtype=np.float64)
             for indices, sampled in self._sampler.sample(logits, positions, np.array(seeded), options):
                 tokens.index_copy_(0, indices, sampled)
         return torch.where(peaks.isfinite(), tokens, NO_TOKEN)
-
-    def _encode(self, row: Row) -> tuple[float, ...]:
-        params = row.params
-        # After a prompt of one token, an input's position equals the output position of the token that it predicts.
-        return self._sampler.encode(
-            params.temperature,
-            params.top_k,
-            params.top_p,
-            params.min_p,
-            seed=params.seed,
-            choice=row.choice,
-            prompt_len=1,
-        )
 
 
 class DeviceDraftLoop:

@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from paceline.sampling.noise import BLOCK, TensorNoise
+from paceline.sampling.sampler import Row
 
 log = logging.getLogger(__name__)
 
@@ -69,15 +70,20 @@ class DeviceSampler:
     def encode(
         self, temperature: float, top_k: int, top_p: float, min_p: float, *, seed: int, choice: int, prompt_len: int
     ) -> tuple[float, ...]:
-        """Return a request's row of ``Options``. The temperature must be positive."""
-        vocab_size = self._vocab_size
-        top_k = min(top_k or vocab_size, vocab_size)
-        if top_k == vocab_size and top_p == 1:
-            num_sorted = 0
-        else:
-            num_sorted = min(MAX_PARTIAL_SORT, vocab_size) if top_k <= MAX_PARTIAL_SORT else vocab_size
+        """Return a request's row of ``Options``. Only ``sample_subset`` allows a temperature of 0."""
+        num_sorted = sort_depth(top_k, top_p, self._vocab_size)
+        top_k = min(top_k or self._vocab_size, self._vocab_size)
         log_min_p = math.log(min_p) if min_p else -math.inf
         return 0, temperature, top_k, top_p, log_min_p, seed & 0xFFFFFFFF, seed >> 32, choice, prompt_len, num_sorted
+
+    def encode_row(self, row: Row) -> tuple[float, ...]:
+        """Like ``encode``, for callers that pass output positions instead of the positions of the input tokens."""
+        params = row.params
+        temperature = 0.0 if params.greedy else params.temperature
+        # After a prompt of one token, the two are equal.
+        return self.encode(
+            temperature, params.top_k, params.top_p, params.min_p, seed=params.seed, choice=row.choice, prompt_len=1
+        )
 
     def warm_up(self, max_rows: int, on_all_ranks: Callable[[bool], bool] | None = None) -> None:
         """Run every variant at its largest size, which compiles it and reaches its peak memory. This synchronises.
@@ -156,6 +162,31 @@ class DeviceSampler:
             bits = self._upload(np.array(allowed_bits[part]))
             forbidden = ((bits[:, :, None] & self._bit_values) == 0).flatten(1)[:, : self._vocab_size]
             logits.index_copy_(0, index, logits.index_select(0, index).masked_fill_(forbidden, -math.inf))
+
+
+def sort_depth(top_k: int, top_p: float, vocab_size: int) -> int:
+    """Return how many of a row's highest logits must be sorted."""
+    top_k = min(top_k or vocab_size, vocab_size)
+    if top_k == vocab_size and top_p == 1:
+        return 0
+    return min(MAX_PARTIAL_SORT, vocab_size) if top_k <= MAX_PARTIAL_SORT else vocab_size
+
+
+def sample_subset(
+    logits: Tensor, token_ids: Tensor, table: Tensor, positions: Tensor, *, vocab_size: int, depth: int
+) -> Tensor:
+    """Sample from float32 logits [R, n] of the ascending ``token_ids`` [n]. It uploads nothing, so it can be captured.
+
+    Args:
+        table: ``Options`` on the device.
+        depth: The largest ``sort_depth`` of the rows that are not greedy.
+    """
+    greedy = token_ids[logits.argmax(1)]
+    if depth:
+        logits = _truncate(logits, table, min(depth, len(token_ids)))
+    if len(token_ids) < vocab_size:
+        logits = logits.new_full((len(logits), vocab_size), -math.inf).index_copy_(1, token_ids, logits)
+    return torch.where(table[:, _TEMPERATURE] > 0, _race(logits, table, positions), greedy)
 
 
 def _at_least_two(rows: NDArray[Any]) -> NDArray[Any]:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 from pathlib import Path
 
+import pytest
 import torch
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
@@ -106,3 +107,13 @@ def small_drafter(config: HiddenConfig = CONFIG, *, seed: int = 1) -> HiddenDraf
             if "markov_w1" in name:
                 tensor.mul_(50)
     return drafter.eval()
+
+
+def assert_same_proposals(actual, expected):
+    """Tokens must be equal, and probabilities equal up to rounding."""
+    assert [proposal.tokens for proposal in actual] == [proposal.tokens for proposal in expected]
+    for ours, theirs in zip(actual, expected, strict=True):
+        assert ours.confidence == pytest.approx(theirs.confidence, abs=1e-4)
+        for first, second in zip(ours.distributions, theirs.distributions, strict=True):
+            for values, expected_values in zip(dataclasses.astuple(first), dataclasses.astuple(second), strict=True):
+                assert values == pytest.approx(expected_values, rel=1e-3)

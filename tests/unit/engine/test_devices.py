@@ -10,6 +10,7 @@ import pytest
 import torch
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
+from paceline.drafters.hidden.loading import serve_on_gpu
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.logits_processing import DraftProcessors
@@ -26,7 +27,7 @@ from torch import Tensor
 from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.eagle_kit import small_eagle
-from tests.unit.drafters.hidden_kit import HIDDEN, dflash, small_drafter
+from tests.unit.drafters.hidden_kit import HIDDEN, assert_same_proposals, dflash, small_drafter
 from tests.unit.drafters.hidden_kit import VOCAB as DRAFTED
 
 MIXED: dict[str, Callable[[Tensor, Tensor], object]] = {
@@ -159,10 +160,13 @@ PLAIN_MODES = {"a": GREEDY, "b": TRUNCATED, "c": OPEN}
 ALL_MODES = {"r": replace(OPEN, verification_mode=VerificationMode.REJECTION), **PLAIN_MODES}
 
 
-def _drafter(kind: str, device: torch.device) -> ContextDrafter:
-    make, backend = BACKENDS[kind]
+def _drafter(kind: str, device: torch.device, *, graphs: bool = False) -> ContextDrafter:
+    make, cpu_backend = BACKENDS[kind]
     network = make().requires_grad_(False).to(device)
-    served = ServedNetwork(network, backend(network, 512), projector="p", model_id="m")
+    backend, sampler = cpu_backend(network, 512), None
+    if device != CPU:  # these graphs run their Python code again, so the device of every buffer is checked
+        backend, sampler = serve_on_gpu(network, 512, (lambda run: run) if graphs else None, max_sessions=1)
+    served = ServedNetwork(network, backend, projector="p", model_id="m", step_sampler=sampler)
     return ContextDrafter(served, DraftProcessors(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
 
 
@@ -184,14 +188,16 @@ def test_drafts_are_the_same_on_any_device(kind: str, modes: dict[str, SamplingP
     expected = _proposals(_drafter(kind, CPU), modes)
     assert all(proposal.tokens for proposal in expected)
     with FakeDeviceMode():
-        assert _proposals(_drafter(kind, FAKE_DEVICE), modes) == expected
+        assert_same_proposals(_proposals(_drafter(kind, FAKE_DEVICE), modes), expected)
 
 
 @pytest.mark.parametrize("kind", BACKENDS)
-def test_a_round_of_a_hidden_state_drafter_waits_for_the_device_once(kind: str) -> None:
+def test_a_round_of_a_hidden_state_drafter_waits_for_the_device_once(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     with FakeDeviceMode() as mode:
-        drafter = _drafter(kind, FAKE_DEVICE)
+        drafter = _drafter(kind, FAKE_DEVICE, graphs=True)
+        assert "without CUDA graphs" not in caplog.text
         assert "tolist" in mode.synchronisations  # the profile times the work, not only its launch
         mode.synchronisations.clear()
         assert all(proposal.tokens for proposal in _proposals(drafter, PLAIN_MODES))
-    assert mode.synchronisations == ["tolist"] * 2
+        assert all(proposal.tokens for proposal in _proposals(drafter, {"b": TRUNCATED}))  # fits the graphs
+    assert mode.synchronisations == ["tolist"] * 4

@@ -12,12 +12,14 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+Span = tuple[str, int, int]  # a session, and the start and end of a range of its positions
+
 
 @dataclass(frozen=True, slots=True)
 class FeatureChunk:
     session_id: str
     start: int
-    features: Tensor  # [N, H], projected
+    features: Tensor  # [N, H], projected, on the CPU
     tokens: Sequence[int] = ()  # all known tokens of the session; only EAGLE-3 reads them
 
 

@@ -7,14 +7,14 @@ Tokens outside the draft vocabulary have probability zero.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.backend import Drafting
+from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import DraftSession
-from paceline.engine.draft_loop import LoopSampler
 from paceline.engine.transfer import index_tensor
 from paceline.sampling import batch_sampler
 from paceline.sampling.logits_processors import LogitsProcessor
@@ -72,17 +72,23 @@ class DraftInProgress:
 class DraftSampler:
     """``target_ids`` [Vd] is the draft vocabulary, on the device of the logits."""
 
-    def __init__(self, target_ids: Tensor, vocab_size: int, fast_sampler: FastSampler | None = None) -> None:
+    def __init__(
+        self,
+        target_ids: Tensor,
+        vocab_size: int,
+        fast_sampler: FastSampler | None = None,
+        step_sampler: StepSampler | None = None,
+    ) -> None:
         self._target_ids = target_ids
         self._vocab_size = vocab_size
         self._fast_sampler = fast_sampler
-        self._loop_sampler = None if target_ids.device.type == "cpu" else LoopSampler(vocab_size, target_ids.device)
+        self._step_sampler = step_sampler
         self._logits_buffer = torch.empty(0, vocab_size)
 
     def sample_drafts(self, drafting: Drafting, batch: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
         """Complete one draft per session. Return their confidences, which are empty without a confidence head."""
-        if self._loop_sampler is not None and not any(draft.needs_full_sampler for draft in batch):
-            return self._sample_on_device(self._loop_sampler, drafting, batch)
+        if self._step_sampler is not None and not any(draft.needs_full_sampler for draft in batch):
+            return self._sample_on_device(self._step_sampler, drafting, batch)
         device = self._target_ids.device
         previous_by_step: list[list[int]] = []
         for step in range(drafting.steps):
@@ -96,20 +102,18 @@ class DraftSampler:
         return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
 
     def _sample_on_device(
-        self, sample: LoopSampler, drafting: Drafting, batch: Sequence[DraftInProgress]
+        self, sampler: StepSampler, drafting: Drafting, batch: Sequence[DraftInProgress]
     ) -> list[tuple[float, ...]]:
         """Run every step for every session, copy the results to the host once, and cut the drafts there.
 
         Raises:
             FloatingPointError: some logits were not finite.
         """
-        rows = [draft.sampler_row() for draft in batch]
+        sample = sampler.begin([draft.sampler_row() for draft in batch])
         tokens = [index_tensor([draft.previous for draft in batch], self._target_ids.device)]
         for step in range(min(drafting.steps, max(draft.max_tokens for draft in batch))):
             # A failed row's negative token must not reach an embedding: on CUDA that would end the process.
-            logits = self._to_target_vocab(drafting.logits(step, tokens[-1].clamp(min=0), range(len(batch))))
-            step_rows = [replace(row, position=row.position + step) for row in rows]
-            tokens.append(sample(logits.float(), step_rows))
+            tokens.append(sample(step, drafting.logits(step, tokens[-1].clamp(min=0), range(len(batch)))))
         by_step = torch.stack(tokens)
         estimates = drafting.confidence(by_step[:-1].clamp(min=0))
         outputs = by_step[1:].double() if estimates is None else torch.cat((by_step[1:].double(), estimates.double()))

@@ -22,9 +22,9 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.network import HiddenDrafter
+from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.logits_processing import DraftProcessors
-from paceline.engine.transfer import upload
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
 from paceline.speculation.length import DraftLength, LengthPolicy
@@ -52,6 +52,7 @@ class ServedNetwork:
     projector: str  # fingerprint of the projection that produces the context features
     model_id: str  # reported in proposals
     fast: FastSampler | None = None
+    step_sampler: StepSampler | None = None  # keeps a round on the GPU until its last token
 
 
 class ContextDrafter:
@@ -74,7 +75,7 @@ class ContextDrafter:
         self._processors = processors
         self._clock = clock
         self._device = served.network.target_ids.device
-        self._sampler = DraftSampler(served.network.target_ids, config.vocab_size, served.fast)
+        self._sampler = DraftSampler(served.network.target_ids, config.vocab_size, served.fast, served.step_sampler)
         self._states: OrderedDict[str, _SessionState] = OrderedDict()  # least recently drafted first
         self._evicted: set[str] = set()
         self._length_policy = LengthPolicy()
@@ -196,7 +197,7 @@ class ContextDrafter:
     def _to_tensor(self, chunk: Features) -> Tensor:
         assert len(chunk.data) == chunk.count * self.feature_width * FEATURE_BYTES[chunk.dtype], chunk.start
         flat = torch.frombuffer(bytearray(chunk.data), dtype=_DTYPES[chunk.dtype])
-        return upload(flat.view(chunk.count, self.feature_width), self._device).to(self._backend.dtype)
+        return flat.view(chunk.count, self.feature_width).to(self._backend.dtype)
 
     def _reserve(self, state: _SessionState, num_tokens: int, pinned: Collection[str]) -> bool:
         """Reserve KV cache space, evicting sessions that are not pinned in LRU order."""
@@ -220,7 +221,7 @@ class ContextDrafter:
     @torch.inference_mode()
     def _profile(self) -> list[tuple[int, float]]:
         """Measure the seconds per pass for several batch sizes on dummy sessions. This also warms up the backend."""
-        features = torch.zeros(1, self.feature_width, dtype=self._backend.dtype, device=self._device)
+        features = torch.zeros(1, self.feature_width, dtype=self._backend.dtype)
         session_ids = [f"\0{number}" for number in range(_PROFILED_BATCH_SIZES[-1])]
         session_ids = [
             session_id for session_id in session_ids if self._backend.reserve(session_id, 1 + self._block_size)

@@ -19,12 +19,17 @@ from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
+from paceline.drafters.hidden.eagle.paged_backend import PagedEagleBackend
+from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
+from paceline.drafters.hidden.paged_backend import PagedBackend
+from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import BackendChoice
 from paceline.engine.grammar import Grammars, make_grammars
+from paceline.engine.graphs import Capture
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.model_files import GENERATION
 from paceline.engine.loader.resolver import LocalModel
@@ -56,12 +61,14 @@ def load_drafter(
     tokens: int,
     dtype: torch.dtype = torch.bfloat16,
     int8: bool = False,
+    capture: Capture | None = None,
 ) -> LoadedDrafter:
     """Load a drafter for ``target``, and warm it up.
 
     Args:
         tokens: the context capacity for all sessions together.
         int8: quantise a block drafter's weights if the backend has kernels for it.
+        capture: records CUDA graphs on a GPU. Without it, the drafter runs eagerly.
 
     Raises:
         InvalidRequest: the checkpoint is damaged, or was trained for another target.
@@ -70,16 +77,17 @@ def load_drafter(
     """
     with as_invalid_request(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
-        network: HiddenDrafter | EagleDrafter
+        network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
         backend: DrafterBackend
-        if isinstance(config, EagleConfig):
-            network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
+        if isinstance(network, EagleDrafter):
             kernels = use_kernels(network, choice.backend)
             backend = EagleBackend(network, tokens)
         else:
-            network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
             kernels = kernels_for(network, choice.backend)
             backend = NativeBackend(network, kernels, tokens, int8=int8) if kernels else TorchBackend(network, tokens)
+        step_sampler = None
+        if choice.device.type != "cpu" and not isinstance(backend, NativeBackend):
+            backend, step_sampler = serve_on_gpu(network, tokens, capture)
     files = tokenizer_files(target.folder)
     vocab_size = config.vocab_size
     eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
@@ -90,10 +98,23 @@ def load_drafter(
         projector=_projector(config, tensors).fingerprint,
         model_id=folder.resolve().name,
         fast=None if kernels is None else choice.backend.sampler,
+        step_sampler=step_sampler,
     )
     processors = DraftProcessors(vocab_size=vocab_size, eos=eos, grammars=grammars)
     description = str(choice) if kernels or choice.fallback else "torch (no kernels for the drafter's dimensions)"
     return LoadedDrafter(ContextDrafter(served, processors), files, description, grammars)
+
+
+def serve_on_gpu(
+    network: HiddenDrafter | EagleDrafter, tokens: int, capture: Capture | None, max_sessions: int = MAX_BLOCKS
+) -> tuple[DrafterBackend, StepSampler]:
+    """Return a backend and a sampler with fixed shapes, captured for passes of up to ``max_sessions``."""
+    backend = PagedEagleBackend(network, tokens) if isinstance(network, EagleDrafter) else PagedBackend(network, tokens)
+    sampler = StepSampler(network.target_ids, network.config.vocab_size)
+    if capture is not None:
+        backend.capture(capture, max_sessions)
+        sampler.capture(capture, max_sessions, network.dtype)
+    return backend, sampler
 
 
 def _shapes(config: HiddenConfig | EagleConfig) -> dict[str, list[int]]:

@@ -1,7 +1,8 @@
-"""Runs a block drafter in torch, on any device and dtype. It is slower than ``native_backend``."""
+"""Runs a block drafter in torch, in any dtype. On the CPU it is slower than ``native_backend``."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 import torch
@@ -11,19 +12,15 @@ from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafting, FeatureChunk
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.transfer import index_tensor
 
 
-class TorchBackend:
-    """Implements ``BlockBackend`` for a network in eval mode.
-
-    Each context is a separate tensor. The block table only enforces the total capacity of ``tokens``.
-    """
+class BaseTorchBackend(ABC):
+    """The part of ``BlockBackend`` that does not depend on how contexts are stored. The network is in eval mode."""
 
     def __init__(self, network: HiddenDrafter, tokens: int) -> None:
         self._network = network
         self._table = BlockTable(tokens)
-        self._caches: dict[str, ContextCache] = {}
+        self._device = network.target_ids.device
 
     @property
     def dtype(self) -> torch.dtype:
@@ -38,24 +35,15 @@ class TorchBackend:
 
     def free(self, session_id: str) -> None:
         self._table.free(session_id)
-        self._caches.pop(session_id, None)
 
-    def append(self, chunks: Sequence[FeatureChunk]) -> None:
-        for chunk in chunks:
-            cache = self._caches.setdefault(chunk.session_id, ContextCache())
-            assert chunk.start == len(cache), (chunk.session_id, chunk.start, len(cache))
-            positions = torch.arange(chunk.start, chunk.start + len(chunk.features), device=chunk.features.device)
-            cache.append(*self._network.context_kv(chunk.features, positions))
+    @abstractmethod
+    def append(self, chunks: Sequence[FeatureChunk]) -> None: ...
 
     def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
         return BlockDrafting(self, requests)
 
-    def block(self, requests: Sequence[BlockRequest]) -> Tensor:
-        device = self._network.target_ids.device
-        anchors = index_tensor([request.anchor for request in requests], device)
-        positions = index_tensor([request.position for request in requests], device)
-        caches = [self._caches.get(request.session_id) or ContextCache() for request in requests]
-        return self._network.forward_cached(anchors, positions, caches).transpose(0, 1).contiguous()
+    @abstractmethod
+    def block(self, requests: Sequence[BlockRequest]) -> Tensor: ...
 
     def base(self, rows: Tensor) -> Tensor:
         return self._network.compute_logits(rows)
@@ -66,3 +54,28 @@ class TorchBackend:
     def confidence(self, rows: Tensor, previous: Tensor) -> Tensor | None:
         logits = self._network.confidence(rows, previous)
         return None if logits is None else logits.float().sigmoid()
+
+
+class TorchBackend(BaseTorchBackend):
+    """For the CPU. Each context is a separate tensor, and the block table only enforces the capacity of ``tokens``."""
+
+    def __init__(self, network: HiddenDrafter, tokens: int) -> None:
+        super().__init__(network, tokens)
+        self._caches: dict[str, ContextCache] = {}
+
+    def free(self, session_id: str) -> None:
+        super().free(session_id)
+        self._caches.pop(session_id, None)
+
+    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+        for chunk in chunks:
+            cache = self._caches.setdefault(chunk.session_id, ContextCache())
+            assert chunk.start == len(cache), (chunk.session_id, chunk.start, len(cache))
+            positions = torch.arange(chunk.start, chunk.start + len(chunk.features))
+            cache.append(*self._network.context_kv(chunk.features, positions))
+
+    def block(self, requests: Sequence[BlockRequest]) -> Tensor:
+        anchors = torch.tensor([request.anchor for request in requests])
+        positions = torch.tensor([request.position for request in requests])
+        caches = [self._caches.get(request.session_id) or ContextCache() for request in requests]
+        return self._network.forward_cached(anchors, positions, caches).transpose(0, 1).contiguous()

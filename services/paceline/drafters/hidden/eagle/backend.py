@@ -7,51 +7,54 @@ first draft token. Later steps append draft rows, which are replaced when the ta
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockRequest, Drafting, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, Drafting, FeatureChunk, Span
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.transfer import index_tensor
+from paceline.engine.transfer import upload
+
+EagleStep = Callable[[int, Tensor, Sequence[int]], Tensor]
+"""Computes and caches one row per active session. It has the signature of ``Drafting.logits``."""
 
 
 @dataclass(slots=True)
 class _Context:
     """One session. The cache holds ``num_cached`` rows computed from context features, followed by draft rows."""
 
-    features: Tensor  # [n, H] for the last n positions: all uncached ones, and always the last
+    session_id: str
+    features: Tensor  # [n, H] on the CPU, for the last n positions: all uncached ones, and always the last
     length: int = 0
     num_cached: int = 0
-    cache: ContextCache = field(default_factory=ContextCache)
 
     def uncached_features(self, end: int) -> Tensor:
         first = self.length - len(self.features)
         return self.features[self.num_cached - first : end - first]
 
-    def commit(self, keys: Tensor, values: Tensor) -> None:
-        """Replace any draft rows with the next context rows, [n, kv heads, d]."""
-        self.cache.truncate(self.num_cached)
-        self.cache.append(keys[None], values[None])
-        self.num_cached += len(keys)
+    def mark_cached(self, end: int) -> None:
+        self.num_cached = end
         num_kept = max(1, self.length - self.num_cached)
         if num_kept < len(self.features):
             self.features = self.features[-num_kept:].clone()
 
 
-class EagleBackend:
-    """A ``DrafterBackend`` in plain torch, for any device and dtype. The network must be in eval mode.
+class BaseEagleBackend(ABC):
+    """The part of ``DrafterBackend`` that does not depend on how keys and values are stored.
 
-    ``tokens`` limits the total length of all contexts. The block table only enforces that limit; it holds no data.
+    The network must be in eval mode. ``tokens`` limits the total length of all contexts.
     """
 
     def __init__(self, network: EagleDrafter, tokens: int) -> None:
         self._network = network
+        self._device = network.target_ids.device
         self._table = BlockTable(tokens)
         self._contexts: dict[str, _Context] = {}
 
@@ -73,7 +76,7 @@ class EagleBackend:
     def append(self, chunks: Sequence[FeatureChunk]) -> None:
         pending = []
         for chunk in chunks:
-            context = self._contexts.setdefault(chunk.session_id, _Context(chunk.features[:0]))
+            context = self._contexts.setdefault(chunk.session_id, _Context(chunk.session_id, chunk.features[:0]))
             assert chunk.start == context.length, (chunk.session_id, chunk.start, context.length)
             context.features = torch.cat((context.features, chunk.features))
             context.length += len(chunk.features)
@@ -88,7 +91,10 @@ class EagleBackend:
         self._fill_caches(
             [(context, request.tokens, context.length - 1) for request, context in zip(requests, contexts, strict=True)]
         )
-        return _EagleDrafting(self._network, contexts)
+        for context in contexts:
+            context.num_cached = context.length - 1  # a repeated request recomputes the last row
+        hidden = upload(torch.stack([context.features[-1] for context in contexts]), self._device)
+        return _EagleDrafting(self._network.config.draft_tokens, contexts, self._start(requests, hidden))
 
     def _fill_caches(self, pending: Sequence[tuple[_Context, Sequence[int], int]]) -> None:
         """For each (context, tokens, end), compute and cache the context rows before ``end``."""
@@ -97,43 +103,72 @@ class EagleBackend:
             return
         tokens = [token for context, known, end in pending for token in known[context.num_cached + 1 : end + 1]]
         features = torch.cat([context.uncached_features(end) for context, _, end in pending])
-        device = features.device
-        positions = torch.cat([torch.arange(context.num_cached, end, device=device) for context, _, end in pending])
         # A verifier may know more tokens. Any id will do for those, since a wrong one only costs accepted drafts.
-        known_ids = index_tensor(tokens, device).clamp_(max=self._network.config.vocab_size - 1)
-        keys, values = self._network.keys_values(known_ids, features, positions)
-        counts = [end - context.num_cached for context, _, end in pending]
-        parts = zip(pending, torch.split(keys, counts), torch.split(values, counts), strict=True)
-        for (context, _, _), new_keys, new_values in parts:
-            context.commit(new_keys, new_values)
+        known_ids = torch.tensor(tokens).clamp_(max=self._network.config.vocab_size - 1)
+        spans = [(context.session_id, context.num_cached, end) for context, _, end in pending]
+        self._store(spans, upload(known_ids, self._device), upload(features, self._device))
+        for context, _, end in pending:
+            context.mark_cached(end)
+
+    @abstractmethod
+    def _store(self, spans: Sequence[Span], tokens: Tensor, features: Tensor) -> None:
+        """Compute and cache the context rows of the spans, which replace any draft rows."""
+
+    @abstractmethod
+    def _start(self, requests: Sequence[BlockRequest], hidden: Tensor) -> EagleStep:
+        """Prepare to draft from the last feature of each context, [S, H]. All earlier rows are cached."""
 
 
+class EagleBackend(BaseEagleBackend):
+    """For the CPU. Each context is a separate tensor, and the block table only enforces the capacity."""
+
+    def __init__(self, network: EagleDrafter, tokens: int) -> None:
+        super().__init__(network, tokens)
+        self._caches: defaultdict[str, ContextCache] = defaultdict(ContextCache)
+
+    def free(self, session_id: str) -> None:
+        super().free(session_id)
+        self._caches.pop(session_id, None)
+
+    def _store(self, spans: Sequence[Span], tokens: Tensor, features: Tensor) -> None:
+        positions = torch.cat([torch.arange(start, end) for _, start, end in spans])
+        keys, values = self._network.keys_values(tokens, features, positions)
+        counts = [end - start for _, start, end in spans]
+        parts = zip(spans, torch.split(keys, counts), torch.split(values, counts), strict=True)
+        for (session_id, start, _), new_keys, new_values in parts:
+            self._caches[session_id].truncate(start)
+            self._caches[session_id].append(new_keys[None], new_values[None])
+
+    def _start(self, requests: Sequence[BlockRequest], hidden: Tensor) -> EagleStep:
+        caches = [self._caches[request.session_id] for request in requests]
+        for cache, request in zip(caches, requests, strict=True):
+            cache.truncate(request.position - 1)
+        positions = torch.tensor([len(cache) for cache in caches])
+
+        def run(step: int, previous: Tensor, active: Sequence[int]) -> Tensor:
+            indices = torch.tensor(active, dtype=torch.int64)
+            attend = _append_and_attend([caches[index] for index in active])
+            rows = self._network.forward(previous, hidden[indices], positions[indices] + step, attend)
+            hidden[indices] = rows
+            return self._network.compute_logits(rows)
+
+        return run
+
+
+@dataclass(frozen=True, slots=True)
 class _EagleDrafting:
     """Step 0 computes each context's last row, which stays cached. Later steps compute draft rows."""
 
-    def __init__(self, network: EagleDrafter, contexts: Sequence[_Context]) -> None:
-        self._network = network
-        self._contexts = contexts
-        for context in contexts:
-            context.num_cached = context.length - 1  # a repeated request recomputes the last row
-            context.cache.truncate(context.num_cached)
-        self._hidden = torch.stack([context.features[-1] for context in contexts])
-        self._positions = index_tensor([context.num_cached for context in contexts], self._hidden.device)
-
-    @property
-    def steps(self) -> int:
-        return self._network.config.draft_tokens
+    steps: int
+    contexts: Sequence[_Context]
+    run: EagleStep
 
     def logits(self, step: int, previous: Tensor, active: Sequence[int]) -> Tensor:
-        indices = index_tensor(active, self._hidden.device)
-        contexts = [self._contexts[index] for index in active]
-        attend = _append_and_attend([context.cache for context in contexts])
-        hidden = self._network.forward(previous, self._hidden[indices], self._positions[indices] + step, attend)
-        self._hidden[indices] = hidden
+        logits = self.run(step, previous, active)
         if step == 0:
-            for context in contexts:
-                context.num_cached = context.length
-        return self._network.compute_logits(hidden)
+            for index in active:
+                self.contexts[index].num_cached = self.contexts[index].length
+        return logits
 
     def confidence(self, before: Tensor) -> Tensor | None:
         del before

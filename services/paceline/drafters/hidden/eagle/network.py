@@ -118,7 +118,11 @@ class EagleDrafter(nn.Module):
 
     def compute_logits(self, hidden: Tensor) -> Tensor:
         """[..., H] -> [..., Vd]."""
-        out: Tensor = self.lm_head(hidden if self.config.norm_output else self.norm(hidden))
+        out: Tensor = self.lm_head(self.head_input(hidden))
+        return out
+
+    def head_input(self, hidden: Tensor) -> Tensor:
+        out: Tensor = hidden if self.config.norm_output else self.norm(hidden)
         return out
 
     def _rope(self, positions: Tensor) -> CosSin:
