@@ -192,7 +192,9 @@ def test_drafts_are_the_same_on_any_device(kind: str, modes: dict[str, SamplingP
 
 
 @pytest.mark.parametrize("kind", BACKENDS)
-def test_a_round_of_a_hidden_state_drafter_waits_for_the_device_once(kind: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_round_of_a_hidden_state_drafter_waits_for_the_device_once(
+    kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
     with FakeDeviceMode() as mode:
         drafter = _drafter(kind, FAKE_DEVICE, graphs=True)
         assert "without CUDA graphs" not in caplog.text
