@@ -4,7 +4,12 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
-VLLM_STAMP := .venv-vllm/.installed
+# The releases that `make vllm` tests, each in an environment of its own. The other targets use the first.
+VLLM := 0.35.0 0.36.0
+VLLM_STAMPS := $(VLLM:%=.venv-vllm-%/.installed)
+VLLM_STAMP := $(firstword $(VLLM_STAMPS))
+vllm_python = PACELINE_TRY_VLLM=$(1) .venv-vllm-$(1)/bin/python
+VLLM_PYTHON := $(call vllm_python,$(firstword $(VLLM)))
 SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
 SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3.1.1 pyarrow==26.0.1 dill==0.4.1 \
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
@@ -161,28 +166,28 @@ interchange: install ## Check that vLLM's speculators library computes the same 
 	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
 	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench interchange --check
 
-# .venv-vllm also sees the packages of .venv, torch among them, but its own come first.
-$(VLLM_STAMP): $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
-	$(PYTHON) -m venv --clear .venv-vllm
-	.venv-vllm/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
-	  -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
-	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-vllm/bin/python $(SITE_PACKAGES))/beside.pth"
+# These environments also see the packages of .venv, torch among them, but their own come first.
+$(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
+	  vllm==$* -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
+	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
 	touch $@
 
-vllm: $(VLLM_STAMP) .tools/helm ## Test the vLLM engine on vLLM's own wheel, interpreted on the CPU (x86-64 Linux)
+vllm: $(VLLM_STAMPS) .tools/helm ## Test the vLLM engine, interpreted on the CPU (x86-64 Linux); VLLM=RELEASE tries another release
 	$(BIN)/paceline models fetch demo
-	.venv-vllm/bin/python -m pytest tests/vllm
+	for release in $(VLLM); do $(call vllm_python,$$release) -m pytest tests/vllm || exit; done
 
 vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
 	$(BIN)/paceline models fetch demo
-	.venv-vllm/bin/python -m pytest tests/vllm -m quick
+	$(VLLM_PYTHON) -m pytest tests/vllm -m quick
 
 parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and vLLM's parsers on the output of `advise --emit`
 	$(BIN)/python -m pytest tests/deploy/test_advised_settings.py
-	.venv-vllm/bin/python -m pytest tests/vllm/test_advised_command.py
+	$(VLLM_PYTHON) -m pytest tests/vllm/test_advised_command.py
 
 vllm-bench: $(VLLM_STAMP) ## Compare Paceline's throughput with that of `vllm serve`, on a simulated GPU
-	.venv-vllm/bin/python -m tests.vllm.on_cpu vllm_pace --check --report
+	$(VLLM_PYTHON) -m tests.vllm.on_cpu vllm_pace --check --report
 
 gpu: ## Check correctness and measure speed on your GPU
 	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
@@ -190,5 +195,5 @@ gpu: ## Check correctness and measure speed on your GPU
 	.venv-gpu/bin/python -m bench gpu --check $(GPU_ARGS)
 
 clean: ## Remove the virtual environments, wheels and caches
-	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm .venv-gpu \
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \
 	  site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

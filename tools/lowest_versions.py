@@ -1,6 +1,6 @@
 """The oldest versions that pyproject.toml allows, as constraints for pip: what ``make lowest`` installs and tests.
 
-The extras `bench` and `dev` are omitted, because users do not install them, and so is `vllm`, which pins one release.
+The extras `bench` and `dev` are omitted, because users do not install them, and so is `vllm`, which `make vllm` tests.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from paceline.vllm_adapter.release import SUPPORTED_RELEASE
+from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 from torch._native.common_utils import check_native_jit_disabled
 
 from tests.deploy import helm
@@ -29,10 +29,11 @@ def environment_of(stage: str) -> dict[str, str]:
     return (environment_of(base) if base in STAGES else {}) | own
 
 
-def test_the_extra_the_image_and_the_adapter_name_the_same_vllm_release() -> None:
+def test_the_extra_the_image_the_makefile_and_the_adapter_name_the_same_vllm_releases() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert f"vllm=={SUPPORTED_RELEASE}" in extras["vllm"]
-    assert STAGES["verifier-vllm"][0] == f"vllm/vllm-openai:v{SUPPORTED_RELEASE}"
+    assert f"vllm>={SUPPORTED_RELEASES[0]},<={SUPPORTED_RELEASES[-1]}" in extras["vllm"]
+    assert STAGES["verifier-vllm"][0] in [f"vllm/vllm-openai:v{release}" for release in SUPPORTED_RELEASES]
+    assert f"\nVLLM := {' '.join(SUPPORTED_RELEASES)}\n" in (ROOT / "Makefile").read_text()
 
 
 def test_every_image_of_the_examples_is_built_from_a_stage_that_runs_its_service() -> None:

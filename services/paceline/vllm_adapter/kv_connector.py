@@ -86,6 +86,11 @@ class PacelineConnector(KVConnectorBase_V1, SupportsHMA):
     def requires_kv_delivery(self) -> bool:
         return False
 
+    @property
+    def has_unordered_loads(self) -> bool:
+        """Loads share the stream of the forward passes. Otherwise vLLM 0.36 would wait for each step's speculator."""
+        return False
+
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
         return True

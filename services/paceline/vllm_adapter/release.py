@@ -1,12 +1,14 @@
-"""The supported vLLM release. This module imports neither vLLM nor torch."""
+"""The supported vLLM releases. This module imports neither vLLM nor torch."""
 
 from __future__ import annotations
 
+import os
 from importlib import metadata
 
 from paceline.types.errors import InvalidRequest
 
-SUPPORTED_RELEASE = "0.35.0"
+SUPPORTED_RELEASES = ("0.35.0", "0.36.0")
+TRIAL_VARIABLE = "PACELINE_TRY_VLLM"  # names one more release, so that `make vllm` can test it
 INSTALL_HINT = "install Paceline with its `vllm` extra"
 
 
@@ -18,9 +20,10 @@ def installed_release() -> str | None:
 
 
 def require_supported(release: str | None) -> None:
-    """Raise InvalidRequest unless ``release`` is the supported one. Local builds such as 0.35.0+cu129 count."""
+    """Raise InvalidRequest unless ``release`` is supported or on trial. Local builds such as 0.35.0+cu129 count."""
+    expected = f"vLLM {' or '.join(SUPPORTED_RELEASES)}"
     if release is None:
-        raise InvalidRequest("engine", expected=f"vLLM {SUPPORTED_RELEASE}", got="no vLLM", hint=INSTALL_HINT)
-    if release.partition("+")[0] != SUPPORTED_RELEASE:
+        raise InvalidRequest("engine", expected=expected, got="no vLLM", hint=INSTALL_HINT)
+    if release.partition("+")[0] not in (*SUPPORTED_RELEASES, os.environ.get(TRIAL_VARIABLE)):
         hint = f"Paceline uses vLLM's internals, which change between releases; {INSTALL_HINT}"
-        raise InvalidRequest("engine", expected=f"vLLM {SUPPORTED_RELEASE}", got=f"vLLM {release}", hint=hint)
+        raise InvalidRequest("engine", expected=expected, got=f"vLLM {release}", hint=hint)

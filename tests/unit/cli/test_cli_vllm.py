@@ -21,7 +21,7 @@ from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import divide_gpus, num_ranks, visible_gpus
 from paceline.types.errors import InvalidRequest
-from paceline.vllm_adapter.release import SUPPORTED_RELEASE, installed_release
+from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
 from tests.unit.cli.cli_scripted import Scripted, service_commands
 from tests.waiting import until_exited
@@ -34,7 +34,7 @@ def install(tmp_path, monkeypatch):
     """Make a vLLM release appear installed, by its metadata alone."""
     monkeypatch.delenv("VLLM_TARGET_DEVICE", raising=False)
 
-    def install(release=SUPPORTED_RELEASE):
+    def install(release=SUPPORTED_RELEASES[0]):
         folder = tmp_path / release / f"vllm-{release}.dist-info"
         folder.mkdir(parents=True)
         (folder / "METADATA").write_text(f"Name: vllm\nVersion: {release}\n")
@@ -46,7 +46,7 @@ def install(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--engine", "vllm", "--model", "/no/such/model"], f"expected vLLM {SUPPORTED_RELEASE}, got 'vLLM 0.1.0'"),
+        (["--engine", "vllm", "--model", "/no/such/model"], f"or {SUPPORTED_RELEASES[-1]}, got 'vLLM 0.1.0'"),
         (["--set", "verifier.engine.name=vllm", "--model", "/no/such/model"], "got 'vLLM 0.1.0'"),
         (["--engine", "vllm", "--weights", "int8"], "--quantization"),
         (["--", "-tp", "2"], "--engine: expected vllm"),
@@ -190,10 +190,13 @@ async def test_a_verifier_that_crashes_while_loading_leaves_no_workers(tmp_path)
     await asyncio.to_thread(until_exited, [int(caught.value.last_line)])
 
 
-def test_doctor_reports_the_release(install):
+def test_doctor_reports_the_release(install, monkeypatch):
     if installed_release() is None:
         assert [(check.severity, check.found) for check in check_vllm()] == [(Severity.OK, "not installed")]
-    for release, severity in (("0.1.0", Severity.WARN), (f"{SUPPORTED_RELEASE}+cu129", Severity.OK)):
+    monkeypatch.setenv(TRIAL_VARIABLE, "9.0.0")
+    accepted = (*SUPPORTED_RELEASES, f"{SUPPORTED_RELEASES[0]}+cu129", "9.0.0")
+    for release in (*accepted, "0.1.0", "9.0.1"):
+        severity = Severity.OK if release in accepted else Severity.WARN
         install(release)
         assert [(check.severity, check.found) for check in check_vllm()] == [(severity, release)]
 
