@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 import yaml
 from paceline.config.verifier import CacheConfig
 
-from tests.deploy.helm import Object, ToolError, named, rendered
+from tests.deploy.helm import CHART, Object, ToolError, named, rendered, run
 
 GPU = "nvidia.com/gpu"
 
@@ -38,6 +40,31 @@ def test_only_a_vllm_pool_gets_its_image_shared_memory_and_settings() -> None:
     assert "shm" not in [volume["name"] for volume in pod["volumes"]]
     assert container["resources"]["limits"][GPU] == "1"
     assert config["engine"] == {"model": "demo", "device": "cuda", "threads": "${CPUS}"}  # older images load these
+
+
+def test_compiled_code_is_kept_on_a_writable_claim_unless_the_pool_says_otherwise() -> None:
+    pools = {
+        "main": vllm_pool(),
+        "kept": vllm_pool(models={"claim": "models"}),
+        "offline": vllm_pool(models={"claim": "models", "fetch": False}),
+        "own": vllm_pool(models={"claim": "models"}, env=[{"name": "VLLM_CACHE_ROOT", "value": "/own"}]),
+    }
+    objects = rendered({"verifiers": pools})
+    for pool, expected in {"main": [], "kept": ["/models/compiled/vllm"], "offline": [], "own": ["/own"]}.items():
+        variables = pod_and_config(objects, f"verifier-{pool}")[0]["containers"][0]["env"]
+        assert [item["value"] for item in variables if item["name"] == "VLLM_CACHE_ROOT"] == expected
+
+
+def test_the_notes_warn_of_too_little_memory_for_context_features() -> None:
+    drafter, small = {"checkpoint": "/models/drafter"}, {"limits": {"memory": "26Gi"}}
+    pools = {
+        "main": vllm_pool("-tp=2", resources=small),
+        "roomy": vllm_pool("-tp=2", drafter=drafter),
+        "tight": vllm_pool("-tp=2", drafter=drafter, resources=small),
+    }
+    output = run("helm", "install", "it", CHART, "--dry-run=client", f"--set-json=verifiers={json.dumps(pools)}")
+    assert [pool for pool in pools if f"verifiers.{pool} keeps" in output] == ["tight"]
+    assert "from 26Gi to 27Gi" in output
 
 
 def test_the_autoscaler_counts_every_gpu_of_a_verifier() -> None:

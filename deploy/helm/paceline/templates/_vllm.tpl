@@ -17,6 +17,32 @@
 {{ $ranks }}
 {{- end }}
 
+{{/* An estimate of the least memory that can start: 2 GiB for the verifier, 4 GiB for each rank, and the host memory tier. */}}
+{{- define "paceline.vllm.minGib" -}}
+{{ divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil | add 2 (mul 4 .devices) }}
+{{- end }}
+
+{{/* A warning if context features may outgrow the memory limit. Their size depends on the model, so it is not an error. */}}
+{{- define "paceline.vllm.featureWarning" -}}
+{{- $limit := (.values.resources.limits).memory -}}
+{{- $advisedGib := include "paceline.vllm.minGib" . | add (mul 8 .devices) -}}
+{{- if and $limit (or .values.drafter.checkpoint .values.config.projectors) -}}
+{{- if lt (include "paceline.bytes" $limit | float64) (mulf $advisedGib 1073741824) -}}
+verifiers.{{ .pool }} keeps its drafter's context features in host memory, an estimated 8Gi per GPU once the KV cache is full.
+Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* Variables that keep compiled code on the models' claim, so that only the first pod compiles. The pool's `env` wins. */}}
+{{- define "paceline.vllm.cacheEnv" -}}
+{{- $folders := dict "VLLM_CACHE_ROOT" "vllm" "TRITON_CACHE_DIR" "triton" "TORCHINDUCTOR_CACHE_DIR" "inductor" "FLASHINFER_WORKSPACE_BASE" "flashinfer" -}}
+{{- range .values.env }}{{ $_ := unset $folders .name }}{{ end -}}
+{{- range $name, $folder := $folders }}
+- {name: {{ $name }}, value: /models/compiled/{{ $folder }}}
+{{- end }}
+{{- end }}
+
 {{/* Fails unless the pod's resources can hold vLLM. */}}
 {{- define "paceline.vllm.check" -}}
 {{- $device := .values.device -}}
@@ -29,9 +55,7 @@
 {{- fail (printf "verifiers.%s.resources.%s: expected %v of %s, to match --tensor-parallel-size; got %s" $.pool $kind $.devices $device $given) -}}
 {{- end -}}
 {{- end -}}
-{{- /* An estimate of the least that can start: 2 GiB for the verifier, 4 GiB for each rank, and the host memory tier. */ -}}
-{{- $cacheGib := divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil -}}
-{{- $neededGib := add 2 (mul 4 .devices) $cacheGib -}}
+{{- $neededGib := include "paceline.vllm.minGib" . | atoi -}}
 {{- with (.values.resources.limits).memory -}}
 {{- if lt (include "paceline.bytes" . | float64) (mulf $neededGib 1073741824) -}}
 {{- fail (printf "verifiers.%s.resources.limits.memory: expected at least %dGi for vLLM (2Gi, 4Gi per GPU and cache.memory_bytes); got %v" $.pool $neededGib .) -}}

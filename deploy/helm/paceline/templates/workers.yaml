@@ -52,6 +52,9 @@ env:
   {{- else }}
   - {name: HF_HUB_OFFLINE, value: "1"}
   {{- end }}
+  {{- if and .vllm $models.claim $models.fetch }}
+  {{- include "paceline.vllm.cacheEnv" . | trim | nindent 2 }}
+  {{- end }}
   {{- with $models.tokenSecret }}
   - name: HF_TOKEN
     valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
