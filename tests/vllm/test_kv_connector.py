@@ -60,6 +60,7 @@ async def rewrite_records(url, change):
 async def test_a_verifier_in_another_process_loads_the_prefix_from_redis(target, redis, stored, monkeypatch):
     source, expected = stored
     monkeypatch.setenv("PYTHONHASHSEED", "1234")  # seeds vLLM's own block hashes
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")  # which vLLM refuses with a connector
     settings = (
         "engine.name=vllm",
         f"engine.model={target.folder}",

@@ -7,13 +7,15 @@ from tests.vllm.test_models import GATED_DELTA_NET
 
 async def test_two_tensor_parallel_ranks_each_load_their_shard(tmp_path):
     with start_target(tmp_path, WIDE, "--tensor-parallel-size=2") as target:
-        source, expected = target.request(2, max_tokens=3)
+        source, expected = target.request(3, max_tokens=3)
+        cache = target.engine.block_cache
+        cache.max_message_bytes = 2 * cache.block_bytes  # so that the load takes two messages
         async with redis_server() as redis:
             async with new_verifier(target, redis=redis.url) as first:
                 assert await first.generate(source, expected) == (expected, 0)
-                await first.until_written("redis", 2)
+                await first.until_written("redis", 3)
             async with new_verifier(target, redis=redis.url) as second:
-                assert await second.generate(source, expected) == (expected, 2 * target.engine.block_cache.block_tokens)
+                assert await second.generate(source, expected) == (expected, 3 * cache.block_tokens)
 
 
 async def test_a_hybrid_model_serves_without_the_tiers_and_says_why(tmp_path):

@@ -16,3 +16,7 @@ def set_defaults() -> None:
     """Call this before importing vLLM, which configures its logging on import."""
     for name, value in DEFAULTS.items():
         os.environ.setdefault(name, value)
+    # vLLM refuses expandable segments with any KV connector, as some register device memory for RDMA. Ours registers
+    # none. vLLM checks only the variable's older name, and torch reads both.
+    if allocator := os.environ.pop("PYTORCH_CUDA_ALLOC_CONF", ""):
+        os.environ["PYTORCH_ALLOC_CONF"] = allocator

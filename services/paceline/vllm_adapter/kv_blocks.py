@@ -10,6 +10,7 @@ from itertools import takewhile
 from typing import Any
 
 import numpy as np
+from vllm import envs
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine.core import EngineCore
@@ -20,6 +21,7 @@ from paceline.vllm_adapter.kv_connector import Transfer
 from paceline.vllm_adapter.requests import cache_salt
 
 GROUP = 0  # the only KV cache group
+MESSAGE_OVERHEAD_BYTES = 64 << 10
 
 
 class VllmBlockCache:
@@ -35,6 +37,8 @@ class VllmBlockCache:
         self.pages_per_block = 0 if self.unsupported else block_pages(page_bytes)
         self.block_tokens = self.pages_per_block * self.page_tokens
         self.block_bytes: int = self.pages_per_block * page_bytes
+        # Up to this size, the ranks read one copy of a message from shared memory. Above it, each is sent its own.
+        self.max_message_bytes: int = (envs.VLLM_MQ_MAX_CHUNK_BYTES_MB << 20) - MESSAGE_OVERHEAD_BYTES
         self.facts: tuple[object, ...] = ("vllm", self.page_tokens, self.pages_per_block, *connector.layouts)
 
     def new_prefix(self, tenant: str, tokens: Sequence[int]) -> VllmPrefix:
@@ -97,9 +101,12 @@ class VllmPrefix:
         return True
 
     def write(self, payloads: Sequence[memoryview]) -> None:
-        end = self._num_valid + len(payloads) * self._size
-        self._cache.transfer(self._held[self._num_valid : end], payloads)
-        self._num_valid = end
+        per_message = max(1, self._cache.max_message_bytes // self._cache.block_bytes)
+        for start in range(0, len(payloads), per_message):
+            part = payloads[start : start + per_message]
+            end = self._num_valid + len(part) * self._size
+            self._cache.transfer(self._held[self._num_valid : end], part)
+            self._num_valid = end
 
     def finish_load(self) -> None:
         held, self._held = self._held, []

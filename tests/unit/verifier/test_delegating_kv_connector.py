@@ -11,7 +11,7 @@ from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import OPEN
 from paceline.verifier.delegating.executor import DelegatingExecutor
-from paceline.verifier.delegating.kv_connector import TRANSFER_BYTES, DelegatingKvConnector
+from paceline.verifier.delegating.kv_connector import LOAD_BYTES, DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
@@ -33,7 +33,7 @@ class Engine:
     info = ScriptedEngine().info
     unsupported = ""
     block_tokens = 2
-    block_bytes = TRANSFER_BYTES // 2
+    block_bytes = LOAD_BYTES // 2
     facts = ()
 
     def step(self, batch):
@@ -158,7 +158,7 @@ async def store():
     async with running(store) as first:
         await first.prefill(opening("first", PROMPT))
         await until(lambda: len(store.records) == 5)
-    assert first.engine.transfers == [2, 2, 1]
+    assert first.engine.transfers == [1] * 5
     return store
 
 
@@ -209,7 +209,7 @@ async def test_the_pages_of_a_failed_step_are_never_stored():
 
 
 async def test_blocks_are_not_copied_again_for_a_store_that_has_them_or_refuses_them():
-    for store, transfers in ((Store(), [2, 2, 1]), (Store(refuses=True), [2])):
+    for store, transfers in ((Store(), [1] * 5), (Store(refuses=True), [1])):
         async with running(store, write=WritePolicy.SELECTIVE) as rig:
             await rig.prefill(opening("s1", PROMPT))
             await rig.connector.flush(PATIENCE_S)

@@ -4,7 +4,7 @@ Every copy crosses to a GPU and delays a step, and a GPU's cache is usually larg
 in the engine alone until a store wants them: on their second use, or on drain. They are copied as soon as they are
 computed only if the write policy needs that, or if the memory tier would outlast the engine's cache.
 
-At most one copy of TRANSFER_BYTES runs between two steps. Saves therefore lag, and skip blocks evicted in the meantime.
+At most one copy runs between two steps. Saves therefore lag, and skip blocks evicted in the meantime.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ from paceline.verifier.step_loop import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
-TRANSFER_BYTES = 32 << 20  # or one block, if that is larger
+# The size of one copy, or one block if that is larger. A load must outrun a prefill, but no request waits for a save.
+LOAD_BYTES = 32 << 20
+SAVE_BYTES = 8 << 20
 MAX_QUEUED_SAVES = 1024  # prefixes; further ones are not saved
 DEFAULT_PREFILL_TOKEN_S = 1e-4  # for an engine without a cost curve
 
@@ -95,7 +97,8 @@ class DelegatingKvConnector(KvConnectorBase):
         self._thread = thread
         self._layout = make_layout_digest(*cache.facts)
         self._token_s = min((seconds / rows for rows, seconds in cost_curve), default=DEFAULT_PREFILL_TOKEN_S)
-        self._transfer_blocks = max(1, TRANSFER_BYTES // cache.block_bytes)
+        self._blocks_per_load = max(1, LOAD_BYTES // cache.block_bytes)
+        self._blocks_per_save = max(1, SAVE_BYTES // cache.block_bytes)
         engine_bytes = info.kv_tokens // cache.block_tokens * cache.block_bytes
         self._saves_new_blocks = tiers.write_policy is not WritePolicy.SELECTIVE or tiers.memory.budget > engine_bytes
         self._chains: dict[int, _Chain] = {}  # by request id
@@ -154,9 +157,9 @@ class DelegatingKvConnector(KvConnectorBase):
             async with aclosing(self._tiers.read(found, tenant)) as batches:
                 async for blocks in batches:
                     payloads += [payload for (payload,) in blocks if payload is not None]
-                    while len(payloads) >= self._transfer_blocks:
-                        await self._transfer(partial(prefix.write, payloads[: self._transfer_blocks]))
-                        del payloads[: self._transfer_blocks]
+                    while len(payloads) >= self._blocks_per_load:
+                        await self._transfer(partial(prefix.write, payloads[: self._blocks_per_load]))
+                        del payloads[: self._blocks_per_load]
             if payloads:
                 await self._transfer(partial(prefix.write, payloads))
         finally:  # even if cancelled; the engine's thread runs it after any write
@@ -193,8 +196,8 @@ class DelegatingKvConnector(KvConnectorBase):
         self, chain: _Chain, prefix: CachedPrefix, indices: Sequence[int], *, write_through: bool
     ) -> int:
         """Copy blocks from the engine to the tiers. Return how many the engine had."""
-        for start in range(0, len(indices), self._transfer_blocks):
-            batch = indices[start : start + self._transfer_blocks]
+        for start in range(0, len(indices), self._blocks_per_save):
+            batch = indices[start : start + self._blocks_per_save]
             blocks = await self._transfer(partial(prefix.read, batch))
             keys = [chain.keys[index] for index in batch[: len(blocks)]]
             for key, record in zip(keys, await asyncio.to_thread(_make_records, keys, blocks), strict=True):
