@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.__main__ import main as drafter_command
 from paceline.engine.loader.identity import fingerprint
 from paceline.vllm_adapter import arguments
+from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 from vllm.config import SpeculativeConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.entrypoints.cli.serve import ServeSubcommand
@@ -82,7 +82,7 @@ def test_vllm_selects_the_method(
 def test_plain_serving(parser: FlexibleArgumentParser, target: Target) -> None:
     result = emitted("vllm", None, target)
     assert speculative_config(parser, result.text) is None
-    assert metadata.version("vllm") in result.checked_against
+    assert all(release in result.checked_against for release in SUPPORTED_RELEASES)
 
 
 def test_revisions(parser: FlexibleArgumentParser, target: Target, tmp_path: Path) -> None:

@@ -44,7 +44,9 @@ _SYSTEMS = {
         translates_drafts=True,
     ),
     "vllm": _System(
-        "Command for vLLM", gpu_servers.vllm, "the argument parser and speculative-config validation of vLLM 0.35.0"
+        "Command for vLLM",
+        gpu_servers.vllm,
+        "the argument parser and speculative-config validation of vLLM 0.35.0 and 0.36.0",
     ),
     "sglang": _System(
         "Command for SGLang", gpu_servers.sglang, "SGLang's documentation and source at commit 0044a83 only, not run"
