@@ -16,7 +16,7 @@ from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import DraftSequence
 from paceline.engine.kv_cache.pages import KvRequest
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 from vllm.config import CUDAGraphMode
 
@@ -25,6 +25,7 @@ from tests.unit.drafters.translation.kit import propose, random_text, tokenizer_
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.graphs import h100_dispatcher
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny
+from tests.vllm.standins import attention
 
 GREEDY = SamplingParams(temperature=0.0, max_tokens=400, ignore_eos=True)
 SEEDED = replace(GREEDY, temperature=0.9, top_p=0.95, seed=11)
@@ -110,6 +111,15 @@ class TestDefaultSizes:
         for tenant, num_cached in ((state.tenant, PAGE), ("other", 0)):
             assert engine.admit(KvRequest("next", state.tokens, 2 * PAGE, tenant)) == num_cached
             engine.free("next")
+
+    def test_the_start_up_check_notices_decodes_that_miss_earlier_rows(self, engine, monkeypatch):
+        def store_only_prefills(key, value, key_cache, value_cache, slots, *_, **options):
+            if slots[0] % PAGE == 0:
+                attention.store(key, value, key_cache, value_cache, slots)
+
+        monkeypatch.setattr("vllm._cpu_ops.cpu_attn_reshape_and_cache", store_only_prefills)
+        with pytest.raises(FloatingPointError, match="differ from a prefill"):
+            engine.check()
 
     def test_confidences_are_the_highest_probabilities(self, engine, model):
         assert engine.reserve("c", PAGE)
@@ -198,11 +208,11 @@ def test_sessions_may_outnumber_vllms_requests(folder, model):
 def test_a_recurrent_model_is_unsupported(tmp_path):
     sizes = {"vocab_size": TINY["vocab_size"], "hidden_size": 64, "num_heads": 2, "n_groups": 1, "num_hidden_layers": 1}
     save_tiny(tmp_path, transformers.Mamba2Config(**sizes))
-    with pytest.raises(Unsupported, match="cannot be rolled back"):
+    with pytest.raises(InvalidRequest, match="cannot be rolled back"):
         load(tmp_path)
 
 
-@pytest.mark.parametrize("argument", ["-tp=2", "--no-such-flag", '--speculative-config={"method":"ngram"}'])
+@pytest.mark.parametrize("argument", ["-tp=2", "--no-such-flag", '--speculative-config={"method":"mtp"}'])
 def test_a_wrong_argument_is_no_reason_to_fall_back(folder, model, argument):
     with pytest.raises(InvalidRequest, match=r"engine\.vllm\.args"):
         load(folder, argument, name="auto", device="cuda")

@@ -26,7 +26,7 @@ def load_draft_engine(config: DraftConfig, progress: Progress) -> tuple[PagedEng
             return _load_vllm(engine, progress)
         except Unsupported as error:
             if engine.name == VLLM:
-                raise
+                raise InvalidRequest("engine.name", expected="auto or native", got=VLLM, hint=error.hint) from error
             progress(f"{WARNING}the draft model falls back from vLLM to the native engine: {error.hint}")
         gc.collect()  # a failed start may have left weights on the GPU
     elif engine.vllm.args:

@@ -89,7 +89,7 @@ def start(
     captured = core.model_executor.collective_rpc("graph_widths")[0]
     max_padded_rows = config.engine.vllm.max_padded_rows
     widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
-    info = _describe(vllm_config, model, model_id, weights)
+    info = describe(vllm_config, model, model_id, weights)
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
     engine = VllmEngine(core, replace(info, features=features, head=head_info), widths, rank_died)
     if model_config.use_mla:
@@ -124,7 +124,7 @@ def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> No
         raise InvalidRequest("projectors", expected=expected, got=f"{projector.weight.shape[1]} inputs")
 
 
-def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:
+def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:
     model_config = vllm_config.model_config
     vocab_size = model_config.get_vocab_size()
     facts = numerics.facts(

@@ -4,7 +4,7 @@ import pytest
 from paceline.config.draft import DraftConfig
 from paceline.draft.engines import load_draft_engine
 from paceline.engine.fake.engine import FakeEngine
-from paceline.types.errors import Unsupported
+from paceline.types.errors import InvalidRequest
 
 
 def warnings_of(**engine):
@@ -19,9 +19,9 @@ def test_only_a_gpu_tries_vllm_by_default_and_a_fallback_is_reported():
 
 
 def test_an_explicit_choice_does_not_fall_back():
-    with pytest.raises(Unsupported, match="vLLM"):
+    with pytest.raises(InvalidRequest, match="vLLM"):
         warnings_of(name="vllm", device="cuda")
-    with pytest.raises(Unsupported, match="--quantization"):
+    with pytest.raises(InvalidRequest, match="--quantization"):
         warnings_of(name="vllm", weights="int8")
 
 

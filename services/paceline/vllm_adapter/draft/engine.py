@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 from vllm.platforms import current_platform
 from vllm.v1.engine.core import EngineCore
@@ -36,7 +37,8 @@ class VllmDraftEngine:
         self._scratch: list[int] = [cache.num_gpu_blocks - 1]
         self._table = BlockTable((cache.num_gpu_blocks - 2) * cache.block_size, cache.block_size)
         self.info = replace(info, kv_tokens=self._table.tokens, resources=resources_of(self._runner.device))
-        self._sampler = LoopSampler(info.vocab_size, self._runner.device, current_platform.simple_compile_backend)
+        with torch.inference_mode():  # as in a round, which would otherwise compile it again
+            self._sampler = LoopSampler(info.vocab_size, self._runner.device, current_platform.simple_compile_backend)
         self._cost_curve: timing.Curve = ()
 
     @property

@@ -22,7 +22,7 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import arguments
 from paceline.vllm_adapter.draft.engine import VllmDraftEngine
-from paceline.vllm_adapter.loading import _describe as describe
+from paceline.vllm_adapter.loading import describe
 
 _SPARE_TOKENS = 256  # for the padding and scratch pages, at the largest usual page size
 _NOMINAL_UTILIZATION = 0.01  # vLLM requires this share to be free, even if it is given the size of the KV cache
@@ -31,6 +31,8 @@ _NOMINAL_UTILIZATION = 0.01  # vLLM requires this share to be free, even if it i
 def load(config: DraftEngineConfig, model: LocalModel) -> VllmDraftEngine:
     """Raises InvalidRequest for wrong settings, and Unsupported if vLLM cannot draft with the model."""
     args = _arguments(config, model)
+    if config.threads:
+        torch.set_num_threads(config.threads)
     try:
         _size_kv_cache(args, config, model)
         return _start(args, model, config.model_id or model.model_id)
@@ -59,7 +61,7 @@ def _arguments(config: DraftEngineConfig, model: LocalModel) -> EngineArgs:
     args.async_scheduling = True  # passes overlap
     args.disable_hybrid_kv_cache_manager = True  # sliding-window layers share the one page table
     args.max_num_seqs = args.max_num_seqs or DEVICE_STEP_TOKENS
-    args.max_num_batched_tokens = max(args.max_num_seqs, DEVICE_STEP_TOKENS)
+    args.max_num_batched_tokens = max(args.max_num_batched_tokens or 0, args.max_num_seqs, DEVICE_STEP_TOKENS)
     args.max_model_len = args.max_model_len or config.context_length
     if args.dtype == "auto" and config.dtype != "bfloat16":  # bfloat16 is only the default, which older GPUs lack
         args.dtype = config.dtype
