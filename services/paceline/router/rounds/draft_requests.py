@@ -138,9 +138,8 @@ def _max_draft_tokens(session: Session, lease: Lease, worker: KnownDraftWorker, 
     if (requested := session.spec.speculation.max_draft_tokens) is not None:
         return min(requested, step_limit), 0
     has_lookups = lease.drafter is not None and worker.info.has_lookups(lease.drafter)
-    # A head overtakes one step's worth of late drafts before they arrive.
-    spans_steps = session.head is not None and session.on_credit
-    max_lookup_tokens = min(policy.max_lookup_tokens, limit if spans_steps else step_limit)
+    # The text overtakes much of one step's worth of late drafts before they arrive.
+    max_lookup_tokens = min(policy.max_lookup_tokens, limit if session.on_credit else step_limit)
     return min(policy.default_draft_tokens, step_limit), max_lookup_tokens if has_lookups else 0
 
 
