@@ -1,6 +1,7 @@
 """A head behind a real router, with a draft worker and two verifiers."""
 
 import json
+from itertools import pairwise
 
 import pytest
 from paceline.engine.loader.identity import fingerprint
@@ -100,7 +101,11 @@ async def test_a_prediction_takes_the_heads_place(client, head):
 
 async def test_a_guardrail_turns_a_poor_head_off_in_mid_response(client, head):
     chunks = await stream(
-        client, head, params(max_tokens=24, **HOT), speculation=Speculation("fixed", 2, HEAD), domain="hot"
+        client,
+        head,
+        params(max_tokens=24, **HOT),
+        speculation=Speculation("fixed", 2, HEAD),
+        baggage={"paceline.domain": "hot"},
     )
     assert (chunks[1].verified, chunks[-3].verified) == (2, 0)
 
@@ -109,6 +114,7 @@ async def test_the_head_of_another_verifier_takes_over_from_a_killed_one(hosted,
     async def fault():
         await hosted.kill((await only_request_placement(hosted)).verifier)
 
-    chunks = await stream(client, head, params(max_tokens=48), speculation=Speculation("fixed", 2), fault=fault)
-    resumed = next(index for index, chunk in enumerate(chunks) if index and not chunk.verified)  # by a prefill
-    assert {chunk.drafter for chunk in chunks[resumed + 1 : -1]} == {HEAD}
+    chunks = await stream(client, head, params(max_tokens=48), fault=fault)
+    assert (await hosted.status())["stats"]["rounds"]["verifiers_lost"] == 1
+    resumed = next(after for before, after in pairwise(chunks) if after.round_id > before.round_id + 1).index
+    assert any(chunk.accepted for chunk in chunks if chunk.index >= resumed and chunk.drafter == HEAD)

@@ -26,14 +26,15 @@ def head(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def target(head):
-    block_size = 16 if head.target.config.model_type == "deepseek_v3" else 32  # as vLLM's CPU backends require
+    is_mla = head.target.config.model_type == "deepseek_v3"  # its CPU backend has one block size, and cannot chunk
+    block_size, step_tokens = (16, CONTEXT) if is_mla else (32, 2 * STEP_TOKENS)
     config = verifier_config(
         head.folder,
         *head.args,
         f"--max-model-len={CONTEXT}",
         f"--block-size={block_size}",
         f"--num-gpu-blocks-override={KV_TOKENS // block_size + 1}",
-        f"--max-num-batched-tokens={2 * STEP_TOKENS}",
+        f"--max-num-batched-tokens={step_tokens}",
         max_padded_rows=2 * (K + 1),
     )
     loaded = load(config, lambda line: None)
@@ -65,7 +66,7 @@ def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0):
             break
         harness.step()
     for session, limit in limits:
-        assert session.verdicts[-1].finish
+        assert (session.done, session.resync) == (True, None)
         assert session.tokens == session.expected[: len(session.tokens)]
         start = 0
         for verdict in session.verdicts:
