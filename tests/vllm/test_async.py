@@ -6,13 +6,14 @@ import psutil
 import pytest
 import torch
 from paceline.engine.round_engine import EngineFailed
+from paceline.engine.round_probe import runs_ahead_correctly
 from paceline.verifier.assembly import load
 
 from tests.contract.harness import Harness, params, random_prompt
 from tests.contract.suite import SEEDED
 from tests.vllm.async_suite import accepted_counts, run_on_credit
 from tests.vllm.kit import K, save_tiny, verifier_config
-from tests.vllm.test_models import MAMBA2
+from tests.vllm.test_models import DEEPSEEK, MAMBA2
 from tests.waiting import PATIENCE_S
 
 
@@ -26,6 +27,7 @@ def serve(folder, *args, model_config=None):
 
 
 def check(harness, options=SEEDED):
+    assert not harness.engine.needs_exact_lengths
     session = harness.open(random_prompt(1), params(max_tokens=2 * K + 4, **options))
     assert accepted_counts(harness, session, session.expected[1:]) == [0, 0, K, K]
     sessions = [harness.open(random_prompt(seed), params(**options)) for seed in (2, 3)]
@@ -46,6 +48,13 @@ def test_two_ranks_align_drafts_and_an_idle_engine_notices_a_dead_one(tmp_path):
 def test_a_recurrent_state_follows_steps_in_flight(tmp_path):
     with serve(tmp_path, "--no-enable-prefix-caching", model_config=MAMBA2) as harness:
         check(harness)
+
+
+def test_the_probe_notices_a_backend_that_takes_lengths_from_the_host(tmp_path):
+    with serve(tmp_path, model_config=DEEPSEEK) as harness:
+        assert runs_ahead_correctly(harness.engine)
+        harness.engine.needs_exact_lengths = False
+        assert not runs_ahead_correctly(harness.engine)
 
 
 def test_bfloat16(tmp_path):

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from itertools import count
 
 from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundEngine, RoundResult
+from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.types.messages import SessionOpen
 from paceline.types.params import MAX_LOGPROBS, SamplingParams
 
@@ -23,6 +24,8 @@ MAX_PREFILL_STEPS = 64
 TIMING_BUDGET_S = 3.0  # larger batches are skipped once it is spent; the router learns their cost while serving
 TIMED_BATCH_SIZES = (4, 16, 64)
 TIMED_STEPS = 3  # the fastest counts, since the first may compile a kernel
+AHEAD_STEPS = 4
+MAX_LOGPROB_ERROR = 0.1  # both runs have the same shapes, so they hardly differ in rounding
 
 _request_ids = count(-1, -1)  # a verifier's ids are not negative
 
@@ -86,6 +89,38 @@ def probe(engine: RoundEngine) -> bool:
         f"the engine accepted {len(verified.tokens) - 1} of {num_drafts} correct drafts in the start-up probe, "
         "so speculation would only slow it down"
     )
+
+
+def runs_ahead_correctly(engine: RoundEngine) -> bool:
+    """Return whether steps that are launched behind rejected drafts give the logprobs of the same steps in turn.
+
+    The host counts drafts in flight as accepted, so an attention backend that trusts its lengths reads stale keys.
+    """
+    if engine.info.context_length < PROMPT_TOKENS + AHEAD_STEPS + 2 * (engine.max_draft_tokens + 1):
+        return False
+    pairs = zip(_logprobs_after_rejections(engine, False), _logprobs_after_rejections(engine, True), strict=False)
+    return all(abs(in_turn - ahead) <= MAX_LOGPROB_ERROR for in_turn, ahead in pairs)
+
+
+def _logprobs_after_rejections(engine: RoundEngine, continues: bool) -> list[float]:
+    """Two requests verify different numbers of wrong drafts."""
+    params = SamplingParams(NOISY_TEMPERATURE, max_tokens=engine.info.context_length - PROMPT_TOKENS, logprobs=0)
+    sessions = [_Session(params, _prompt(engine, seed)) for seed in range(2)]
+    logprobs: tuple[list[float], ...] = [], []
+    for _ in range(AHEAD_STEPS):
+        rounds = [
+            Round(item.request_id, item.opening, item.tokens, drafts, continues=continues, later_drafts=(0, *drafts))
+            for item, drafts in zip(sessions, ((0,) * engine.max_draft_tokens, (0,)), strict=True)
+        ]
+        for result in engine.step(RoundBatch(0, rounds, select=_longest_then_one)).results:
+            sessions[result.round_index].tokens += result.tokens
+            logprobs[result.round_index].extend(sample.logprob for sample in result.scores.samples)
+    _close(engine, sessions)
+    return [value for values in logprobs for value in values[:AHEAD_STEPS]]
+
+
+def _longest_then_one(offers: Sequence[DraftOffer], widths: Sequence[int]) -> list[int]:
+    return [1 if index else offer.num_tokens for index, offer in enumerate(offers)]
 
 
 def measure_costs(engine: RoundEngine, budget_s: float = TIMING_BUDGET_S) -> tuple[tuple[int, float], ...]:

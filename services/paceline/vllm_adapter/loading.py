@@ -49,6 +49,9 @@ def load(
                 progress("serving without cache tiers: a head's pages depend on the next token, which their keys omit")
         progress("probing vLLM with known drafts")
         batch_invariant = _probe_every_shape(engine)
+        if engine.needs_exact_lengths or not round_probe.runs_ahead_correctly(engine):
+            engine.needs_exact_lengths = True
+            progress("with this attention backend, no step is launched while drafts are being verified")
         engine.measured_costs = round_probe.measure_costs(engine)
     except BaseException:
         engine.close()
