@@ -176,7 +176,9 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 
 vllm: $(VLLM_STAMPS) .tools/helm ## Test the vLLM engine, interpreted on the CPU (x86-64 Linux); VLLM=RELEASE tries another release
 	$(BIN)/paceline models fetch demo
-	for release in $(VLLM); do $(call vllm_python,$$release) -m pytest tests/vllm || exit; done
+	for release in $(VLLM); do \
+	  for tests in tests/vllm/test_internals.py tests/vllm; do $(call vllm_python,$$release) -m pytest $$tests || exit; done; \
+	done
 
 vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
 	$(BIN)/paceline models fetch demo
