@@ -5,7 +5,7 @@
 
 import torch
 
-from tests.vllm.standins import attention, dspark, experts, gated_delta_net, mamba2
+from tests.vllm.standins import attention, dspark, experts, gated_delta_net, mamba2, top_p
 
 
 def install():
@@ -29,5 +29,6 @@ def _on_worker_start(memory_nodes):
     """vLLM's layers must not be imported before its CPU worker, which patches torch for them."""
     gated_delta_net.install()
     mamba2.install()
+    top_p.install()
     torch.ops._C.rms_norm = dspark.rms_norm
     torch.ops._C.rotary_embedding = dspark.rotate
