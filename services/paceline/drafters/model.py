@@ -6,7 +6,7 @@ top tokens with independent noise, and returns the distributions.
 
 A call runs at most K engine steps, one per draft position, for all sessions at once. A step takes the sessions whose
 next tokens are together worth its cost (``length``). A session that is slightly behind catches up inside the draft
-steps. One that is far behind gets no drafts until its prefill is done, unless its request fixes K.
+steps. One that is far behind gets no drafts until its prefill is done, unless they are streamed or K is fixed.
 
 Prefills start from the engine's prefix cache and run in chunks between calls. On a processor shared with the verifier
 they run at the start of a call instead, while the verifier waits, and only if they pay (``prefill_policy``).
@@ -278,7 +278,9 @@ class ModelDrafter:
                 duration_s += self._prefill_within(run, min(load.prefill_wait_s, max_wait_s) - duration_s)
             else:
                 self._prefill_queue[session_id] = run.state
-            if not admitted or (_is_far_behind(run) and request.prices.token_s):
+            # No round waits for a stream, and an empty one would make the router pause the session's drafts.
+            catches_up = request.max_streamed_tokens or not request.prices.token_s
+            if not admitted or (_is_far_behind(run) and not catches_up):
                 deferred.add(session_id)
         return PrefillReport(duration_s, frozenset(deferred))
 

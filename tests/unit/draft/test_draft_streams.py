@@ -44,6 +44,13 @@ def test_chunks_add_up_to_the_whole_draft(worker):
     assert chunks == [(whole[:2], True), (whole[:4], True), (whole[:6], True), (whole, False)]
 
 
+@pytest.mark.parametrize("streams", [True, False])
+def test_only_a_stream_catches_up_with_a_text_that_is_far_ahead(worker, streams):
+    submit(worker, 1, tuple(range(10, 60)), token_us=10**6, max_streamed_tokens=32 * streams)
+    first = next(results(worker))
+    assert (bool(first.outcome.tokens), first.prefill_deferred) == (streams, not streams)
+
+
 def test_the_next_task_ends_a_stream(worker):
     submit(worker, 1, max_streamed_tokens=32)
     assert next(results(worker)).continues
