@@ -57,7 +57,7 @@ tokens = st.lists(u32, max_size=8).map(tuple)
 # A trace state means nothing without a parent, so it is not sent alone.
 traces = st.just(NO_TRACE) | st.builds(Trace, st.text(min_size=1, max_size=12), names)
 timings = st.builds(Timing, u64, u64, u64)
-steps = st.builds(StepReport, u64, u32, u32, u64)
+steps = st.builds(StepReport, u64, u32, u32, u64, cost_curve=st.lists(st.tuples(u32, st.floats(0, 10))).map(tuple))
 resyncs = st.builds(Resync, st.sampled_from(ResyncReason), u32)
 finishes = st.builds(Finish, st.sampled_from(FinishReason), st.none() | u32, st.none() | names)
 fences = st.builds(

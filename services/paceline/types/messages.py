@@ -381,6 +381,7 @@ class StepReport:
     waiting: int = 0  # sessions that wait for KV space
     preemptions: int = 0  # since the verifier started
     recomputed_tokens: int = 0  # due to preemption, since the verifier started
+    cost_curve: tuple[tuple[int, float], ...] = ()  # (rows, seconds) as learned so far; only some steps have it
 
 
 @dataclass(slots=True)

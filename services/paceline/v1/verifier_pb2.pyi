@@ -209,7 +209,7 @@ class PlainResults(_message.Message):
     def __init__(self, incarnation: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., prefix_digests: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., texts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StepReport(_message.Message):
-    __slots__ = ("step_id", "sessions", "tokens", "duration_us", "waiting", "preemptions", "recomputed_tokens")
+    __slots__ = ("step_id", "sessions", "tokens", "duration_us", "waiting", "preemptions", "recomputed_tokens", "cost_curve")
     STEP_ID_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +217,7 @@ class StepReport(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     PREEMPTIONS_FIELD_NUMBER: _ClassVar[int]
     RECOMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    COST_CURVE_FIELD_NUMBER: _ClassVar[int]
     step_id: int
     sessions: int
     tokens: int
@@ -224,7 +225,8 @@ class StepReport(_message.Message):
     waiting: int
     preemptions: int
     recomputed_tokens: int
-    def __init__(self, step_id: _Optional[int] = ..., sessions: _Optional[int] = ..., tokens: _Optional[int] = ..., duration_us: _Optional[int] = ..., waiting: _Optional[int] = ..., preemptions: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ...) -> None: ...
+    cost_curve: _containers.RepeatedCompositeFieldContainer[_common_pb2.CostPoint]
+    def __init__(self, step_id: _Optional[int] = ..., sessions: _Optional[int] = ..., tokens: _Optional[int] = ..., duration_us: _Optional[int] = ..., waiting: _Optional[int] = ..., preemptions: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("session_ids", "kv_held")

@@ -17,6 +17,7 @@ A batch that waits for a draft model's prefill has later deadlines, and holds ba
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from paceline.speculation.controller import StepCosts
@@ -282,14 +283,24 @@ class Cohorts:
             return self._draft_deadline_s
         return DEADLINE_STEPS * (self.costs.plain_step_s + self.lockstep_s) + DEADLINE_SLACK_S
 
-    def observe_step(self, num_sessions: int, num_rows: int, duration_s: float, num_waiting: int = 0) -> None:
+    def observe_step(
+        self,
+        num_sessions: int,
+        num_rows: int,
+        duration_s: float,
+        num_waiting: int = 0,
+        learned_curve: Sequence[tuple[int, float]] = (),
+    ) -> None:
+        """Adopt the verifier's curve. Between its reports, or if it is too old to send any, follow only the level."""
         self._num_waiting = self._num_waiting[1], num_waiting
         self._costs = None
         if num_sessions <= 0 or num_rows <= 0:
             return
         expected_s = self.step_s(num_sessions)
         is_decode = num_rows <= 16 * num_sessions  # a prefill's rows have other costs
-        if is_decode or not expected_s:
+        if learned_curve:
+            self.curve = CostCurve(learned_curve, is_current=True)
+        elif is_decode or not expected_s:
             self.curve.observe(num_rows, duration_s)
         if is_decode:
             self._step_deviation.add(min(1.0, abs(duration_s / expected_s - 1)) if expected_s else 0.0)

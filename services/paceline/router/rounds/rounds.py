@@ -209,7 +209,7 @@ class Rounds:
             verifier.last_seen_at = now
             verifier.step = step
         if cohorts is not None and step.duration_us:
-            cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting)
+            cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
         for result in results:
             self._handle_isolated(self._loop.on_verdict, result, now)
         self._loop.dispatch(now)

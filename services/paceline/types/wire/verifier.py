@@ -46,7 +46,7 @@ from paceline.types.wire.common import (
 )
 from paceline.types.wire.features import from_feed, to_feed
 from paceline.types.workers import CacheTier, VerifierInfo
-from paceline.v1 import verifier_pb2
+from paceline.v1 import common_pb2, verifier_pb2
 
 _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
@@ -57,7 +57,7 @@ _verdict_extras = attrgetter(*{*Verdict.__match_args__} - {"tokens", "sources", 
 _plain_columns = attrgetter(
     "session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests", "tokens", "texts"
 )
-_step_values = attrgetter(*StepReport.__match_args__)  # in constructor order
+_step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
 
 
 def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask]) -> verifier_pb2.VerifyBatch:
@@ -232,11 +232,13 @@ def to_step(report: StepReport) -> verifier_pb2.StepReport:
         waiting=report.waiting,
         preemptions=report.preemptions,
         recomputed_tokens=report.recomputed_tokens,
+        cost_curve=[common_pb2.CostPoint(tokens=rows, seconds=seconds) for rows, seconds in report.cost_curve],
     )
 
 
 def from_step(message: verifier_pb2.StepReport) -> StepReport:
-    return StepReport(*_step_values(message))
+    values = (*_step_values(message), tuple((point.tokens, point.seconds) for point in message.cost_curve))
+    return StepReport(*values)
 
 
 def to_cache(tiers: Iterable[CacheTier]) -> verifier_pb2.VerifyBatchResult:

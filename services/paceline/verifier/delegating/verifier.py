@@ -135,6 +135,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             waiting=result.num_blocked,
             preemptions=result.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=result.num_recomputed_tokens,
+            cost_curve=self._curve.report(plan.step_id),
         )
 
     def read_features(self, span: FeatureRange) -> bytes | None:

@@ -211,6 +211,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             waiting=sum(session.round is not None and not session.running for session in self._table),
             preemptions=self._admission.num_preemptions,
             recomputed_tokens=self._admission.num_recomputed_tokens,
+            cost_curve=self._curve.report(plan.step_id),
         )
 
     def check_integrity(self) -> None:

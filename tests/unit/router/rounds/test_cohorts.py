@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve
+from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.types.moving_average import Ema
 
 DEADLINE = 0.1
@@ -165,6 +166,17 @@ def test_the_curve_is_scaled_by_observed_step_times() -> None:
     assert curve.seconds(11) == pytest.approx(0.04, rel=0.01)
     curve.observe(0, 1.0)
     assert curve.seconds(11) == pytest.approx(0.04, rel=0.01)
+
+
+@pytest.mark.parametrize("reports", [True, False])
+def test_the_level_follows_any_verifier_and_the_shape_one_that_reports_it(reports: bool) -> None:
+    profile = ((1, 0.01), (8, 0.01))
+    learned, group = LearnedCostCurve(profile), Cohorts(draft_deadline_s=None, curve=CostCurve(profile))
+    for step_id, (rows, seconds) in enumerate([(1, 0.03), (8, 0.045)] * 50 + [(1, 0.03)] * 10, 1):
+        learned.observe(rows, seconds)
+        group.observe_step(1, rows, seconds, learned_curve=learned.report(step_id) if reports else ())
+    assert group.costs.plain_step_s == pytest.approx(0.03, rel=0.02)
+    assert group.costs.per_request_s(7) == pytest.approx(0.045 if reports else 0.03, rel=0.02)
 
 
 def test_without_a_curve_the_first_step_makes_a_flat_one() -> None:

@@ -1,0 +1,100 @@
+"""The step curve that a verifier learns while it serves, and reports to its routers."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Sequence
+
+from paceline.speculation.cost import MAX_SLOWDOWN, CostCurve, non_decreasing
+
+# Standard deviations of logarithms, so roughly relative errors.
+STEP_NOISE = 0.08  # of one step's time
+LEVEL_DRIFT = 0.025  # of all step times together, from one step to the next
+INITIAL_LEVEL_ERROR = 1.0  # a profile may have been measured under any load
+INITIAL_SLOPE_ERROR = 0.15  # of the ratio between the times of n and e·n rows
+SLOPE_DRIFT = 0.002  # of that ratio, from one step to the next
+OUTLIER_DEVIATIONS = 3.0  # a step this far from the estimate corrects only the level,
+OUTLIER_WEIGHT = 0.3  # and by this share of its error
+SETTLING_STEPS = 8  # further steps of the same size in a row say nothing about the shape
+REPORT_INTERVAL = 16  # steps
+
+
+class LearnedCostCurve(CostCurve):
+    """Learns the curve's shape as well as its level.
+
+    A Kalman filter corrects the logarithms of the times at the knots. Their common level drifts quickly with the
+    machine's load, and their ratios slowly. A ratio is thus learned when steps of different sizes follow each other:
+    fast at first, and more cautiously once it is known. A run of equal steps, as in plain decoding, corrects only the
+    level, which takes constant time.
+    """
+
+    def __init__(self, points: Sequence[tuple[int, float]] = ()) -> None:
+        super().__init__(points)
+        self._covariance: list[list[float]] = []  # built with the first step, which may define the knots
+        self._drift: list[list[float]] = []
+        self._run_rows = self._run_length = 0  # the latest steps of equal size
+
+    def report(self, step_id: int) -> tuple[tuple[int, float], ...]:
+        """Return the points to send with a step, if any. The first steps correct the most, so each of them reports."""
+        if step_id > REPORT_INTERVAL and step_id % REPORT_INTERVAL:
+            return ()
+        return tuple((int(rows), self._scale * s) for rows, s in zip(self._rows, self._seconds, strict=True))
+
+    def _correct(self, rows: int, seconds: float) -> None:
+        if rows != self._run_rows:
+            self._begin_run(rows)
+        self._run_length += 1
+        if self._run_length > SETTLING_STEPS:
+            super()._correct(rows, seconds)
+        else:
+            self._filter(rows, seconds)
+
+    def _begin_run(self, rows: int) -> None:
+        """Apply the last run's correction, and the drift of all ratios to its size that built up meanwhile."""
+        if (num_skipped := self._run_length - SETTLING_STEPS) > 0:
+            self._set_logs([value + math.log(self._scale) for value in self._logs])
+            drift = min(num_skipped * SLOPE_DRIFT**2, INITIAL_SLOPE_ERROR**2)
+            distances = [math.log(knot / min(self._run_rows, self._rows[-1])) for knot in self._rows]
+            for row, one in zip(self._covariance, distances, strict=True):
+                for index, other in enumerate(distances):
+                    if one * other > 0:
+                        row[index] += drift * min(abs(one), abs(other))
+        self._run_rows, self._run_length, self._scale = rows, 0, 1.0
+
+    def _filter(self, rows: int, seconds: float) -> None:
+        error = math.log(seconds / self.seconds(rows))
+        if is_first := not self._covariance:
+            self._covariance = self._random_walk(INITIAL_LEVEL_ERROR, INITIAL_SLOPE_ERROR)
+            self._drift = self._random_walk(LEVEL_DRIFT, SLOPE_DRIFT)
+        left, right, weight = self._neighbours(rows)
+        gains = [(1 - weight) * row[left] + weight * row[right] for row in self._covariance]
+        variance = (1 - weight) * gains[left] + weight * gains[right] + STEP_NOISE**2
+        if not is_first and error**2 > OUTLIER_DEVIATIONS**2 * variance:  # a stall or a change of load, not of shape
+            self._set_logs([value + OUTLIER_WEIGHT * min(error, math.log(MAX_SLOWDOWN)) for value in self._logs])
+            return
+        logs = [value + gain * error / variance for value, gain in zip(self._logs, gains, strict=True)]
+        self._covariance = [
+            [value + drift - gain / variance * other for value, drift, other in zip(row, drifts, gains, strict=True)]
+            for row, drifts, gain in zip(self._covariance, self._drift, gains, strict=True)
+        ]
+        self._set_logs(non_decreasing(logs))
+
+    @property
+    def _logs(self) -> list[float]:
+        return list(map(math.log, self._seconds))
+
+    def _set_logs(self, logs: list[float]) -> None:
+        self._seconds = list(map(math.exp, logs))
+
+    def _random_walk(self, level: float, slope: float) -> list[list[float]]:
+        """Return the covariance of a common error, plus one that accumulates with the logarithm of the rows."""
+        distances = [math.log(rows / self._rows[0]) for rows in self._rows]
+        return [[level**2 + slope**2 * min(one, other) for other in distances] for one in distances]
+
+    def _neighbours(self, rows: float) -> tuple[int, int, float]:
+        """Return the knots around ``rows``, and the weight of the right one."""
+        right = min(bisect_left(self._rows, rows), len(self._rows) - 1)
+        left = max(0, right - 1)
+        span = self._rows[right] - self._rows[left]
+        return left, right, min(1.0, (rows - self._rows[left]) / span) if span else 1.0
