@@ -170,7 +170,7 @@ class FeatureStream:
 
     def _to_draft(self, chunk: FeatureChunk) -> None:
         self.draft.worker.feed(self.name, from_chunk(to_chunk(chunk)))
-        self.draft.work()
+        self.draft.loop.work()
 
     def _transmit(self, direction: int, action: Callable[[], None]) -> None:
         rng, stream_id = self.world.rng, self._stream_id

@@ -283,7 +283,7 @@ def test_drafting_ahead_and_trimming_survive_faults_and_leak_no_kv_pages() -> No
         cluster.settle()
         totals.update(asdict(cluster.rounds.counters))
         draft = cluster.links[Side.DRAFT, "d0"].worker
-        draft.work()  # the drafter learns of releases with its next batch
+        draft.loop.work()  # the drafter learns of releases with its next batch
         draft.engine.check_integrity()
         assert draft.engine.num_used_kv_tokens == 0
     assert totals["ahead_hits"] > totals["ahead_misses"] > 0

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import ClassVar
 
+from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter, FeatureDrafter
@@ -20,24 +21,15 @@ from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.sampler import Row, sample
+from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
 from paceline.types.errors import Overloaded
-from paceline.types.messages import (
-    MAX_CREDIT,
-    DraftResult,
-    DraftTask,
-    Resync,
-    ResyncReason,
-    SessionOpen,
-    StepReport,
-    VerifyResult,
-    VerifyTask,
-)
+from paceline.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp
-from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
+from paceline.verifier.sessions import VerifierLimits
 
 from tests.sim.credit import CheckedVerifier
 from tests.sim.world import World
@@ -62,6 +54,10 @@ class StepCost:
 
     def seconds(self, rows: int) -> float:
         return self.step_s + self.row_s * rows
+
+    @property
+    def curve(self) -> tuple[tuple[int, float], ...]:
+        return tuple((rows, self.seconds(rows)) for rows in (1, 16, 64, 128))
 
 
 class SimEngine(FakeEngine):
@@ -100,14 +96,53 @@ def fake_target_engine(projectors: Sequence[Projector] = (), kv_tokens: int = 65
     return SimEngine(TARGET_OPTIONS, kv_tokens=kv_tokens, sleep=None, projectors=projectors)
 
 
-class SimVerifier:
-    """A simulated verifier. ``send`` delivers results to a router id."""
+class SimProcess:
+    """A worker's process. It provides its loop's timers, so that a crash cancels what was scheduled."""
 
+    loop: VerifierLoop | DraftWorkerLoop
+
+    def __init__(self, world: World, address: str) -> None:
+        self.world, self.address = world, address
+        self.generation = 0  # changes on every start and crash
+        self.start()
+
+    def start(self) -> None:
+        self.alive, self.generation, self.draining = True, self.generation + 1, False
+
+    def crash(self) -> None:
+        self.alive, self.generation = False, self.generation + 1
+
+    @property
+    def now(self) -> float:
+        return self.world.now
+
+    def at(self, time_s: float, action: Callable[[], None]) -> None:
+        generation = self.generation
+        self.world.at(time_s, lambda: action() if generation == self.generation else None)
+
+    @property
+    def sessions(self) -> int:
+        return self.loop.core.sessions
+
+    def open(self, opening: SessionOpen) -> str:
+        if self.draining:
+            raise Overloaded(f"{self.address} is draining", retry_after_s=1.0)
+        self.loop.core.open(opening, self.now)
+        return self.loop.core.incarnation
+
+    def release(self, session_id: str, epoch: int) -> None:
+        self.loop.core.release(session_id, epoch)
+
+    def drop_router(self, router_id: str) -> None:
+        self.loop.core.drop_router(router_id)
+
+
+class SimVerifier(SimProcess):
     def __init__(
         self,
         world: World,
         address: str,
-        send: Callable[[str, list[VerifyResult], StepReport], None],
+        send: SendVerdicts,
         cost: StepCost,
         step_failure_rate: float,
         *,
@@ -117,21 +152,17 @@ class SimVerifier:
         max_credit: int = MAX_CREDIT,
     ) -> None:
         """``max_sessions`` is the real limit. The verifier advertises 64, as if other routers used the rest."""
-        self.world, self.address, self._send, self._cost = world, address, send, cost
+        self._send, self._cost = send, cost
         self._max_sessions, self._projectors, self._kv_tokens = max_sessions, tuple(projectors), kv_tokens
         self.pump: Callable[[], None] = lambda: None  # sends pending context features
         self._step_failure_rate = step_failure_rate
         self._max_credit = max_credit
         self.step_times: list[tuple[float, float]] = []  # start and end
-        self.generation = 0  # changes on every start and crash, which cancels the events scheduled before
-        self.alive = False
-        self.start()
+        super().__init__(world, address)
 
     def start(self) -> None:
-        self.alive, self.generation, self.draining = True, self.generation + 1, False
-        self._stepping = False
+        super().start()
         self.engine = fake_target_engine(self._projectors, self._kv_tokens)
-        self._retry_scheduled = False
         self.engine.poison = self.world.poison
         limits = VerifierLimits(max_sessions=self._max_sessions, step_tokens=128)
         incarnation = f"{self.address}#{self.generation}"
@@ -143,10 +174,9 @@ class SimVerifier:
             limits=limits,
             incarnation=incarnation,
             detokenizer=codec().detokenizer,
+            cost_curve=self._cost.curve,
         )
-
-    def crash(self) -> None:
-        self.alive, self.generation = False, self.generation + 1
+        self.loop = VerifierLoop(self, self.verifier, self._start_step, self._send)
 
     @property
     def info(self) -> VerifierInfo:
@@ -162,52 +192,25 @@ class SimVerifier:
             eos_token_ids=info.eos_token_ids,
             max_sessions=64,
             max_draft_tokens=32,
-            cost_curve=tuple((rows, self._cost.seconds(rows)) for rows in (1, 16, 64, 128)),
+            cost_curve=self._cost.curve,
             max_credit=self._max_credit,
             projectors=tuple(info.features),
             resources=ComputeResources(self.address),
         )
 
-    @property
-    def sessions(self) -> int:
-        return self.verifier.sessions
-
-    def open(self, opening: SessionOpen) -> str:
-        reject_if_draining(self)
-        self.verifier.open(opening, self.world.now)
-        return self.verifier.incarnation
-
-    def release(self, session_id: str, epoch: int) -> None:
-        self.verifier.release(session_id, epoch)
-
-    def drop_router(self, router_id: str) -> None:
-        self.verifier.drop_router(router_id)
-
     def receive(self, router_id: str, tasks: Sequence[VerifyTask]) -> None:
-        submitted = [self.verifier.submit(router_id, task, self.world.now) for task in tasks]
-        immediate = [result for result in submitted if result is not None]
-        if immediate:
-            self._send(router_id, immediate, StepReport())
-        self._step()
+        self.loop.receive(router_id, tasks)
         self.pump()
 
-    def _step(self) -> None:
-        plan = None if self._stepping else self.verifier.plan(self.world.now)
-        if plan is None and self.verifier.num_waiting_rounds and not (self._stepping or self._retry_scheduled):
-            self._retry_scheduled = True  # a round waits for KV pages, which preempting idle sessions may free
-            self.world.after(PREEMPT_IDLE_S, functools.partial(self._retry_step, self.generation))
-        if plan is not None:
-            spans = self.verifier.feeds.step_ranges(plan)
-            located = [self.engine.locate_features(span.session_id, span.feed.projector, *span[2:]) for span in spans]
-            self._run(plan, list(zip(spans, located, strict=True)))
+    def _start_step(self, plan: StepPlan) -> None:
+        spans = self.verifier.feeds.step_ranges(plan)
+        located = [self.engine.locate_features(span.session_id, span.feed.projector, *span[2:]) for span in spans]
+        self._run(plan, spans, located)
 
-    def _run(self, plan: StepPlan, feature_reads: Sequence[tuple[FeatureRange, FeatureRows]]) -> None:
-        self._stepping = True
-        end = self.world.now + self._cost.seconds(plan.rows)
-        self.step_times.append((self.world.now, end))
-        self.world.at(
-            end, functools.partial(self._complete, self.generation, plan, feature_reads, self.verifier.follow_up())
-        )
+    def _run(self, plan: StepPlan, spans: Sequence[FeatureRange] = (), located: Sequence[FeatureRows] = ()) -> None:
+        end = self.now + self._cost.seconds(plan.rows)
+        self.step_times.append((self.now, end))
+        self.at(end, functools.partial(self._complete, plan, spans, located, self.verifier.follow_up()))
 
     def _following(self, result: StepResult, planned_at_start: FollowUp | None) -> StepPlan | None:
         current = self.verifier.follow_up()
@@ -217,74 +220,56 @@ class SimVerifier:
             self.world.occurred.update(follow_up=1, outdated_follow_up=follow_up != current)
         return plan
 
-    def _retry_step(self, generation: int) -> None:
-        if generation == self.generation:
-            self._retry_scheduled = False
-            self._step()
-
     def _complete(
-        self,
-        generation: int,
-        plan: StepPlan,
-        feature_reads: Sequence[tuple[FeatureRange, FeatureRows]],
-        follow_up: FollowUp | None,
+        self, plan: StepPlan, spans: Sequence[FeatureRange], located: Sequence[FeatureRows], follow_up: FollowUp | None
     ) -> None:
-        if generation != self.generation:
-            return
-        self._stepping = False
         broken = self.world.rng.random() < self._step_failure_rate
-        now, following = self.world.now, None
+        now, following, duration_s = self.now, None, self._cost.seconds(plan.rows)
         if broken:
             served = self.verifier.fail(plan, now)
         else:
-            result = isolation.step(self.engine, plan)
+            result = replace(isolation.step(self.engine, plan), duration_s=duration_s)
             following = self._following(result, follow_up)
             served = self.verifier.complete(plan, result, now, following)
             self.world.occurred.update(discarded_row=len(plan.slices) - len(served))
-            for rows, data in zip(
-                feature_reads, self.engine.read_features([located for _, located in feature_reads]), strict=True
-            ):
-                self.verifier.feeds.send_step_features(rows[0], data)
+            for span, data in zip(spans, self.engine.read_features(located), strict=True):
+                self.verifier.feeds.send_step_features(span, data)
         self.verifier.check_integrity()
-        report = self.verifier.report(plan, self._cost.seconds(plan.rows))
-        by_router: dict[str, list[VerifyResult]] = {}
+        report = self.verifier.report(plan, duration_s)
+        if self._max_credit == 1:  # an older verifier
+            report = replace(report, cost_curve=())
         for item in served:
             if item.result is not None:
                 self.verifier.check_credit(item.result)
                 outcome = item.result.outcome
                 if isinstance(outcome, Resync) and outcome.reason is ResyncReason.FAILED:
                     self.world.log(f"{item.result.fence.session_id} fails on {self.address}")
-                by_router.setdefault(item.router_id, []).append(item.result)
-        for router_id, results in by_router.items():
-            self._send(router_id, results, report)
+        self.loop.finish(served, report, has_follow_up=following is not None)
         if following is not None:
-            self._run(following, ())
-        self._step()
+            self._run(following)
         self.pump()
 
 
-class SimDraft:
+class SimDraft(SimProcess):
     """A simulated draft worker with an n-gram drafter and a model drafter."""
 
     def __init__(
         self,
         world: World,
         address: str,
-        send: Callable[[str, list[DraftResult]], None],
+        send: SendDrafts,
         batch_duration_s: Callable[[], float],
         make_feature_drafter: Callable[[], FeatureDrafter] | None = None,
     ) -> None:
         """``make_feature_drafter``, if given, creates an additional drafter that becomes the default."""
-        self.world, self.address, self._send, self._batch_duration_s = world, address, send, batch_duration_s
+        self._send, self._batch_duration_s = send, batch_duration_s
         self._make_feature_drafter = make_feature_drafter
         self.send_feature_replies: Callable[[], None] = lambda: None  # sends flow-control replies to verifiers
         self.received_tasks: list[DraftTask] = []
-        self.generation = 0
-        self.alive = False
-        self.start()
+        super().__init__(world, address)
 
     def start(self) -> None:
-        self.alive, self.generation, self.draining = True, self.generation + 1, False
+        super().start()
         self.engine = draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
         draft_engine.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
@@ -296,9 +281,7 @@ class SimDraft:
         self.feature_drafters = [drafter for drafter in drafters if isinstance(drafter, FeatureDrafter)]
         incarnation = f"{self.address}#{self.generation}"
         self.worker = DraftWorker(drafters, drafters[0].name, incarnation=incarnation, max_ahead_outcomes=3)
-
-    def crash(self) -> None:
-        self.alive, self.generation = False, self.generation + 1
+        self.loop = DraftWorkerLoop(self, self.worker, self._run, self._send)
 
     @property
     def info(self) -> DraftInfo:
@@ -318,73 +301,23 @@ class SimDraft:
             resources=ComputeResources(self.address),
         )
 
-    @property
-    def sessions(self) -> int:
-        return self.worker.sessions
-
-    def open(self, opening: SessionOpen) -> str:
-        reject_if_draining(self)
-        self.worker.open(opening, self.world.now)
-        return self.worker.incarnation
-
-    def release(self, session_id: str, epoch: int) -> None:
-        self.worker.release(session_id, epoch)
-
-    def drop_router(self, router_id: str) -> None:
-        self.worker.drop_router(router_id)
-
     def receive(self, router_id: str, tasks: Sequence[DraftTask]) -> None:
         self.received_tasks += tasks
-        submitted = [self.worker.submit(router_id, task, self.world.now) for task in tasks]
-        self._send_results([(router_id, result) for result in submitted if result is not None])
+        self.loop.receive(router_id, tasks)
         self.send_feature_replies()
-        self.work()
 
-    def work(self) -> None:
-        """Start a batch on every drafter that has pending requests."""
-        for drafter in self.worker.drafters:
-            self._start(drafter)
-
-    def _start(self, drafter: str) -> None:
-        batch = self.worker.plan(drafter, self.world.now)
-        if batch is None:
-            deadline = self.worker.feature_wait_deadline(drafter)
-            if deadline is not None:
-                self.world.after(deadline - self.world.now, functools.partial(self._retry_work, self.generation))
-            return
-        self._send_results(batch.expired)
+    def _run(self, batch: DrafterBatch) -> None:
         stepwise = batch
         if batch.ahead is not None and self.world.rng.random() < 0.3:  # events then occur while branches are alive
             stepwise = replace(batch, ahead=replace(batch.ahead, interrupted=lambda: True))
         outcome = self.worker.run(stepwise, lambda: self.world.now)
         assert outcome.ahead_error is None, repr(outcome.ahead_error)
-        generation = self.generation
+        self.at(self.now + self._batch_duration_s(), functools.partial(self._complete, batch, outcome))
 
-        def complete() -> None:
-            if generation == self.generation:
-                self._send_results(self.worker.complete(batch, outcome, self.world.now))
-                self.worker.check_integrity()
-                self.send_feature_replies()
-                self._start(drafter)
-
-        self.world.after(self._batch_duration_s(), complete)
-
-    def _retry_work(self, generation: int) -> None:
-        if generation == self.generation:
-            self.work()
-
-    def _send_results(self, routed_results: Sequence[tuple[str, DraftResult]]) -> None:
-        by_router: dict[str, list[DraftResult]] = {}
-        for router_id, result in routed_results:
-            by_router.setdefault(router_id, []).append(result)
-        for router_id, results in by_router.items():
-            self._send(router_id, results)
-
-
-def reject_if_draining(worker: SimVerifier | SimDraft) -> None:
-    """Raise Overloaded if the worker is draining, as the real services do."""
-    if worker.draining:
-        raise Overloaded(f"{worker.address} is draining", retry_after_s=1.0)
+    def _complete(self, batch: DrafterBatch, outcome: BatchOutcome) -> None:
+        self.loop.finish(batch, outcome)
+        self.worker.check_integrity()
+        self.send_feature_replies()
 
 
 def decode_without_speculation(opening: SessionOpen) -> tuple[tuple[int, ...], str]:

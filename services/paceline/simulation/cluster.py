@@ -18,6 +18,7 @@ from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import SessionSpec
 from paceline.simulation.events import Device, EventQueue, StepClock
+from paceline.simulation.loops import DraftWorkerLoop, VerifierLoop
 from paceline.simulation.router import VirtualRouter
 from paceline.simulation.step_times import Overheads
 from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
@@ -68,8 +69,8 @@ class VirtualCluster(VirtualRouter):
         self._on_event = on_event
         self._target_device = Device(self._events, overheads.contention)
         self._draft_device = self._target_device if shares_device else Device(self._events)
-        self._verifying = False
-        self._hold_until: float | None = None
+        self._verifier_loop = VerifierLoop(self._events, verifier.core, self._start_step, self._send_verdicts)
+        self._draft_loop = DraftWorkerLoop(self._events, draft.core, self._start_drafting, self._send_drafts)
         self._last_arrival: dict[tuple[str, str], float] = {}  # by sender and receiver
         verifier_info = wire.from_verifier_description(verifier.description)
         draft_info = wire.from_draft_description(draft.description)
@@ -96,13 +97,13 @@ class VirtualCluster(VirtualRouter):
 
     def _flush(self) -> None:
         super()._flush()
-        self._start_drafting()
+        self._draft_loop.work()
 
     def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None:
-        self._send((ROUTER, address), len(tasks), partial(self._receive_drafts, tasks))
+        self._send((ROUTER, address), len(tasks), partial(self._draft_loop.receive, ROUTER, tasks))
 
     def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None:
-        self._send((ROUTER, address), len(tasks), partial(self._receive_verifies, tasks))
+        self._send((ROUTER, address), len(tasks), partial(self._verifier_loop.receive, ROUTER, tasks))
 
     def _open(self, call: Open) -> None:
         worker = self._verifier if call.side is Side.VERIFIER else self._draft
@@ -124,35 +125,19 @@ class VirtualCluster(VirtualRouter):
                 release.session_id, release.lease_epoch, append_from=release.append_from, appended=release.appended
             )
 
-    def _receive_verifies(self, tasks: Sequence[VerifyTask]) -> None:
-        for task in tasks:
-            if (result := self._verifier.submit(ROUTER, task, self.now)) is not None:
-                raise RuntimeError(f"the verifier refused a round: {result}")
-        self._start_step()
-
-    def _start_step(self) -> None:
-        if self._verifying:
-            return
-        if wait_s := self._verifier.decode_wait_s(self.now):  # as in ``StepLoop``
-            if self._hold_until is None:
-                self._hold_until = self.now + wait_s
-                self._events.after(wait_s, self._start_step)
-            if self.now < self._hold_until:
-                return
-        self._hold_until = None
-        if (plan := self._verifier.plan(self.now)) is not None:
-            self._verifying = True
-            result = self._target.step(plan)
-            self._target_device.run(result.duration_s, partial(self._finish_step, plan, result, self.now))
+    def _start_step(self, plan: StepPlan) -> None:
+        result = self._target.step(plan)
+        self._target_device.run(result.duration_s, partial(self._finish_step, plan, result, self.now))
 
     def _finish_step(self, plan: StepPlan, result: StepResult, started_s: float) -> None:
-        self._verifying = False
         duration_s = self.now - started_s
         outputs = self._verifier.complete(plan, replace(result, duration_s=duration_s), self.now)
-        results = [output.result for output in outputs if output.result is not None]
-        report = self._verifier.report(plan, duration_s)
-        self._send((VERIFIER, ROUTER), len(results), partial(self._receive_verdicts, results, report))
-        self._start_step()
+        self._verifier_loop.finish(outputs, self._verifier.report(plan, duration_s))
+
+    def _send_verdicts(self, router_id: str, results: Sequence[VerifyResult], report: StepReport) -> None:
+        if not report.step_id:
+            raise RuntimeError(f"the verifier refused a round: {results[0]}")
+        self._send((VERIFIER, router_id), len(results), partial(self._receive_verdicts, results, report))
 
     def _receive_verdicts(self, results: Sequence[VerifyResult], report: StepReport) -> None:
         self.rounds.on_verdicts(VERIFIER, results, report, self.now)
@@ -160,14 +145,7 @@ class VirtualCluster(VirtualRouter):
         if sizes:
             self._target_device.pause(self._overheads.delivery(len(sizes), sum(sizes)))
 
-    def _receive_drafts(self, tasks: Sequence[DraftTask]) -> None:
-        self._send_drafts([result for task in tasks if (result := self._draft.submit(ROUTER, task, self.now))])
-
-    def _start_drafting(self) -> None:
-        batch = self._draft.plan(self._draft.default, self.now)
-        if batch is None:
-            return
-        self._send_drafts([result for _, result in batch.expired])
+    def _start_drafting(self, batch: DrafterBatch) -> None:
         # A batch executes at once, so drafting ahead must return after each step to see the requests that arrive.
         stepwise = replace(batch, ahead=replace(batch.ahead, interrupted=lambda: True)) if batch.ahead else batch
         self._draft_clock.now = self.now
@@ -183,9 +161,7 @@ class VirtualCluster(VirtualRouter):
         for error in (outcome.ahead_error, *outcome.failed.values()):
             if error is not None:
                 raise error
-        results = self._draft.complete(batch, replace(outcome, ended_s=self.now), self.now)
-        self._send_drafts([result for _, result in results])
+        self._draft_loop.finish(batch, replace(outcome, ended_s=self.now))
 
-    def _send_drafts(self, results: Sequence[DraftResult]) -> None:
-        if results:
-            self._send((DRAFT, ROUTER), len(results), lambda: self.rounds.on_drafts(DRAFT, results, self.now))
+    def _send_drafts(self, router_id: str, results: Sequence[DraftResult]) -> None:
+        self._send((DRAFT, router_id), len(results), lambda: self.rounds.on_drafts(DRAFT, results, self.now))
