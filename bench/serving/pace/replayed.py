@@ -48,7 +48,10 @@ async def measure(arguments: Namespace) -> bool:
     path = await asyncio.to_thread(recording_file, arguments.model, arguments.draft_model, prompts)
     recording = [output[: QUICK_TOKENS if arguments.quick else None] for output in load_recording(path)]
     expected = {prompt_of(i): tuple(expected_output(recording, i, len(output))) for i, output in enumerate(recording)}
-    requests = [{"prompt": prompt, "max_tokens": len(output), "temperature": 0} for prompt, output in expected.items()]
+    requests = [
+        {"prompt": prompt, "max_tokens": len(output), "temperature": 0, "seed": index}
+        for index, (prompt, output) in enumerate(expected.items())
+    ]
     best_s, best_k = best_in_engine(recording)
     num_tokens = sum(map(len, recording))
     print(f"SIMULATED step times; {arguments.model} with {arguments.draft_model}")

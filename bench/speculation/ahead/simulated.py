@@ -35,7 +35,7 @@ async def measure(arguments: Namespace) -> bool:
     recording = load_recording(path)
     lengths = [min(len(output), arguments.max_tokens) for output in recording]
     requests = [
-        Request(tokens=prompt_of(index), sampling=SamplingRequest(temperature=0, max_tokens=length))
+        Request(tokens=prompt_of(index), sampling=SamplingRequest(temperature=0, seed=index, max_tokens=length))
         for index, length in enumerate(lengths)
     ]
     print(f"SIMULATED step times; {len(requests)} recorded outputs of up to {arguments.max_tokens} tokens")

@@ -21,10 +21,11 @@ from paceline.draft import service as draft_service
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.worker import WorkerService
+from paceline.simulation.events import StepClock
 from paceline.verifier import service as verifier_service
 
 from bench.lib.small_cluster import serving
-from bench.speculation.replay.engine import DRAFT_CURVE, NETWORK_S, TARGET_CURVE, Curve, ReplayEngine
+from bench.speculation.replay.engine import DRAFT_CURVE, NETWORK_S, TARGET_CURVE, Curve, draft_engine, target_engine
 from bench.speculation.replay.recording import load_recording
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
 
@@ -84,7 +85,9 @@ def _process(serve: Callable[[Connection], None]) -> Iterator[str]:
 
 def _run_worker(recording: Path, curve: Curve, pipe: Connection, *, is_draft: bool) -> None:
     async def serve() -> None:
-        engine = ReplayEngine(load_recording(recording), is_draft=is_draft, curve=curve)
+        recorded = load_recording(recording)
+        engine = draft_engine(recorded, StepClock(), curve) if is_draft else target_engine(recorded, curve)
+        engine.serve_in_real_time()
         service: WorkerService
         if is_draft:
             service = drafts = draft_service.DraftService(*replay_draft_worker(engine))

@@ -6,14 +6,18 @@ import hashlib
 import json
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from typing import NamedTuple
 
+from paceline.advisor.measurement.generation import generate
+from paceline.advisor.measurement.scoring import score_draft_model
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.engine.interface import Engine, Slice, StepPlan
+from paceline.engine.interface import Engine
 from paceline.engine.loader import resolver
+from paceline.simulation.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 
@@ -22,7 +26,7 @@ from bench.speculation.pair.workload import Prompt
 
 MAX_TOKENS = 128
 NUM_RANKS = 20
-_GREEDY = SamplingParams(temperature=0)
+_GREEDY = SamplingParams(temperature=0, max_tokens=MAX_TOKENS)
 _FILE = "recording.json"
 
 
@@ -58,36 +62,14 @@ def _record(model: str, draft_model: str, prompts: Sequence[Prompt]) -> Recordin
     target = load_engine(EngineSpec(model=model))
     codec = TextCodec(target.tokenizer_files)
     inputs = [tuple(codec.encode(codec.render_chat(prompt.messages), special=False)) for prompt in prompts]
-    outputs = _generate(target.engine, inputs)
+    exchanges = [Exchange("", prompt, _GREEDY) for prompt in inputs]
+    outputs = dict(finished for step in generate(target.engine, exchanges) for finished in step.finished)
     draft = load_engine(EngineSpec(model=draft_model, preferred_weights="int8")).engine
-    return [_predict(draft, prompt, output) for prompt, output in zip(inputs, outputs, strict=True)]
+    return [_ranks(draft, replace(exchange, output=outputs[index])) for index, exchange in enumerate(exchanges)]
 
 
-def _generate(engine: Engine, prompts: Sequence[tuple[int, ...]]) -> list[list[int]]:
-    """Decode all prompts in one batch, up to their end tokens."""
-    outputs: list[list[int]] = [[] for _ in prompts]
-    running = {}
-    for index, prompt in enumerate(prompts):
-        if not engine.reserve(str(index), len(prompt) + MAX_TOKENS):
-            raise RuntimeError("the prompts do not fit in the target's KV cache")
-        running[index] = Slice(str(index), 0, prompt, 1, _GREEDY, len(prompt))
-    while running:
-        samples = engine.step(StepPlan(0, tuple(running.values()))).samples
-        for (index, piece), (token,) in zip(list(running.items()), samples, strict=True):
-            outputs[index].append(token)
-            running[index] = Slice(piece.session_id, piece.end, (token,), 1, _GREEDY, piece.prompt_len)
-            if token in engine.info.eos_token_ids or len(outputs[index]) == MAX_TOKENS:
-                del running[index]
-    return outputs
-
-
-def _predict(engine: Engine, prompt: tuple[int, ...], output: Sequence[int]) -> list[Position]:
-    tokens = (*prompt, *output[:-1])
-    engine.reserve("recording", len(tokens))
-    piece = Slice("recording", 0, tokens, len(output), _GREEDY, len(prompt), alternatives=NUM_RANKS)
-    (predictions,) = engine.step(StepPlan(0, (piece,))).distributions
-    engine.free("recording")
+def _ranks(draft: Engine, exchange: Exchange) -> list[Position]:
     return [
-        Position((*predicted.ids, token).index(token), [round(value, 5) for value in predicted.probabilities])
-        for predicted, token in zip(predictions, output, strict=True)
+        Position((*predicted.tokens, token).index(token), predicted.confidences)
+        for predicted, token in zip(score_draft_model(draft, exchange, NUM_RANKS), exchange.output, strict=True)
     ]

@@ -14,7 +14,7 @@ from paceline.speculation.ahead import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 
-from bench.speculation.replay.engine import NETWORK_S, ReplayEngine, expected_output, prompt_of
+from bench.speculation.replay.engine import NETWORK_S, draft_engine, expected_output, prompt_of, target_engine
 from bench.speculation.replay.recording import Recording
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
 
@@ -38,8 +38,8 @@ class VirtualLoad:
         self._num_tokens = self._num_differing = 0
         clock = StepClock()
         self._cluster = VirtualCluster(
-            replay_verifier(ReplayEngine(recording, is_draft=False, wait=lambda _: None, clock=lambda: 0.0)),
-            replay_draft_worker(ReplayEngine(recording, is_draft=True, wait=clock.advance, clock=lambda: 0.0)),
+            replay_verifier(target_engine(recording)),
+            replay_draft_worker(draft_engine(recording, clock)),
             clock,
             Overheads(message_s=NETWORK_S / 2),
             self._on_event,
@@ -64,7 +64,7 @@ class VirtualLoad:
         index = number % len(self._recording)
         num_tokens = len(self._recording[index])
         self._expected[str(number)] = expected_output(self._recording, index, num_tokens)
-        sampling = SamplingParams(temperature=0, max_tokens=num_tokens)
+        sampling = SamplingParams(temperature=0, seed=index, max_tokens=num_tokens)
         self._cluster.submit(SessionSpec(str(number), prompt_of(index), sampling, self._speculation))
 
     def _on_event(self, session_id: str, event: Event) -> None:

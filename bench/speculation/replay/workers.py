@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
+from paceline.simulation.replay import ReplayEngine
 from paceline.simulation.workers import (
     GPU_STEP_TOKENS,
     SimulatedDraftWorker,
@@ -10,8 +11,6 @@ from paceline.simulation.workers import (
     simulated_draft_worker,
     simulated_verifier,
 )
-
-from bench.speculation.replay.engine import ReplayEngine
 
 
 def replay_verifier(engine: ReplayEngine) -> SimulatedVerifier:

@@ -6,6 +6,7 @@ that were recorded on that text: its tokens are rejected anyway, and only their 
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -27,7 +28,7 @@ _VOCAB_SIZE = 2**31
 _NO_PREDICTION = Prediction((_VOCAB_SIZE - 1,), (0.0,))
 
 
-class _ReplayEngine(FakeEngine, ABC):
+class ReplayEngine(FakeEngine, ABC):
     """Keeps real KV pages and a real prefix cache, but nothing in them."""
 
     def __init__(self, model_id: str, times: StepTimes, kv_tokens: int, *, tree_drafts: bool = False) -> None:
@@ -35,6 +36,12 @@ class _ReplayEngine(FakeEngine, ABC):
         capabilities = Capabilities(tree_drafts=tree_drafts)
         self._info = replace(self._info, vocab_size=_VOCAB_SIZE, context_length=kv_tokens, capabilities=capabilities)
         self._times = times
+        self._is_real_time = False
+
+    def serve_in_real_time(self) -> None:
+        """Make each step last its duration, bookkeeping included. The tokens must be the fake tokenizer's."""
+        self._info = replace(self._info, vocab_size=self.options.vocab_size)
+        self._is_real_time = True
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         return self._times.points
@@ -50,6 +57,7 @@ class _ReplayEngine(FakeEngine, ABC):
         self._table.publish(session_id, tokens, length)
 
     def step(self, plan: StepPlan) -> StepResult:
+        started = time.perf_counter()
         self._table.begin(plan)
         self._table.commit(plan)
         results, num_leaves = [], 0
@@ -57,14 +65,18 @@ class _ReplayEngine(FakeEngine, ABC):
             results.append(self._replay(piece, num_leaves) if piece.samples else SliceResult(()))
             num_leaves += len(piece.leaves)
         sampled_rows = num_leaves + sum(piece.samples for piece in plan.slices)
-        return StepResult.of(results, self._times.seconds(sampled_rows, len(plan.slices), plan.rows - sampled_rows))
+        duration_s = self._times.seconds(sampled_rows, len(plan.slices), plan.rows - sampled_rows)
+        result = StepResult.of(results, duration_s)
+        if self._is_real_time:
+            time.sleep(max(0.0, started + duration_s - time.perf_counter()))
+        return result
 
     @abstractmethod
     def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:
         """``first_leaf`` is the index of the slice's first leaf among those of the plan."""
 
 
-class ReplayTarget(_ReplayEngine):
+class ReplayTarget(ReplayEngine):
     def __init__(self, exchanges: Sequence[Exchange], times: StepTimes, kv_tokens: int, *, tree_drafts: bool) -> None:
         super().__init__("target", times, kv_tokens, tree_drafts=tree_drafts)
         self._exchanges = exchanges
@@ -80,7 +92,7 @@ class ReplayTarget(_ReplayEngine):
         return SliceResult(expected[: piece.samples])
 
 
-class ReplayDraftModel(_ReplayEngine):
+class ReplayDraftModel(ReplayEngine):
     def __init__(self, recording: Recording, times: StepTimes, kv_tokens: int, clock: StepClock) -> None:
         super().__init__("draft", times, kv_tokens)
         self._predictions = recording.predictions
@@ -92,10 +104,15 @@ class ReplayDraftModel(_ReplayEngine):
         return result
 
     def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:
-        recorded = self._predictions[piece.sampling.seed][piece.first_noise_position]
-        tokens, probabilities = recorded if recorded.tokens else _NO_PREDICTION
-        alternatives = (SparseDistribution(tuple(tokens), tuple(probabilities)),) if piece.alternatives else ()
-        return SliceResult((tokens[0],), distributions=alternatives, confidence=probabilities[0])
+        answer, first = self._predictions[piece.sampling.seed], piece.first_noise_position
+        rows = [answer[position % len(answer)] for position in range(first, first + piece.samples)]
+        rows = [row if row.tokens else _NO_PREDICTION for row in rows]
+        count = piece.alternatives
+        likeliest = tuple(
+            SparseDistribution(tuple(ids[:count]), tuple(values[:count])) for ids, values in rows if count
+        )
+        samples = tuple(row.tokens[0] for row in rows)
+        return SliceResult(samples, distributions=likeliest, confidence=rows[-1].confidences[0])
 
 
 @dataclass(slots=True)

@@ -16,10 +16,10 @@ from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
 from paceline.types.messages import PrefixDigest, SparseDistribution
 
 _SESSION = "scoring"
-_DIGITS = 4
+_DIGITS = 5
 
 
-def score_draft_model(engine: Engine, exchange: Exchange) -> list[Prediction]:
+def score_draft_model(engine: Engine, exchange: Exchange, num_choices: int = 1 + RUNNERS_UP) -> list[Prediction]:
     """Run a draft model over the whole answer in one pass, with the noise that the target sampled it with."""
     tokens, prompt_len = exchange.tokens[:-1], len(exchange.prompt)
     unknown = (position for position, token in enumerate(tokens) if token >= engine.info.vocab_size)
@@ -28,7 +28,7 @@ def score_draft_model(engine: Engine, exchange: Exchange) -> list[Prediction]:
     if len(tokens) >= prompt_len and prefill(engine, _SESSION, exchange.prompt, len(tokens)):
         for start, end in chunks(prompt_len - 1, len(tokens)):
             piece = Slice(_SESSION, start, tokens[start:end], end - start, exchange.sampling, prompt_len)
-            (result,) = run_step(engine, [replace(piece, alternatives=1 + RUNNERS_UP)])
+            (result,) = run_step(engine, [replace(piece, alternatives=num_choices)])
             predictions += map(_ranked, result.samples, result.distributions)
         engine.publish(_SESSION, tokens, len(tokens))
         engine.free(_SESSION)
