@@ -9,17 +9,18 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser
 from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from statistics import geometric_mean
 
 from bench.lib import report, stats
 from bench.lib.arguments import SampleSize, base_parser
-from bench.speculation.ablation.cases import HARDWARE, serving_time_s, texts
+from bench.speculation.ablation.cases import LOADS, serving_time_s, texts
 from bench.speculation.ablation.variants import ABLATIONS
 from bench.speculation.pair import cases, workload
 from bench.speculation.replay.recording import Recording, load_recording, recording_file
 
 BAR = 1.02
-_MIN_REQUESTS = 6
 _CASES = ("simulated",)
 
 
@@ -30,18 +31,19 @@ def parser() -> ArgumentParser:
 
 
 def measure(recording: Recording) -> bool:
-    variants = {variant for pair in ABLATIONS.values() for variant in pair}
     gains = defaultdict(list)
     print("SIMULATED; throughput with each part, as a multiple of that without it")
-    for label, hardware in HARDWARE.items():
-        for num_streams in hardware.loads:
+    with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:
+        for load in LOADS:
+            variants = {variant for part in load.parts for variant in ABLATIONS[part]}
             by_text = {
-                name: {variant: serving_time_s(text, hardware, num_streams, variant) for variant in variants}
-                for name, text in texts(recording, max(_MIN_REQUESTS, 3 * num_streams // 2)).items()
+                name: {variant: pool.submit(serving_time_s, text, load, variant) for variant in variants}
+                for name, text in texts(recording, load).items()
             }
-            print(f"{label} step times, concurrency {num_streams}: mean ({', '.join(by_text)})")
-            for part, (with_part, without) in ABLATIONS.items():
-                ratios = [seconds[without] / seconds[with_part] for seconds in by_text.values()]
+            print(f"{load}: mean ({', '.join(by_text)})")
+            for part in load.parts:
+                with_part, without = ABLATIONS[part]
+                ratios = [seconds[without].result() / seconds[with_part].result() for seconds in by_text.values()]
                 gains[part].append(geometric_mean(ratios))
                 print(f"  {part}: {gains[part][-1]:.3f} ({', '.join(f'{ratio:.3f}' for ratio in ratios)})", flush=True)
     met = [stats.at_least(f"{part}, at its best load", max(means), BAR) for part, means in gains.items()]

@@ -1,4 +1,4 @@
-"""Trivial alternatives to the deciders. Each withholds the input that its decider needs."""
+"""Trivial alternatives to the deciders."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from typing import Any
 
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
+from paceline.router.rounds.actions import Open
+from paceline.simulation.cluster import VirtualCluster
+from paceline.speculation.controller import SpeculationController
 from paceline.speculation.pricing import FREE
 from paceline.types.messages import Proposal, VerifyResult, VerifyTask
 from paceline.verifier.verifier import Verifier
@@ -29,6 +32,22 @@ class EagerPrefillDrafter(ModelDrafter):
         return super().propose([replace(request, load=None) for request in requests])
 
 
+class AlwaysWaitingController(SpeculationController):
+    """Drafts are still priced, and a compute-bound batch still requests none."""
+
+    @property
+    def speculates(self) -> bool:
+        return True
+
+
+class AlwaysWaitingCluster(VirtualCluster):
+    def _open(self, call: Open) -> None:
+        session = self.rounds.sessions[call.opening.session_id]
+        if session.controller is not None:
+            session.controller = AlwaysWaitingController(session.controller.stats)
+        super()._open(call)
+
+
 class UntrimmedVerifier:
     """Drops the confidences of drafts, so that only the token budget limits them."""
 
@@ -45,6 +64,7 @@ class UntrimmedVerifier:
 @dataclass(frozen=True)
 class Variant:
     drafter: type[ModelDrafter] = ModelDrafter
+    cluster: type[VirtualCluster] = VirtualCluster
     fixed_k: bool = False
     lookups: bool = True
     trims: bool = True
@@ -54,11 +74,13 @@ class Variant:
 _DEFAULT = Variant()
 _CHAINS = Variant(trees=False)  # the baseline where an alternative could not price leaves
 
+SCHEDULER = "draft scheduler, against verifying all"
 ABLATIONS = {  # with the part, and without it
     f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
+    "controller, against always waiting": (_DEFAULT, Variant(cluster=AlwaysWaitingCluster)),
     f"draft length, against {FIXED_K} tokens": (_CHAINS, replace(_CHAINS, drafter=FixedLengthDrafter)),
     "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
     "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),
-    "draft scheduler, against verifying all": (_CHAINS, replace(_CHAINS, trims=False)),
+    SCHEDULER: (_CHAINS, replace(_CHAINS, trims=False)),
     "tree drafts, against chains": (_DEFAULT, _CHAINS),
 }
