@@ -1,7 +1,7 @@
 """Checks that committed tokens follow the target's distribution for every sampling option and verification mode.
 
 A five-token table model generates responses under many seeds through the real path: model drafter, session, verifier
-and engine step, with drafts trimmed by confidence and some made ahead. Their exact distribution is known, so chi-square
+and engine step, with some drafts made ahead. Their exact distribution is known, so chi-square
 tests can check
 
 - the marginal distribution at every position;

@@ -3,7 +3,7 @@
 (a) Greedy speculative decoding in float32 must equal plain `generate` of transformers. A difference counts as a tie if
     the reference's two largest logits are within 1e-3 of each other. At most two ties are allowed.
 (b) In bfloat16 and deterministic mode, every combination of drafter, K and concurrency must equal plain decoding of one
-    request at a time, both greedy and sampled. The draft model drafts ahead, and in `auto` mode drafts are trimmed.
+    request at a time, both greedy and sampled. The draft model drafts ahead.
 
 Every drafter must have some of its tokens accepted, because the comparison would otherwise not involve it.
 """

@@ -108,7 +108,7 @@ def _restrict_to_top_two(proposal: Proposal) -> Proposal:
 
 AHEAD_EVERY = 8  # one session in this many drafts ahead, which is slow
 AHEAD_OUTCOMES = 4
-# A step's first rows are free and later ones dear, so that the scheduler trims some of each batch's drafts.
+# A step's first rows are free and later ones dear.
 COST_CURVE = ((1, 1.0), (2 * BATCH_SIZE, 1.0), (STEP_TOKENS, 1.0 + 0.2 * (STEP_TOKENS / BATCH_SIZE - 2)))
 
 

@@ -31,18 +31,17 @@ def parser() -> ArgumentParser:
 
 
 def measure(recording: Recording) -> bool:
+    variants = {variant for pair in ABLATIONS.values() for variant in pair}
     gains = defaultdict(list)
     print("SIMULATED; throughput with each part, as a multiple of that without it")
     with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:
         for load in LOADS:
-            variants = {variant for part in load.parts for variant in ABLATIONS[part]}
             by_text = {
                 name: {variant: pool.submit(serving_time_s, text, load, variant) for variant in variants}
                 for name, text in texts(recording, load).items()
             }
             print(f"{load}: mean ({', '.join(by_text)})")
-            for part in load.parts:
-                with_part, without = ABLATIONS[part]
+            for part, (with_part, without) in ABLATIONS.items():
                 ratios = [seconds[without].result() / seconds[with_part].result() for seconds in by_text.values()]
                 gains[part].append(geometric_mean(ratios))
                 print(f"  {part}: {gains[part][-1]:.3f} ({', '.join(f'{ratio:.3f}' for ratio in ratios)})", flush=True)

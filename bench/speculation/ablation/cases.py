@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS
@@ -21,7 +21,7 @@ from paceline.simulation.workers import (
 )
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 
-from bench.speculation.ablation.variants import ABLATIONS, FIXED_K, SCHEDULER, UntrimmedVerifier, Variant
+from bench.speculation.ablation.variants import FIXED_K, Variant
 from bench.speculation.replay import recording as ranks
 
 _MIN_REQUESTS = 6
@@ -41,7 +41,6 @@ class Load(NamedTuple):
     num_streams: int
     prompt_tokens: int = 64
     output_tokens: int = ranks.MAX_TOKENS
-    parts: tuple[str, ...] = tuple(ABLATIONS)
 
     def __str__(self) -> str:
         return f"{self.hardware.name} step times, concurrency {self.num_streams}, {self.prompt_tokens}-token prompts"
@@ -63,7 +62,6 @@ LOADS = (
     Load(GPU, 1),
     Load(GPU, 48),
     *(Load(hardware, count, prompt_tokens=1000, output_tokens=16) for hardware in (CPU, GPU) for count in (1, 8)),
-    *(Load(GPU, count, parts=(SCHEDULER,)) for count in (128, 256)),  # each variant takes long to simulate
 )
 
 
@@ -101,14 +99,11 @@ def serving_time_s(text: Recording, load: Load, variant: Variant) -> float:
     is_cpu, clock = hardware.is_cpu, StepClock()
     target = ReplayTarget(text.exchanges, hardware.target, _KV_TOKENS, tree_drafts=variant.trees and is_cpu)
     verifier = simulated_verifier(target, CPU_STEP_TOKENS if is_cpu else GPU_STEP_TOKENS)
-    core: Any = verifier.core if variant.trims else UntrimmedVerifier(verifier.core)
     engine = ReplayDraftModel(text, hardware.draft, _KV_TOKENS, clock)
     model = variant.drafter(engine, step_tokens=STEP_TOKENS if is_cpu else DEVICE_STEP_TOKENS)
     draft = simulated_draft_worker(create_auto_drafter(model, NgramDrafter()) if variant.lookups else model)
     overheads = SHARED_CORES if is_cpu else SPARE_CORES
-    cluster = variant.cluster(
-        verifier._replace(core=core), draft, clock, overheads, lambda *_: None, shares_device=is_cpu
-    )
+    cluster = variant.cluster(verifier, draft, clock, overheads, lambda *_: None, shares_device=is_cpu)
     speculation = SpeculationParams(SpeculationMode.FIXED, FIXED_K) if variant.fixed_k else SpeculationParams()
     running = cluster.rounds.sessions
     for index, exchange in enumerate(text.exchanges):

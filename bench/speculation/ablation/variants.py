@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
@@ -12,8 +11,7 @@ from paceline.router.rounds.actions import Open
 from paceline.simulation.cluster import VirtualCluster
 from paceline.speculation.controller import SpeculationController
 from paceline.speculation.pricing import FREE
-from paceline.types.messages import Proposal, VerifyResult, VerifyTask
-from paceline.verifier.verifier import Verifier
+from paceline.types.messages import Proposal
 
 FIXED_K = 4
 
@@ -48,39 +46,23 @@ class AlwaysWaitingCluster(VirtualCluster):
         super()._open(call)
 
 
-class UntrimmedVerifier:
-    """Drops the confidences of drafts, so that only the token budget limits them."""
-
-    def __init__(self, verifier: Verifier[Any, Any]) -> None:
-        self._verifier = verifier
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._verifier, name)
-
-    def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
-        return self._verifier.submit(router_id, replace(task, proposal=replace(task.proposal, confidence=())), now)
-
-
 @dataclass(frozen=True)
 class Variant:
     drafter: type[ModelDrafter] = ModelDrafter
     cluster: type[VirtualCluster] = VirtualCluster
     fixed_k: bool = False
     lookups: bool = True
-    trims: bool = True
     trees: bool = True
 
 
 _DEFAULT = Variant()
 _CHAINS = Variant(trees=False)  # the baseline where an alternative could not price leaves
 
-SCHEDULER = "draft scheduler, against verifying all"
 ABLATIONS = {  # with the part, and without it
     f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
     "controller, against always waiting": (_DEFAULT, Variant(cluster=AlwaysWaitingCluster)),
     f"draft length, against {FIXED_K} tokens": (_CHAINS, replace(_CHAINS, drafter=FixedLengthDrafter)),
     "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
     "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),
-    SCHEDULER: (_CHAINS, replace(_CHAINS, trims=False)),
     "tree drafts, against chains": (_DEFAULT, _CHAINS),
 }

@@ -1,4 +1,4 @@
-"""Times the verifier's draft scheduler on recorded confidences."""
+"""Times the verifier's draft scheduler on recorded confidences, with a budget for half of the tokens."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 from itertools import cycle, islice
 
 from paceline.speculation.cost import CostCurve
-from paceline.speculation.draft_scheduler import DraftOffer, DraftScheduler
+from paceline.speculation.draft_scheduler import DraftOffer, select
 
 from bench.lib import stats
 from bench.speculation.replay.engine import Curve
@@ -26,15 +26,14 @@ def judge_scheduling_time(recording: Recording, curve: Curve, loads: Sequence[in
     shares = []
     for num_streams in loads:
         step_curve = CostCurve(curve)
-        scheduler = DraftScheduler(step_curve)
         counts: list[int] = []
 
-        def schedule(scheduler: DraftScheduler, confidences: Sequence[Sequence[float]], into: list[int]) -> None:
+        def schedule(confidences: Sequence[Sequence[float]], into: list[int]) -> None:
             offers = [DraftOffer(NUM_DRAFTS, confidence) for confidence in confidences]
-            into.append(sum(scheduler.select(offers, NUM_DRAFTS * len(offers), 0.0)))
+            into.append(sum(select(offers, NUM_DRAFTS * len(offers) // 2)))
 
         batches = (list(islice(drafts, num_streams)) for _ in range(_NUM_STEPS))
-        seconds = statistics.median(stats.timed(partial(schedule, scheduler, batch, counts)) for batch in batches)
+        seconds = statistics.median(stats.timed(partial(schedule, batch, counts)) for batch in batches)
         shares.append(seconds / step_curve.seconds(num_streams + statistics.median(counts)))
     print(f"scheduling {NUM_DRAFTS} draft tokens for each of {loads[-1]} streams takes {1e6 * seconds:.0f} us")
     return stats.at_most("scheduling time as a share of a step, at the worst load", max(shares), BAR)

@@ -48,7 +48,7 @@ STREAM_YIELD = 0.8  # likewise for streams, which can fall behind the text
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other late drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
-LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
+LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
@@ -318,7 +318,7 @@ class SpeculationController:
         self._shared.add(gain, costs.batch_size)
         self._accepted.add(drafted.accepted)
         self._verified.add(drafted.verified)
-        # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
+        # A batch waits for drafts whether or not one request stops, and the drafter drops that request's poor tokens.
         own_share = 1 / costs.batch_size
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)

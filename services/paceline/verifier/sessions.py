@@ -271,7 +271,7 @@ class VerifierSession:
             return DraftOffer(len(pending.drafts), forced=True)
         task = pending.task
         confidence = task.proposal.confidence if task.trimmable else ()
-        return DraftOffer(len(pending.drafts), confidence, bool(confidence) and self.ledger.opening.sampling.rejects)
+        return DraftOffer(len(pending.drafts), confidence)
 
     def drafts_to_judge(self, pending: PendingRound) -> tuple[Draft, ...]:
         """Return a round's drafts, in rejection mode each with the distribution that it was sampled from."""

@@ -24,7 +24,6 @@ from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.draft_scheduler import DraftScheduler
 from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.text.output_processor import Detokenizer
 from paceline.types.facts import StepPart
@@ -120,7 +119,6 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         self.feeds = FeatureFeeds(info.features, info.feature_dtype)
         self._table = SessionTable(info, limits, detokenizer)
         self._curve = LearnedCostCurve(cost_curve)
-        self._draft_scheduler = DraftScheduler(self._curve)
 
     @property
     def sessions(self) -> int:

@@ -8,8 +8,7 @@ from operator import mul
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.speculation.cost import CostCurve
-from paceline.speculation.draft_scheduler import DraftOffer, DraftScheduler, admit
+from paceline.speculation.draft_scheduler import DraftOffer, select
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal
@@ -20,10 +19,6 @@ from paceline.verifier.sessions import VerifierLimits
 from tests.unit.verifier.test_delegating_verifier import ScriptedRoundEngine
 from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, opening, plain, task
-
-
-def curve_of(*seconds):
-    return CostCurve(list(enumerate(seconds, 1)))
 
 
 def offer(*confidence, **options):
@@ -37,79 +32,46 @@ def verifier_of(delegating, **limits):
     return create(engine.info, limits=VerifierLimits(**limits), **options), engine
 
 
-LINEAR = curve_of(*range(1, 40))
-
-
 def test_rows_go_to_the_likeliest_tokens_whichever_request_has_them():
     offers = [offer(0.9, 0.9, 0.9, 0.5), offer(0.3, 0.99), offer(0.6, 0.5)]
-    assert admit(offers, 100, LINEAR, 0.5).counts == [3, 0, 1]
-    assert admit(offers, 2, LINEAR, 0.0).counts == [2, 0, 0]
-    assert admit(offers, 100, LINEAR, 0.0).counts == [4, 2, 2]
-    assert admit(offers, 100, LINEAR, 1.0).counts == [0, 0, 0]
-
-
-def test_a_fixed_k_is_verified_whatever_it_costs_and_makes_the_other_rows_dearer():
-    knee = curve_of(1, 1, 1, 1, 1, 2, 3, 4, 5)
-    assert admit([offer(0.5, 0.5), offer()], 100, knee, 1.0).counts == [2, 0]
-    assert admit([offer(0.5, 0.5), DraftOffer(4)], 100, knee, 1.0).counts == [0, 4]
+    assert [select(offers, budget) for budget in (0, 2, 4, 100)] == [[0, 0, 0], [2, 0, 0], [3, 0, 1], [4, 2, 2]]
 
 
 @pytest.mark.parametrize(("budget", "expected"), [(3, [3, 0]), (4, [4, 0]), (5, [4, 1])])
 def test_a_fixed_k_takes_its_part_of_the_budget_first(budget, expected):
     offers = [DraftOffer(4), offer(0.6, 0.9, 0.9)]
-    assert admit(offers, budget, LINEAR, 0.0).counts == expected
-    assert admit(offers, budget, LINEAR, 0.8).counts == [expected[0], 0]
+    assert select(offers, budget) == expected
 
 
 def test_forced_tokens_count_as_certain():
     offers = [offer(0.99, 0.99), DraftOffer(4), DraftOffer(3, forced=True)]
-    assert admit(offers, 3, LINEAR, 2.0) == ([0, 0, 3], 3.0)
-
-
-def test_only_agreement_mode_looks_past_a_step_in_the_curve():
-    stairs = curve_of(1, 1, 2, 2, 2, 2, 2, 2)
-    assert admit([offer(0.8, 0.9), offer(0.7, 0.9)], 100, stairs, 1.0).counts == [2, 2]
-    assert admit([offer(0.8, 0.9, no_look_ahead=True), offer(0.7, 0.9)], 100, stairs, 1.0).counts == [0, 2]
+    assert select(offers, 3) == [0, 0, 3]
 
 
 @given(
     confidences=st.lists(st.lists(st.floats(0.01, 1), max_size=3), min_size=1, max_size=3),
-    increments=st.lists(st.floats(0, 1), min_size=12, max_size=12),
     budget=st.integers(0, 9),
 )
-def test_no_other_choice_gains_more(confidences, increments, budget):
-    curve = curve_of(*accumulate(increments, initial=1.0))
-
+def test_no_other_choice_gains_more(confidences, budget):
     def gain(counts):
-        accepted = sum(sum(accumulate(values[:count], mul)) for values, count in zip(confidences, counts, strict=True))
-        return accepted - curve.seconds(len(counts) + sum(counts))
+        return sum(sum(accumulate(values[:count], mul)) for values, count in zip(confidences, counts, strict=True))
 
     choices = [
         counts for counts in product(*(range(len(values) + 1) for values in confidences)) if sum(counts) <= budget
     ]
-    chosen = tuple(admit([offer(*values) for values in confidences], budget, curve, 1.0).counts)
+    chosen = tuple(select([offer(*values) for values in confidences], budget))
     assert chosen in choices
     assert gain(chosen) == pytest.approx(max(map(gain, choices)))
 
 
-@pytest.mark.parametrize(("batch_size", "expected"), [(1, 8), (16, 3), (64, 0)])
-def test_drafts_shrink_as_the_batch_grows(batch_size, expected):
-    """A step is free up to 64 rows and proportional to its rows beyond."""
-    scheduler = DraftScheduler(CostCurve([(1, 0.02), (64, 0.02), (640, 0.2)]))
-    for _ in range(50):
-        counts = scheduler.select([offer(*[0.7] * 8)] * batch_size, 1000, 0.0)
-    assert counts == [expected] * batch_size
-
-
-@pytest.mark.parametrize("delegating", [False, True], ids=["native", "vllm"])
-@pytest.mark.parametrize(("trimmable", "expected"), [(True, 2), (False, 4)], ids=["auto", "fixed"])
-def test_a_verifier_trims_unlikely_tokens_of_auto_requests(delegating, trimmable, expected):
-    verifier, engine = verifier_of(delegating)
+@pytest.mark.parametrize(("step_tokens", "expected"), [(8, 7), (64, 9)])
+def test_a_verifier_trims_only_what_exceeds_its_token_budget(step_tokens, expected):
+    verifier, engine = verifier_of(False, step_tokens=step_tokens)
     source = opening(max_tokens=20)
     text, _ = plain(source)
     verifier.open(source, 0.0)
-    proposal = Proposal(text[1:5], confidence=(0.9, 0.9, 0.1, 0.9))
-    for sent in task(source), replace(task(source, text[:1], round_id=2), proposal=proposal, trimmable=trimmable):
+    proposal = Proposal(text[1:10], confidence=(0.1,) * 9)
+    for sent in task(source), replace(task(source, text[:1], round_id=2), proposal=proposal, trimmable=True):
         verifier.submit("r1", wire.from_verify_task(wire.to_verify_task(sent)), 0.0)
         plan = verifier.plan(0.0)
         (output,) = verifier.complete(plan, engine.step(plan), 0.0)
@@ -123,7 +85,7 @@ class ForcesThreeTokens(Anything):
 
 @pytest.mark.parametrize(
     ("delegating", "step_tokens", "expected"),
-    [(False, 6, [0, 0, 3]), (False, 10, [0, 4, 3]), (False, 11, [1, 4, 3]), (True, 6, [2, 4, 3])],
+    [(False, 6, [0, 0, 3]), (False, 10, [0, 4, 3]), (False, 11, [1, 4, 3]), (True, 6, [4, 4, 3])],
 )
 def test_rows_go_to_forced_tokens_then_a_fixed_k_then_the_rest(delegating, step_tokens, expected):
     """vLLM has a token budget of its own, so ``step_tokens`` cuts nothing there."""

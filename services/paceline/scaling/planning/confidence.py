@@ -1,4 +1,4 @@
-"""Models confidence-scheduled verification: what a batch commits if it verifies its likeliest draft tokens."""
+"""Models draft lengths that follow confidence: what a batch commits if it verifies its likeliest draft tokens."""
 
 from __future__ import annotations
 

@@ -79,15 +79,13 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         if not self._closed and (stalled or not self._pending):
             return None
         self._batch = {session: session.round for session in self._pending if session.round is not None}
-        num_drafts = self._select_drafts(now)
         rounds = []
         for session, pending in self._batch.items():
             request_id = self._request_ids.get(session)
             if request_id is None:
                 request_id = self._request_ids[session] = next(self._next_request_id)
             ledger = session.ledger
-            drafts = pending.drafts[: num_drafts.get(session)]
-            rounds.append(Round(request_id, ledger.opening, ledger.tokens, drafts, session.logits_processor))
+            rounds.append(Round(request_id, ledger.opening, ledger.tokens, pending.drafts, session.logits_processor))
         self._num_steps += 1
         self._plan = RoundBatch(self._num_steps, rounds, self._closed)
         self._closed = []
@@ -97,7 +95,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         entries = self._end_step(plan, result)
         stalled = not result.results and len(self._pending) <= len(entries)
         self._stalled_since_s = now if stalled else None
-        self._observe_step(result, now)
+        self._observe_step(result)
         outputs = []
         for item in result.results:
             session, pending = entries[item.round_index]
@@ -151,20 +149,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         assert self._pending.keys() == {session for session in ready if session.round is not None}, state
         assert all(map(self._is_open, (*self._request_ids, *self._features))), state
 
-    def _select_drafts(self, now: float) -> dict[VerifierSession, int]:
-        """Return how many draft tokens each decode round verifies. The engine enforces its own token budget."""
-        offers = {
-            session: session.draft_offer(pending)
-            for session, pending in self._batch.items()
-            if session.num_uncomputed_tokens == 1
-        }
-        if not any(offer.confidence for offer in offers.values()):
-            return {}
-        max_tokens = len(offers) * self.limits.max_draft_tokens
-        return dict(zip(offers, self._draft_scheduler.select(list(offers.values()), max_tokens, now), strict=True))
-
-    def _observe_step(self, result: BatchResult, now: float) -> None:
-        self._draft_scheduler.step_ended(now)
+    def _observe_step(self, result: BatchResult) -> None:
         num_rows = sum(item.num_rows for item in result.results)
         if num_rows == sum(1 + item.num_drafts for item in result.results):  # no prefill
             self._curve.observe(num_rows, result.duration_s)

@@ -19,15 +19,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paceline.speculation.cost import CostCurve
-from paceline.speculation.draft_scheduler import DraftOffer, admit
+from paceline.speculation.draft_scheduler import DraftOffer, select
 from paceline.types.moving_average import Ema
 from paceline.verifier.sessions import MIN_TOKEN_BUDGET
 
 MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off
 PREFILL_RESERVE_DIVISOR = 4
 MAX_ITL_SLOWDOWN = 3.0  # default ITL limit during prefills, relative to a decode-only step
-
-SelectDrafts = Callable[[Sequence[DraftOffer], int], list[int]]  # (offers, token budget) -> draft tokens by offer
 
 
 @dataclass(slots=True)
@@ -41,8 +39,7 @@ class TokenAllocation:
     admit: Callable[[TokenAllocation], bool] | None = None
     num_scheduled_tokens: int = 0  # excludes drafts; at most num_uncomputed_tokens
     num_scheduled_drafts: int = 0
-    confidence: Sequence[float] = ()  # this and the next two: see DraftOffer
-    no_look_ahead: bool = False
+    confidence: Sequence[float] = ()  # this and the next: see DraftOffer
     forced: bool = False
 
     @property
@@ -58,15 +55,10 @@ class TokenAllocation:
         return self.num_scheduled_tokens + self.num_scheduled_drafts
 
 
-def _fill_budget(offers: Sequence[DraftOffer], token_budget: int) -> list[int]:
-    return admit(offers, token_budget, CostCurve(), 0.0).counts
-
-
 def schedule_step(
     allocations: Sequence[TokenAllocation],
     token_budget: int,
     max_prefill_tokens: int | None = None,
-    select_drafts: SelectDrafts = _fill_budget,
 ) -> None:
     """Fill in the scheduled counts of ``allocations``, which are given in fair order."""
     assert token_budget >= MIN_TOKEN_BUDGET, token_budget
@@ -77,15 +69,15 @@ def schedule_step(
     decodes = decodes[: token_budget - num_reserved]
     for decode in decodes:
         decode.num_scheduled_tokens = 1
-    _schedule_drafts(decodes, token_budget - num_reserved - len(decodes), select_drafts)
+    _schedule_drafts(decodes, token_budget - num_reserved - len(decodes))
     prefill_budget = min(prefill_budget, token_budget - sum(decode.total_tokens for decode in decodes))
     if prefills:
         unused_budget = _schedule_prefills(prefills, prefill_budget)
-        _schedule_drafts([prefill for prefill in prefills if prefill.is_sampled], unused_budget, _fill_budget)
+        _schedule_drafts([prefill for prefill in prefills if prefill.is_sampled], unused_budget)
 
 
-def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int, select: SelectDrafts) -> None:
-    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.no_look_ahead, item.forced) for item in pending]
+def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int) -> None:
+    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.forced) for item in pending]
     for item, count in zip(pending, select(offers, token_budget), strict=True):
         item.num_scheduled_drafts = count
 

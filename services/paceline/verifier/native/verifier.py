@@ -104,8 +104,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         num_queued, num_in_flight = self._admission.count_decode_tokens(now)
         max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
         allocations = [entry.allocation for entry in entries]
-        select_drafts = partial(self._draft_scheduler.select, now=now)
-        schedule_step(allocations, token_budget, max_prefill_tokens, select_drafts)
+        schedule_step(allocations, token_budget, max_prefill_tokens)
         self._batch = {entry.session.session_id: entry for entry in entries if entry.allocation.total_tokens}
         if not self._batch:
             return None
@@ -173,7 +172,6 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         prefills = (entry.allocation for entry in entries if entry is not None and not entry.allocation.is_decode)
         num_prefill_tokens = sum(prefill.total_tokens for prefill in prefills)
         self._pacer.observe(plan.rows - num_prefill_tokens, num_prefill_tokens, result.duration_s)
-        self._draft_scheduler.step_ended(now)
         self._share.observe(plan.rows, now - self._planned_at)
         outputs = []
         for entry, slice_result in zip(entries, result.by_slice(), strict=True):
@@ -240,13 +238,12 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _batch_entry(self, session: VerifierSession, now: float) -> _BatchEntry:
         assert session.round is not None, session.session_id
-        num_drafts, confidence, no_look_ahead, forced = session.draft_offer(session.round)
+        num_drafts, confidence, forced = session.draft_offer(session.round)
         allocation = TokenAllocation(
             session.num_uncomputed_tokens,
             num_drafts,
             session.arrival_index,
             confidence=confidence,
-            no_look_ahead=no_look_ahead,
             forced=forced,
         )
         if session.running:
