@@ -49,6 +49,7 @@ MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other late dra
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
 LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these
+MIN_PRICE_RISE = 0.05  # tokens per row beyond that length; a smaller rise is not worth longer draft requests
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
@@ -80,8 +81,15 @@ class StepCosts:
         """The time per token without speculation, and the time that each draft token adds."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
         rows_s = [max(0.0, after - before) for before, after in pairwise(shares)]
-        later_s = min((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS) for k in LONG_DRAFT_LENGTHS)
-        return Prices(shares[0], (*rows_s, max(0.0, later_s)))
+        later_s, length = min(
+            ((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS), k) for k in LONG_DRAFT_LENGTHS
+        )
+        rows_s.append(max(0.0, later_s))
+        if length < (longest := LONG_DRAFT_LENGTHS[-1]):
+            beyond_s = (self.per_request_s(longest) - self.per_request_s(length)) / (longest - length)
+            if beyond_s - later_s > MIN_PRICE_RISE * shares[0]:
+                rows_s += [*repeat(rows_s[-1], length - len(rows_s)), beyond_s]
+        return Prices(shares[0], tuple(rows_s))
 
     @cached_property
     def compute_bound(self) -> bool:
