@@ -30,7 +30,7 @@ def test_a_useless_draft_model_costs_little(target, streams, one):
 @pytest.mark.parametrize("streams", [1, 4])
 @pytest.mark.parametrize(("target", "drafter"), [("8 ms", "lookups"), ("8 ms", "model"), ("360M", "block")])
 def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams):
-    assert speedup(target, [CONFIDENTLY_WRONG] * 12, streams, drafter=drafter) >= BAR
+    assert speedup(target, [CONFIDENTLY_WRONG] * 16, streams, drafter=drafter) >= BAR
 
 
 @pytest.mark.parametrize("streams", [1, 4, 16])
