@@ -1,16 +1,17 @@
-"""Trivial alternatives to the deciders. Each withholds the input that its decider needs."""
+"""Trivial alternatives to the deciders."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
+from paceline.router.rounds.actions import Open
+from paceline.simulation.cluster import VirtualCluster
+from paceline.speculation.controller import SpeculationController
 from paceline.speculation.pricing import FREE
-from paceline.types.messages import Proposal, VerifyResult, VerifyTask
-from paceline.verifier.verifier import Verifier
+from paceline.types.messages import Proposal
 
 FIXED_K = 4
 
@@ -29,25 +30,28 @@ class EagerPrefillDrafter(ModelDrafter):
         return super().propose([replace(request, load=None) for request in requests])
 
 
-class UntrimmedVerifier:
-    """Drops the confidences of drafts, so that only the token budget limits them."""
+class AlwaysWaitingController(SpeculationController):
+    """Drafts are still priced, and a compute-bound batch still requests none."""
 
-    def __init__(self, verifier: Verifier[Any, Any]) -> None:
-        self._verifier = verifier
+    @property
+    def speculates(self) -> bool:
+        return True
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._verifier, name)
 
-    def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
-        return self._verifier.submit(router_id, replace(task, proposal=replace(task.proposal, confidence=())), now)
+class AlwaysWaitingCluster(VirtualCluster):
+    def _open(self, call: Open) -> None:
+        session = self.rounds.sessions[call.opening.session_id]
+        if session.controller is not None:
+            session.controller = AlwaysWaitingController(session.controller.stats)
+        super()._open(call)
 
 
 @dataclass(frozen=True)
 class Variant:
     drafter: type[ModelDrafter] = ModelDrafter
+    cluster: type[VirtualCluster] = VirtualCluster
     fixed_k: bool = False
     lookups: bool = True
-    trims: bool = True
     trees: bool = True
 
 
@@ -56,9 +60,9 @@ _CHAINS = Variant(trees=False)  # the baseline where an alternative could not pr
 
 ABLATIONS = {  # with the part, and without it
     f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
+    "controller, against always waiting": (_DEFAULT, Variant(cluster=AlwaysWaitingCluster)),
     f"draft length, against {FIXED_K} tokens": (_CHAINS, replace(_CHAINS, drafter=FixedLengthDrafter)),
     "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
     "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),
-    "draft scheduler, against verifying all": (_CHAINS, replace(_CHAINS, trims=False)),
     "tree drafts, against chains": (_DEFAULT, _CHAINS),
 }

@@ -13,9 +13,8 @@ from typing import NamedTuple, Protocol
 
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.padding import best_width
+from paceline.speculation.padding import select_widths
 from paceline.types.messages import SessionOpen
 
 NO_SCORES = Scores()
@@ -46,18 +45,12 @@ class Round(NamedTuple):
 SelectDrafts = Callable[[Sequence[DraftOffer], Sequence[int]], Sequence[int]]
 
 
-def select_all(offers: Sequence[DraftOffer], widths: Sequence[int]) -> Sequence[int]:
-    if widths:
-        return [best_width(offers, widths, CostCurve())] * len(offers)
-    return [offer.num_tokens for offer in offers]
-
-
 @dataclass(frozen=True, slots=True)
 class RoundBatch:
     step_id: int
     rounds: Sequence[Round]
     closed: Sequence[int] = ()  # request ids to forget before the step; unknown ones are ignored
-    select: SelectDrafts = select_all  # called by the engine, which alone knows what each step contains
+    select: SelectDrafts = select_widths  # called by the engine, which alone knows what each step contains
 
 
 class StepFeatures(NamedTuple):

@@ -51,7 +51,8 @@ STREAM_YIELD = 0.8  # likewise for streams, which can fall behind the text
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other late drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
-LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
+LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these
+MIN_PRICE_RISE = 0.05  # tokens per row beyond that length; a smaller rise is not worth longer draft requests
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
@@ -83,8 +84,15 @@ class StepCosts:
         """The time per token without speculation, and the time that each draft token adds."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
         rows_s = [max(0.0, after - before) for before, after in pairwise(shares)]
-        later_s = min((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS) for k in LONG_DRAFT_LENGTHS)
-        return Prices(shares[0], (*rows_s, max(0.0, later_s)))
+        later_s, length = min(
+            ((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS), k) for k in LONG_DRAFT_LENGTHS
+        )
+        rows_s.append(max(0.0, later_s))
+        if length < (longest := LONG_DRAFT_LENGTHS[-1]):
+            beyond_s = (self.per_request_s(longest) - self.per_request_s(length)) / (longest - length)
+            if beyond_s - later_s > MIN_PRICE_RISE * shares[0]:
+                rows_s += [*repeat(rows_s[-1], length - len(rows_s)), beyond_s]
+        return Prices(shares[0], tuple(rows_s))
 
     @cached_property
     def compute_bound(self) -> bool:
@@ -327,7 +335,7 @@ class SpeculationController:
         self._shared.add(gain, costs.batch_size)
         self._accepted.add(drafted.accepted)
         self._verified.add(drafted.verified)
-        # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
+        # A batch waits for drafts whether or not one request stops, and the drafter drops that request's poor tokens.
         own_share = 1 / costs.batch_size
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)

@@ -10,6 +10,13 @@ from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_scheduler import DraftOffer
 
 
+def select_widths(offers: Sequence[DraftOffer], widths: Sequence[int], curve: CostCurve | None = None) -> list[int]:
+    """Return each request's rows of drafts and fillers. Without ``widths``, nothing is padded or cut."""
+    if not widths:
+        return [offer.num_tokens for offer in offers]
+    return [best_width(offers, widths, curve or CostCurve())] * len(offers)
+
+
 def best_width(offers: Sequence[DraftOffer], widths: Sequence[int], curve: CostCurve) -> int:
     """Return the draft tokens per request, among ascending ``widths``, that commit the most tokens per second.
 

@@ -11,8 +11,7 @@ from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.padding import best_width
+from paceline.speculation.padding import select_widths
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
@@ -89,7 +88,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
                 request_id = self._request_ids[session] = next(self._next_request_id)
             rounds.append(self._make_engine_round(request_id, session, pending))
         self._num_steps += 1
-        self._plan = RoundBatch(self._num_steps, rounds, self._closed, partial(self._select_drafts, now))
+        self._plan = RoundBatch(self._num_steps, rounds, self._closed, partial(select_widths, curve=self._curve))
         self._closed = []
         return self._plan
 
@@ -97,7 +96,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         entries = self._end_step(plan, result)
         stalled = not result.results and len(self._pending) <= len(entries)
         self._stalled_since_s = now if stalled else None
-        self._observe_step(result, now)
+        self._observe_step(result)
         outputs = []
         for item in result.results:
             session, pending = entries[item.round_index]
@@ -135,6 +134,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             waiting=result.num_blocked,
             preemptions=result.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=result.num_recomputed_tokens,
+            cost_curve=self._curve.report(plan.step_id),
         )
 
     def read_features(self, span: FeatureRange) -> bytes | None:
@@ -171,16 +171,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             pending.max_head_drafts,
         )
 
-    def _select_drafts(self, now: float, offers: Sequence[DraftOffer], widths: Sequence[int]) -> Sequence[int]:
-        """Runs in the engine's thread, while nothing else changes the scheduler. The engine has the token budget."""
-        if widths:
-            return [best_width(offers, widths, self._curve)] * len(offers)
-        if not any(offer.confidence for offer in offers):
-            return [offer.num_tokens for offer in offers]
-        return self._draft_scheduler.select(offers, len(offers) * self.limits.max_draft_tokens, now)
-
-    def _observe_step(self, result: BatchResult, now: float) -> None:
-        self._draft_scheduler.step_ended(now)
+    def _observe_step(self, result: BatchResult) -> None:
         if result.results:
             self._curve.observe(result.num_decode_rows, result.duration_s)
 
