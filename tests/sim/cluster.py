@@ -34,7 +34,6 @@ class Cluster(VirtualRouter):
     def __init__(self, seed: int, scenario: Scenario) -> None:
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
-        self.world.waits_for_decodes = scenario.waits_for_decodes
         super().__init__(self.world, scenario.policy)
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to

@@ -31,9 +31,6 @@ class CheckedVerifier(NativeVerifier):
             self._granted[lease] = range(fence.round_id, end)
         return super().submit(router_id, task, now)
 
-    def decode_wait_s(self, now: float) -> float:
-        return super().decode_wait_s(now) if self._world.waits_for_decodes else 0.0
-
     def check_credit(self, result: VerifyResult) -> None:
         """Check that a session decodes on after a step exactly if it has credit left."""
         fence = result.fence

@@ -46,7 +46,6 @@ class Scenario:
     verifier_max_sessions: int = 64
     max_credits: tuple[int, ...] = (MAX_CREDIT,)  # by verifier, repeating; 1 is a version without credit
     cost: StepCost = DEFAULT_STEP_COST
-    waits_for_decodes: bool = True  # before a prefill-only step, as real verifiers do
     kv_tokens: int = 65536  # KV cache capacity of each verifier
     step_failure_rate: float = 0.0  # fraction of verify steps that fail and lose their sessions
     features: bool = False  # whether the default drafter reads context features

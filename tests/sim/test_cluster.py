@@ -191,8 +191,7 @@ def makespan_s(cohorts: int, cost: StepCost, draft_run_s: tuple[float, float]) -
     drafting = tuple(SpeculationParams(SpeculationMode.FIXED, k) for k in (0, 0, 3, 4, 5, 6))
     policy = replace(SERIAL, cohorts=cohorts)
     scenario = replace(base, cost=cost, draft_run_s=draft_run_s, policy=policy, speculation=drafting)
-    # With that wait, the automatic count is up to 11 % slower than two fixed cohorts, depending on the seed.
-    return run(3, replace(scenario, waits_for_decodes=False))[0].world.now
+    return run(3, scenario)[0].world.now
 
 
 @pytest.mark.parametrize(

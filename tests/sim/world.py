@@ -21,7 +21,6 @@ class World(EventQueue):
         self.rng = random.Random(seed)
         self.transcript: list[str] = []
         self.poison: dict[str, int] = {}  # by session id, the length beyond which the session makes its steps fail
-        self.waits_for_decodes = True  # see Scenario
         self.occurred = Counter[str]()  # events of the credit protocol
         self.proposals: dict[int, tuple[Verdict | Resync, Proposal]] = {}  # what was verified, by the verdict's id()
 

@@ -25,7 +25,7 @@ from paceline.speculation.cost import CostCurve
 from paceline.types.moving_average import Ema
 
 MIN_SWITCH_GAIN = 0.1  # predicted relative gain required to change the number of cohorts
-SWITCH_AFTER_BATCHES = 8  # consecutive batches that must predict that gain
+SWITCH_AFTER_BATCHES = 2  # consecutive batches that must predict that gain; its inputs are already averages
 STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones would merge into one step
 REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill
 DEADLINE_STEPS = 3.0  # verify steps that a round waits for drafts; later drafts would rarely pay off
