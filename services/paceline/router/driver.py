@@ -242,7 +242,7 @@ class Driver:
     def _arm_timer(self) -> None:
         deadline = self._rounds.next_deadline()
         if self._timer is not None:
-            if self._timer[0] == deadline:
+            if deadline is None or self._timer[0] <= deadline:  # an early tick only sets the timer again
                 return
             self._timer[1].cancel()
             self._timer = None

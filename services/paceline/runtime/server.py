@@ -27,6 +27,7 @@ CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.keepalive_time_ms", 60_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.enable_retries", 0),
+    ("grpc.enable_channelz", 0),  # nothing serves these statistics, and every call pays for them
     ("grpc.enable_http_proxy", 0),  # a proxy is outside the cluster and would see the cluster token
 ]
 

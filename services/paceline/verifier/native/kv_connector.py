@@ -21,6 +21,7 @@ from functools import lru_cache, partial
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv_cache.pages import PendingPrefix
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
 from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.runtime.compute import ComputeThread
@@ -97,6 +98,8 @@ class KvConnector(KvConnectorBase):
         """Save the blocks that a step filled. Call it before launching the next step, so that the copy runs first."""
         try:
             for piece in plan.slices:
+                if piece.start // PAGE == piece.end // PAGE:  # it filled no page
+                    continue
                 tenant = self._verifier.tenant(piece.session_id)
                 new_blocks = self._blocks.take_new_blocks(piece.session_id)
                 if new_blocks and tenant is not None:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
@@ -286,8 +287,10 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
             self._queue.push(session.router_id, session.session_id)
             return None
+        num_full_pages = session.num_computed_tokens // PAGE
         outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result, now)
-        self._admission.publish(session)
+        if session.num_computed_tokens // PAGE > num_full_pages:
+            self._admission.publish(session)
         return outcome
 
     def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
@@ -301,8 +304,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 self._queue.remove(session.router_id, session.session_id)
                 if session.round.started_s is None:
                     session.round.started_s = now
-                allocation = TokenAllocation(1, len(drafts), num_scheduled_tokens=1, num_scheduled_drafts=len(drafts))
-                self._batch[piece.session_id] = _BatchEntry(session, session.round, allocation)
+                self._batch[piece.session_id] = _BatchEntry(session, session.round, _decode_allocation(len(drafts)))
 
     def _end_step(
         self, plan: StepPlan, *, failed: bool = False, following: StepPlan | None = None
@@ -320,6 +322,11 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
     def _in_batch(self, session: VerifierSession) -> bool:
         entry = self._batch.get(session.session_id)
         return entry is not None and entry.session is session
+
+
+@cache
+def _decode_allocation(num_drafts: int) -> TokenAllocation:
+    return TokenAllocation(1, num_drafts, num_scheduled_tokens=1, num_scheduled_drafts=num_drafts)
 
 
 def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_size: int) -> Slice:
