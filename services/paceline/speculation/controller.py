@@ -36,7 +36,8 @@ from paceline.types.moving_average import Ema
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
 MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
-LOSING_PRIOR = 0.2  # for a drafter whose mean gain is negative
+MAX_UPSIDE = 0.4  # tokens per round that a drafter may lose on average and still get the full prior
+LOSING_PRIOR = 0.2  # for a drafter that loses more
 MAX_PROBE_DEBT = 1.0  # plain steps by which that prior may overdraw the probe budget
 PROBE_SHARE = 1 / 128  # of the time
 PREFILL_ALLOWANCE = 0.5  # of the cost of a prefill; allowed so that one unlucky round does not waste it
@@ -121,20 +122,38 @@ class SharedGain:
     """The recent net gain of all requests, and their common budget for probing a drafter that is losing."""
 
     def __init__(self, initial: float) -> None:
-        self.mean = initial  # tokens per round
+        self._initial = initial
+        self._reset()
+
+    def _reset(self) -> None:
+        self.mean = self._initial  # tokens per round
+        self._batch_size = Ema(0.1)
         self.measured = 0.0  # the part of ``mean`` that is not due to ``initial``
         self.probe_budget = 0.0  # plain steps; negative after a failed probe
+        self._accepted = 0.0  # per round, where only waiting can show a drafter's gain
         self._num_rounds = INITIAL_GAIN_ROUNDS
 
     @property
-    def losing(self) -> bool:
-        return self.mean <= 0
+    def optimistic_mean(self) -> float:
+        """One hard text can bring a useful drafter's mean below 0, and other text may get twice as many accepted."""
+        return self.mean + min(MAX_UPSIDE, self._accepted)
 
-    def add(self, gain: float, batch_size: float) -> None:
+    @property
+    def losing(self) -> bool:
+        return self.optimistic_mean <= 0
+
+    def add(self, gain: float, batch_size: float, accepted: int = 0) -> None:
         self._num_rounds = min(GAIN_WINDOW_ROUNDS, self._num_rounds + 1)
         self.mean += (gain - self.mean) / self._num_rounds
+        self._accepted += (accepted - self._accepted) / self._num_rounds
         self.measured += (gain - self.measured) / self._num_rounds
+        self._batch_size.add(batch_size)
         self.fund_probes(gain / batch_size)
+
+    def forget_heavier_load(self, batch_size: float) -> None:
+        """A loss in much larger batches says little, and probes would take many requests to outweigh it."""
+        if self.mean < self._initial and 2 * batch_size < self._batch_size.get(0.0):
+            self._reset()
 
     def fund_probes(self, steps: float) -> None:
         self.probe_budget = max(-2 * MAX_PROBE_DEBT, min(MIN_PRIOR, self.probe_budget + steps)) if self.losing else 0.0
@@ -186,7 +205,8 @@ class SpeculationController:
         self.uses_late_drafts = False  # set by the caller, which knows the workers
         self.may_stream = False  # likewise
         self.head: HeadAcceptance | None = None  # likewise
-        self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
+        self._initial_prior = _initial_prior(stats)
+        self._is_new = True
         self._shared = stats.gain  # of rounds like its last one
         self._gain = 0.0
         self._rounds_since_stall = STALL_INTERVAL
@@ -243,6 +263,10 @@ class SpeculationController:
     def update_load(self, batch_size: float) -> None:
         """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
         self._load = batch_size
+        if self._is_new and not self.uses_late_drafts:  # the last requests of a burst have too little left to gain
+            self.stats.gain.forget_heavier_load(batch_size)
+            self._initial_prior = _initial_prior(self.stats)
+        self._is_new = False
         if batch_size <= self._batch_size / 2 and not self.uses_late_drafts:
             self._batch_size = batch_size
             self.retry(PROBE_SHARE)  # enough for one round
@@ -332,7 +356,7 @@ class SpeculationController:
     def _add(self, drafted: DraftedRound, gain: float, costs: StepCosts) -> None:
         self._load = self._batch_size = costs.batch_size
         self.stats.observe(drafted)
-        self._shared.add(gain, costs.batch_size)
+        self._shared.add(gain, costs.batch_size, 0 if self.uses_late_drafts else drafted.accepted)
         self._accepted.add(drafted.accepted)
         self._verified.add(drafted.verified)
         # A batch waits for drafts whether or not one request stops, and the drafter drops that request's poor tokens.
@@ -341,6 +365,10 @@ class SpeculationController:
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)
         mean = self._shared.measured if self.uses_late_drafts else self._shared.mean
         self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * mean)
+
+
+def _initial_prior(stats: DrafterStats) -> float:
+    return min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.optimistic_mean))
 
 
 def probe_interval(costs: StepCosts) -> int:
