@@ -28,6 +28,7 @@ _CODES: tuple[tuple[type[Exception], str], ...] = (
     (errors.DeadlineExceeded, "timeout"),
     (errors.Unavailable, "service_unavailable"),
 )
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"))
 
 
 class BodyTooLarge(errors.InvalidRequest):
@@ -36,8 +37,7 @@ class BodyTooLarge(errors.InvalidRequest):
 
 def dump(value: object) -> bytes:
     """JSON on the wire. A lone surrogate (only ever echoed from a caller) becomes its escape, which is legal JSON."""
-    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    return text.encode("utf-8", "backslashreplace")
+    return _ENCODER.encode(value).encode("utf-8", "backslashreplace")
 
 
 class Json(Response):
