@@ -139,7 +139,7 @@ def make_parser() -> ArgumentParser:
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
     sizes = SampleSize([1, 16, 128], quick=[1, 2])
-    add("--requests", type=positive, nargs="+", default=sizes, help="concurrent requests (default: %(default)s)")
+    add("--requests", "--concurrency", type=positive, nargs="+", default=sizes, help="at once (default: %(default)s)")
     for flag, default, meaning in (
         ("--burst", SampleSize(256, quick=4), "requests that fill the memory"),
         ("--repeats", SampleSize(3, quick=1), "timings per case"),
