@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from paceline.prefix_cache.tiers import TieredCache
@@ -31,6 +32,7 @@ class VerdictStream(RouterStream):
     """The result stream to one router. A router that stops reading loses the stream and its sessions."""
 
     _held: pb.VerifyBatchResult | None = None
+    cost_curve: Sequence[tuple[int, float]] = ()  # the last that was sent
 
     def send(self, message: Any) -> None:
         self._flush()
@@ -63,6 +65,7 @@ class VerdictStreams(Streams):
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
         self._log_failure = RateLimitedLogger(log)
         self._cache_tiers: tuple[CacheTier, ...] = ()
+        self._cost_curve: tuple[tuple[int, float], ...] = ()
 
     def add(self) -> RouterStream:
         stream = super().add()
@@ -98,11 +101,14 @@ class VerdictStreams(Streams):
 
         Logprobs can make it necessary to split a message; the first part then carries the step report.
         """
+        self._cost_curve = step.cost_curve or self._cost_curve  # its own step may have no result for a router
         for router_id, results in results_by_router.items():
             stream = self.latest(router_id)
             if not isinstance(stream, VerdictStream):
                 continue
-            message = pb.VerifyBatchResult(step=wire.to_step(step))
+            report = step if stream.cost_curve is self._cost_curve else replace(step, cost_curve=self._cost_curve)
+            stream.cost_curve = self._cost_curve
+            message = pb.VerifyBatchResult(step=wire.to_step(report))
             num_bytes = 0
             for result in _encode_plain(results, message):
                 encoded = self.encode(result)

@@ -224,3 +224,14 @@ async def test_a_plain_result_that_cannot_be_encoded_fails_alone():
     [message] = [message async for message in stream]
     assert [result.WhichOneof("outcome") for result in message.results] == ["verdict", "resync"]
     assert not message.HasField("plain")
+
+
+async def test_a_curve_from_a_step_without_results_is_sent_once_with_the_next_ones():
+    streams = VerdictStreams()
+    stream = streams.add()
+    stream.name("r1")
+    streams.deliver({}, StepReport(cost_curve=((1, 0.5),)))
+    for result in run_until_idle(*started(2)):
+        streams.deliver({"r1": [result]}, StepReport())
+    stream.close()
+    assert [len(message.step.cost_curve) async for message in stream] == [1, 0]

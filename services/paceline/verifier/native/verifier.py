@@ -22,8 +22,6 @@ from paceline.verifier.native.step_share import StepShare
 from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import RoundOutput, Verifier
 
-MAX_UNTRIMMED_SLOWDOWN = 1.1  # of a follow-up step by its drafts; planning it with the engine idle would cost as much
-
 
 class _BatchEntry(NamedTuple):
     session: VerifierSession
@@ -140,7 +138,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 return None
             else:
                 continuations.append(continuation)
-        return FollowUp(self._plan, continuations, self._cheap_rows(len(continuations)))
+        max_rows = len(continuations) if self._share.light_tenants else self.limits.step_tokens
+        return FollowUp(self._plan, continuations, max_rows)
 
     def _continuation(self, entry: _BatchEntry) -> Continuation | None:
         """Return None if the session's next step needs planning."""
@@ -155,14 +154,6 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         if drafts and session.ledger.opening.sampling.relaxed_acceptance is not None:
             return None
         return Continuation(output.stop_tokens, output.remaining, session.num_reserved_tokens - len(tokens), drafts)
-
-    def _cheap_rows(self, num_decodes: int) -> int:
-        """Return a number of rows that a step computes about as fast as these decodes alone."""
-        rows = num_decodes if self._share.light_tenants else self.limits.step_tokens
-        limit_s = MAX_UNTRIMMED_SLOWDOWN * self._curve.seconds(num_decodes)
-        while rows > num_decodes and self._curve.seconds(rows) > limit_s:
-            rows = (rows + num_decodes) // 2
-        return rows
 
     def complete(
         self, plan: StepPlan, result: StepResult, now: float, following: StepPlan | None = None
