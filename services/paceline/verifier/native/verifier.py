@@ -11,7 +11,6 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
-from paceline.engine.kv_cache.sizes import PAGE
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
@@ -278,10 +277,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
             self._queue.push(session.router_id, session.session_id)
             return None
-        num_full_pages = session.num_computed_tokens // PAGE
         outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result, now)
-        if session.num_computed_tokens // PAGE > num_full_pages:
-            self._admission.publish(session)
+        self._admission.publish(session)
         return outcome
 
     def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
