@@ -74,7 +74,7 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
         return DraftChoice(plain, "lookups only, since no model predicts a fake one")
     if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
         return _choose_head(spec, target) or _lookups(
-            spec, "a draft model's step takes longer than that of most targets on a GPU"
+            spec, "a draft model is estimated to gain little for most targets on a GPU"
         )
     if target.layers is not None:
         return _lookups(spec, "no model predicts a truncated one")
