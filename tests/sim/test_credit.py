@@ -12,7 +12,7 @@ from paceline.types.workers import Side
 
 from tests.sim.cluster import Cluster
 from tests.sim.network import NetworkConditions
-from tests.sim.properties import check
+from tests.sim.properties import check, check_after_settling
 from tests.sim.scenario import SCENARIOS, Scenario, scenario_for_seed
 from tests.sim.workers import StepCost
 
@@ -58,6 +58,13 @@ def test_a_draft_worker_that_opens_sessions_but_never_drafts_costs_one_deadline(
     cluster = Cluster(0, replace(AUTO, sessions=sessions))
     cluster.links[Side.DRAFT, "d0"].network = NetworkConditions(drop=1)
     assert idle_s(cluster) <= AUTO.policy.draft_deadline_s + 4 * DELAY_S
+
+
+def test_a_verifier_that_lost_a_round_is_told_to_release_its_session() -> None:
+    cluster = Cluster(419, scenario_for_seed(419))  # a heartbeat overtakes a verdict, and the session moves
+    check(cluster, cluster.run())
+    assert cluster.rounds.counters.verifier_resyncs
+    check_after_settling(cluster)
 
 
 def test_the_random_scenarios_exercise_the_whole_protocol() -> None:

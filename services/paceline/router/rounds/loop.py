@@ -135,7 +135,7 @@ class RoundLoop:
                 _use_late_draft(session)
                 session.proposal = session.proposal.prefix(outcome.verify_len)  # the rest is left for later rounds
             if not _is_valid_verdict(outcome, session):
-                self._verifiers.reopen(session, now, release=result.continues)
+                self._verifiers.reopen(session, now, release=True)
                 return
             cohorts = self._state.cohorts[verifier.worker]
             self._commit(session, outcome, result.timing, cohorts, now)
@@ -160,7 +160,8 @@ class RoundLoop:
         else:
             if reason is ResyncReason.FAILED:
                 session.failed_on.add(verifier.worker)
-            self._verifiers.reopen(session, now)
+            is_held = reason in {ResyncReason.PREFIX_MISMATCH, ResyncReason.OLD_ROUND}
+            self._verifiers.reopen(session, now, release=is_held)
 
     def _commit(self, session: Session, verdict: Verdict, timing: Timing, cohorts: Cohorts, now: float) -> None:
         proposal = session.proposal

@@ -94,7 +94,7 @@ class VerifierPlacement:
         for session_id in sorted(verifier.sessions.difference(session_ids)):
             session = self._state.sessions[session_id]
             if session.phase is Phase.VERIFYING and session.sent_at < previous_heartbeat_at:
-                self.reopen(session, now)
+                self.reopen(session, now, release=True)
 
     def _check_health(self, address: str, router_id: str, now: float) -> None:
         """Check a verifier, and schedule the next check for the earliest time it could become suspect."""
@@ -260,7 +260,7 @@ class VerifierPlacement:
     def reopen(self, session: Session, now: float, *, release: bool = False) -> None:
         """Reopen a session, on any verifier, after its verifier lost it or got out of sync.
 
-        ``release`` stops a verifier that is still decoding it on credit.
+        ``release`` is for a verifier that may still hold it, and would until its time to live has passed.
         """
         session.num_reopens += 1
         self._state.counters.verifier_resyncs += 1
