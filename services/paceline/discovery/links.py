@@ -18,6 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import grpc
 from paceline_client.transport import describe_grpc_error
 
+from paceline.discovery.open_batches import OpenBatcher
 from paceline.runtime.calls import readable
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import MAX_MESSAGE_BYTES
@@ -136,6 +137,7 @@ class Link(Generic[TaskT]):
         self._router_id = router_id
         self._stub: Any = None
         self._batches_releases = False  # learned from the connected worker's first reply
+        self._opens = OpenBatcher(partial(self._call, "Open"))
         self._outbox: list[TaskT] = []
         self._wake = asyncio.Event()
         self._lost = asyncio.Event()
@@ -176,7 +178,7 @@ class Link(Generic[TaskT]):
         except (TypeError, ValueError) as error:  # invalid Unicode, or numbers out of range
             expected = "prompt and options that can be sent to a worker"
             raise InvalidRequest("request", expected=expected, got=str(error)) from error
-        response = await self._call("Open", request, timeout_s)
+        response = await self._opens.open(request, timeout_s, alone=opening.sampling.grammar is not None)
         if not response.incarnation:
             raise Unavailable(f"a {self._adapter.side.value} worker did not report its incarnation")
         return str(response.incarnation)
@@ -247,6 +249,7 @@ class Link(Generic[TaskT]):
         self._lost.clear()
         call = stub.Rounds()
         self._stub, self._batches_releases = stub, False
+        self._opens = OpenBatcher(partial(self._call, "Open"))
         self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
         self._listener.up(self._adapter.side, self.address, info, self._router_id)
         spawn = asyncio.get_running_loop().create_task

@@ -18,7 +18,7 @@ from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import Drafter
-from paceline.runtime.calls import Context, abort_on_error
+from paceline.runtime.calls import Context
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService, reading
@@ -346,21 +346,19 @@ class DraftService(WorkerService, DraftServiceServicer):
         self._worker = worker
         self._lanes = lanes
 
-    # The generated stubs dictate the RPCs' names and signatures.
-    async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
-        async with abort_on_error(context):
-            opening = wire.from_open(request)
-            self._require_not_draining()
-            self._worker.open(opening, self._clock())
+    async def _open(self, request: common.SessionOpen) -> str:
+        opening = wire.from_open(request)
+        self._require_not_draining()
+        self._worker.open(opening, self._clock())
         self._changed()
-        model_id = self._worker.model_id(opening.drafter)
-        return common.OpenResponse(incarnation=self._worker.incarnation, model_id=model_id)
+        return self._worker.model_id(opening.drafter)
 
     def _release(self, request: common.ReleaseRequest) -> bool:
         return self._worker.release(
             request.session_id, request.lease_epoch, append_from=request.append_from, appended=request.appended
         )
 
+    # The generated stubs dictate the RPCs' names and signatures.
     async def Features(  # noqa: N802
         self, request_iterator: AsyncIterator[pb.FeatureChunk], context: Context
     ) -> AsyncIterator[pb.FeatureCredit]:

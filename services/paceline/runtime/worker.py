@@ -255,6 +255,21 @@ class WorkerService(ABC):
     async def Describe(self, request: common.DescribeRequest, context: Context) -> Any:  # noqa: N802
         return self.description
 
+    async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
+        async with abort_on_error(context):
+            model_id = await self._open(request)
+        response = common.OpenResponse(incarnation=self.incarnation, model_id=model_id, takes_more=True)
+        for item in request.more:
+            try:
+                response.more.add(incarnation=self.incarnation, model_id=await self._open(item))
+            except Exception:  # noqa: BLE001  # the router repeats it alone, which reports the error
+                response.more.add()
+        return response
+
+    @abstractmethod
+    async def _open(self, request: common.SessionOpen) -> str:
+        """Open one session, and return the id of the model that serves it."""
+
     async def Release(self, request: common.ReleaseRequest, context: Context) -> common.ReleaseResponse:  # noqa: N802
         released = [self._release(item) for item in (request, *request.more)]
         self._changed()

@@ -186,7 +186,7 @@ class Resync(_message.Message):
     def __init__(self, reason: _Optional[_Union[Resync.Reason, str]] = ..., known_len: _Optional[int] = ...) -> None: ...
 
 class SessionOpen(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill")
+    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +203,7 @@ class SessionOpen(_message.Message):
     TOKENIZER_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     PREDICTION_FIELD_NUMBER: _ClassVar[int]
     DEFER_PREFILL_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     router_id: str
@@ -219,15 +220,20 @@ class SessionOpen(_message.Message):
     tokenizer_fingerprint: str
     prediction: _containers.RepeatedScalarFieldContainer[int]
     defer_prefill: bool
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ...) -> None: ...
+    more: _containers.RepeatedCompositeFieldContainer[SessionOpen]
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ...) -> None: ...
 
 class OpenResponse(_message.Message):
-    __slots__ = ("incarnation", "model_id")
+    __slots__ = ("incarnation", "model_id", "takes_more", "more")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    TAKES_MORE_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     incarnation: str
     model_id: str
-    def __init__(self, incarnation: _Optional[str] = ..., model_id: _Optional[str] = ...) -> None: ...
+    takes_more: bool
+    more: _containers.RepeatedCompositeFieldContainer[OpenResponse]
+    def __init__(self, incarnation: _Optional[str] = ..., model_id: _Optional[str] = ..., takes_more: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[OpenResponse, _Mapping]]] = ...) -> None: ...
 
 class ReleaseRequest(_message.Message):
     __slots__ = ("session_id", "lease_epoch", "appended", "append_from", "more")

@@ -14,7 +14,7 @@ from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import RoundEngine
 from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.calls import Context, abort_on_error
+from paceline.runtime.calls import Context
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import OPEN, Connect
 from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, WorkerService
@@ -132,17 +132,16 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         flush.add_done_callback(lambda _: self._results.notify_draining())
         self._tasks.append(flush)
 
-    # The generated stubs dictate the RPCs' names and signatures.
-    async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
-        async with abort_on_error(context):
-            opening = wire.from_open(request)
-            check_prompt_logprobs_size(opening)
-            grammar = await self._grammars.state(opening)
-            self._require_not_draining()
-            if self._verifier.open(opening, self._clock(), grammar):
-                self._executor.on_open(opening)
-        return common.OpenResponse(incarnation=self._verifier.incarnation, model_id=self._verifier.info.model_id)
+    async def _open(self, request: common.SessionOpen) -> str:
+        opening = wire.from_open(request)
+        check_prompt_logprobs_size(opening)
+        grammar = await self._grammars.state(opening)
+        self._require_not_draining()
+        if self._verifier.open(opening, self._clock(), grammar):
+            self._executor.on_open(opening)
+        return self._verifier.info.model_id
 
+    # The generated stubs dictate the RPCs' names and signatures.
     async def FetchTokenizer(  # noqa: N802
         self, request: pb.FetchTokenizerRequest, context: Context
     ) -> AsyncIterator[common.FileChunk]:
