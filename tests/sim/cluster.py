@@ -114,7 +114,12 @@ class Cluster(VirtualRouter):
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
-        spec = replace(spec, prediction=self.scenario.predict(spec), merges_rounds=sampling.seed % 2 == 0)
+        spec = replace(
+            spec,
+            prediction=self.scenario.predict(spec),
+            merges_rounds=sampling.seed % 2 == 0,
+            is_stream=sampling.seed % 4 == 0,
+        )
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)

@@ -160,7 +160,14 @@ class Generation:
         prompt = await self._preparation.check(fact.request)
         spec, finish = await self._preparation.resolve(fact.request, deadline)
         merges = fact.buffered or fact.request.merges_rounds
-        spec = replace(spec, deadline=deadline, trace=fact.trace, arrived_at=arrived_at, merges_rounds=merges)
+        spec = replace(
+            spec,
+            deadline=deadline,
+            trace=fact.trace,
+            arrived_at=arrived_at,
+            merges_rounds=merges or fact.request.merges_when_busy,
+            is_stream=not merges,
+        )
         turn = prompt.turn
         if prompt.codec is not None:
             make_reader = partial(prompt.codec.detokenizer, special=True)

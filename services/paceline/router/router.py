@@ -66,6 +66,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         default_draft_tokens=config.default_draft_tokens,
         max_lookup_tokens=config.max_lookup_tokens,
         credit=config.credit,
+        stream_merge_s=config.stream_merge_ms / 1000,
         cohorts=config.cohorts,
         affinity=config.affinity,
         draft_ahead=config.draft_ahead,

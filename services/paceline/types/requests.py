@@ -173,6 +173,7 @@ class Request:
     route: RouteChoice | None = None  # set by the router, together with ``model``
     repeats_prompt: bool = False  # an earlier choice of the same client request has this prompt
     merges_rounds: bool = False  # an event may cover several rounds; see ``Verdict``
+    merges_when_busy: bool = False  # the same for a stream: only a few rounds, and only under load
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
 

@@ -180,6 +180,7 @@ class _Api:
             admin=caller.admin,
             trace=parse_trace_context(headers),
             baggage=parse_baggage(headers),
+            merges_when_busy=not parsed.include_provenance,
         )
         return GenerationResponse(
             self._backend,

@@ -66,6 +66,7 @@ class SessionSpec:
     domain: str = ""
     prediction: tuple[int, ...] = ()  # the output that the client expects
     merges_rounds: bool = False  # the client does not need each token at once
+    is_stream: bool = False  # it needs each token soon, though
 
 
 @dataclass(slots=True)
