@@ -118,7 +118,7 @@ class Cluster(VirtualRouter):
             spec,
             prediction=self.scenario.predict(spec),
             merges_rounds=sampling.seed % 2 == 0,
-            is_stream=sampling.seed % 4 == 0,
+            is_stream=self.scenario.streams,
         )
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)

@@ -81,7 +81,9 @@ def test_streams_merge_rounds_only_under_load_and_within_the_gap(sessions, step_
 @pytest.mark.parametrize(("gap_s", "chunks"), [(0, {1}), (0.0025, {1, 2})])
 def test_a_busy_cluster_applies_the_gap(gap_s, chunks) -> None:
     policy = replace(PLAIN.policy, stream_merge_s=gap_s)
-    cluster = Cluster(0, replace(PLAIN, sessions=16, arrivals_s=0.001, cost=StepCost(0.001, 0.0), policy=policy))
+    cluster = Cluster(
+        0, replace(PLAIN, sessions=16, arrivals_s=0.001, cost=StepCost(0.001, 0.0), policy=policy, streams=True)
+    )
     check(cluster, cluster.run())
     events = [event for outcome in cluster.outcomes.values() if outcome.spec.is_stream for event in outcome.events]
     assert {event.verdict.num_rounds for event in events if isinstance(event, Committed)} == chunks
