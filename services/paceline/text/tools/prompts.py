@@ -41,7 +41,7 @@ _PROBE_CALL = {
     "function": {"name": "probe_tool", "arguments": '{"probed": "worth"}'},
 }
 _PROBE_RESULT = {"role": "tool", "tool_call_id": "probe0123", "name": "probe_tool", "content": "outcome"}
-_PROBE_ARGUMENTS = re.compile(r'"probed"\s*:\s*"worth"')
+_PROBE_ARGUMENTS = re.compile(r"(?<![\\].)(?<!')worth")  # in any syntax, but neither encoded twice nor a Python repr
 _SHORT_ID = re.compile("[A-Za-z0-9]{9}")  # Mistral's templates reject other ids
 
 _SECTION = """\
