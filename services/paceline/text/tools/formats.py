@@ -389,3 +389,8 @@ def detect_format(template: str) -> str:
         if any(all(marker in template for marker in signatures) for signatures in tool_format.signatures):
             return name
     return JSON
+
+
+def has_unknown_format(template: str) -> bool:
+    """Return whether a chat template handles tools, but in none of the known formats."""
+    return detect_format(template) == JSON and re.search(r"\b(tools|tool_calls)\b", template) is not None
