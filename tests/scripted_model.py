@@ -151,9 +151,11 @@ async def frontend(settings, *, keys=OPEN, spans=None):
     router = await (
         Router.connect(config, keys=keys, spans=spans) if spans else connected(config, random.SystemRandom(), keys)
     )
-    ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False)
+    ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False, keep_alive_s=config.keep_alive_s)
     address = f"127.0.0.1:{await ingress.start()}"
-    transport = httpx.ASGITransport(http_app(router, keys, ignore_unknown_fields=config.unknown_fields == "warn"))
+    transport = httpx.ASGITransport(
+        http_app(router, keys, ignore_unknown_fields=config.unknown_fields == "warn", keep_alive_s=config.keep_alive_s)
+    )
     try:
         async with (
             httpx.AsyncClient(transport=transport, base_url="http://router", timeout=PATIENCE_S) as http,

@@ -15,7 +15,7 @@ from paceline_client._errors import InvalidRequestError
 from paceline_client._options import RequestOptions, baggage_metadata, check_timeout, check_traceparent
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
-from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
+from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
 DEFAULT_TIMEOUT_S = 600.0
@@ -105,7 +105,8 @@ class Config:
         timeout = options.get("timeout")
         timeout_s = self.timeout_s if timeout is None else check_timeout(timeout)
         state = RequestState(request, policy=self.retry, timeout_s=timeout_s, now=now, random=random)
-        return state, self.metadata(check_traceparent(options.get("traceparent", ""))) + baggage_metadata(options)
+        metadata = self.metadata(check_traceparent(options.get("traceparent", ""))) + baggage_metadata(options)
+        return state, (*metadata, (KEEP_ALIVE_KEY, "true"))
 
 
 def _parse_addresses(field: str, value: str | Sequence[str]) -> tuple[str, ...]:

@@ -143,7 +143,7 @@ class RequestState:
             self.output.complete(response.completed)
             self._retry.on_progress(now)
             self.done = True
-        return None  # Unknown events come from a newer server and are safe to ignore.
+        return None  # A keep-alive, or an event of a newer server, which is safe to ignore.
 
     def _add_round(self, message: generation_pb2.Tokens, now: float) -> Chunk | None:
         chunk = self.output.add(message)

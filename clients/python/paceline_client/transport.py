@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
 MERGED_ROUNDS_KEY = "paceline-merged-rounds"
+KEEP_ALIVE_KEY = "paceline-keep-alive"
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.
 _TEMPLATES: tuple[tuple[str, str], ...] = (

@@ -134,6 +134,8 @@ class RouterConfig(ServiceConfig):
     credentials). If empty, each router uses only its own history."""
     request_timeout_s: float = Field(600.0, gt=0)
     """Timeout of requests that set no deadline."""
+    keep_alive_s: float = Field(10.0, ge=0, le=3_600)
+    """A stream that has been silent for this long, in the queue or during prefill, gets a keep-alive. 0 sends none."""
     drain_timeout_s: float = Field(20.0, ge=0)
     """Time that running requests get to finish at shutdown. The rest must be resumed on another router."""
     reconnect_max_s: float = Field(2.0, gt=0)

@@ -183,6 +183,9 @@ class Generation:
         return context.sessions.submit(spec, prompt.model, finish), turn, prediction
 
     async def _complete(self, choice: ChoiceMeter, event: Completed) -> Completed:
+        model = (await self._preparation.check(choice.fact.request)).model
+        if event.prompt_tokens + event.completion_tokens >= model.context_length:
+            event = replace(event, context_full=True)
         event = choice.fact.outcome = choice.complete(event)
         self._context.metering.complete(self.bill, choice)
         await self.bill.saved()

@@ -256,6 +256,7 @@ class Completed:
     accepted_prediction_tokens: int = 0  # tokens of the prediction that appeared in the output
     rejected_prediction_tokens: int = 0  # its other tokens, which are not billed
     prompt_billed_elsewhere: bool = False  # with another choice, which had a token first
+    context_full: bool = False  # a higher ``max_tokens`` would not have made the output longer
 
 
 Event = Started | Committed | Completed

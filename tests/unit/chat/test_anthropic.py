@@ -6,7 +6,7 @@ import pytest
 from paceline.config.router import RouterConfig
 from paceline.router.tenants.auth import load_keys
 
-from tests.scripted_model import Script, scripted_cluster
+from tests.scripted_model import CONTEXT_LENGTH, TEMPLATE, Script, scripted_cluster, tokenizer_files
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, TIDE, events
 
 BODY = {"model": "scripted", "max_tokens": 400, "temperature": 0, "messages": ASK}
@@ -71,13 +71,57 @@ async def test_thinking_tool_choice_and_output_format():
         limited = await create(served, thinking={"type": "enabled", "budget_tokens": 5})
         assert limited["content"][0]["thinking"] == "Look"
         assert limited["usage"]["output_tokens_details"] == {"thinking_tokens": 5}
-        for thinking in ({"type": "disabled"}, {"type": "adaptive", "display": "omitted"}):
-            assert (await create(served, thinking=thinking))["content"] == [{"type": "text", "text": "Noon."}]
+        assert (await create(served, thinking={"type": "disabled"}))["content"] == [{"type": "text", "text": "Noon."}]
         forced = await create(served, tools=TOOLS, tool_choice={"type": "tool", "name": "tide"})
         assert [block["type"] for block in forced["content"]] == ["thinking", "tool_use"]
         typed = await create(served, output_config={"format": {"type": "json_schema", "schema": PORT}})
         assert "port" in json.loads(typed["content"][-1]["text"])
         assert (await create(served, max_tokens=3))["stop_reason"] == "max_tokens"
+
+
+@pytest.mark.parametrize("display", ["omitted", "summarized", "updates", "titles"])
+async def test_reasoning_reaches_the_next_turn_however_it_is_displayed(display):
+    script = Script(THOUGHT + "Noon.")
+    async with scripted_cluster(script) as served:
+        content = (await create(served, thinking={"type": "adaptive", "display": display, "block_binding": {}}))[
+            "content"
+        ]
+        assert content[0]["thinking"] == ("" if display == "omitted" else "Look it up.")
+        history = [*ASK, {"role": "assistant", "content": content}, *ASK]
+        await create(served, messages=history, max_tokens=1)
+        assert THOUGHT in script.prompts[-1]
+        content[0]["signature"] += "!"
+        damaged = await served.http.post("/v1/messages/count_tokens", json={"messages": history})
+        assert ("messages.1.content.0.signature" in damaged.text) == (display == "omitted")
+
+
+async def test_every_effort_reaches_the_template():
+    script = Script("Hi.")
+    async with scripted_cluster(script, tokenizer_files("Effort: {{ reasoning_effort }}." + TEMPLATE)) as served:
+        for effort in ("low", "high", "max"):
+            await create(served, output_config={"effort": effort})
+            assert script.prompts[-1].startswith(f"Effort: {effort}.")
+
+
+async def test_a_full_context_is_not_reported_as_max_tokens():
+    async with scripted_cluster(Script("It is at noon.")) as served:
+        messages = [{"role": "user", "content": "x"}]
+        count = await served.http.post("/v1/messages/count_tokens", json={"messages": messages})
+        messages[0]["content"] += "x" * (CONTEXT_LENGTH - count.json()["input_tokens"] - 2)
+        for limit, reason in ((1, "max_tokens"), (9, "model_context_window_exceeded")):
+            message = await create(served, messages=messages, max_tokens=limit, speculation={"mode": "off"})
+            assert message["stop_reason"] == reason
+
+
+async def test_the_arguments_of_eager_tools_stream_and_calls_keep_their_order():
+    tools = [{"name": "tide", "eager_input_streaming": True}, {"name": "wind"}]
+    async with scripted_cluster(Script(CALL + CALL.replace("tide", "wind") + CALL)) as served:
+        stream = events(await served.http.post("/v1/messages", json=BODY | {"tools": tools, "stream": True}))
+    assert [event["content_block"]["name"] for event in stream if "content_block" in event] == ["tide", "wind", "tide"]
+    for index in range(3):
+        pieces = [e["delta"]["partial_json"] for e in stream if e.get("index") == index and "delta" in e]
+        assert ("".join(pieces), len(pieces) > 1) == ('{"port": "Cork"}', index == 0)
+    assert stream[-2]["delta"]["stop_reason"] == "tool_use"
 
 
 async def test_malformed_arguments_become_text():

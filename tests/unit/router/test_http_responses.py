@@ -68,15 +68,17 @@ async def test_stream_events_match_the_openai_types() -> None:
     assert len(last.response.output[0].content[0].logprobs) == 9
 
 
-async def test_mid_stream_error_is_an_event() -> None:
+async def test_a_failed_stream_raises_in_the_sdk() -> None:
     async with client_of(ScriptedRouter(fail=errors.Unavailable("the target is gone"))) as client:
         stream = await client.responses.create(model="fake", input="Hi", stream=True)
-        events = [event async for event in stream]
-        refused = client.responses.create(model="fake", input="Hi")
+        while (event := await anext(stream)).type != "response.failed":
+            pass
+        assert (event.response.status, event.response.error.message) == ("failed", "the target is gone")
+        with pytest.raises(openai.APIError, match="the target is gone") as raised:
+            await anext(stream)
+        assert raised.value.code == "service_unavailable"
         with pytest.raises(openai.InternalServerError, match="the target is gone"):
-            await refused
-    last: Any = events[-1]
-    assert (last.type, last.code, last.message) == ("error", "service_unavailable", "the target is gone")
+            await client.responses.create(model="fake", input="Hi")
 
 
 class ReplayedChat(CompletionBuilder):

@@ -7,6 +7,7 @@ In these, any field is ignored unless it is known to carry content or an instruc
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -38,6 +39,8 @@ _REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking", "thinking_blo
 # Not sets, because the value looked up may be unhashable.
 _TEXT_PARTS = ("text", "input_text", "output_text")
 _REASONING_PARTS = ("thinking", "redacted_thinking", "reasoning", "reasoning_text")
+# Claude Code starts its system prompt with this line. Some gateways append the next block without a line break.
+_BILLING_LINE = re.compile(r"^x-anthropic-billing-header:(?:(?: ?[\w-]++=[^;\s]*+;?)++ ?|.*)[\r\n]*", re.MULTILINE)
 
 Messages = tuple[tuple[str, Content], ...]
 
@@ -73,7 +76,16 @@ def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]
     text = "" if returned_nothing else parse_content(message["content"], f"{path}.content")
     if role == "tool":
         return role, ToolResult(text, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
+    if role == "system":
+        text = _without_billing_line(text)
     return role, MessageBody(text, name=name) if name else text
+
+
+def _without_billing_line(text: Text) -> Text:
+    """It is not meant for the model, and changes with every request, so that no prefix would ever be cached."""
+    if isinstance(text, str):
+        return _BILLING_LINE.sub("", text, count=1) if "x-anthropic-billing-header" in text else text
+    return tuple(rest for part in text if (rest := str(_without_billing_line(part))) or not part)
 
 
 def _check_fields(message: Mapping[str, Any], role: str, path: str) -> None:

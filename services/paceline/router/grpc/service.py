@@ -7,12 +7,13 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
+from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
+from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.validation import longest_context
@@ -28,14 +29,22 @@ from paceline.v1 import generation_pb2_grpc as generation_grpc
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
 MAX_ROUNDS_PER_MESSAGE = 64  # per message, which is about 1 MB with all log probabilities
 MAX_ID_CHARS = 128
+_KEEP_ALIVE = generation.GenerateResponse()
 
 Write = Callable[[generation.GenerateResponse], Awaitable[None]]
 
 
 class GenerationService(generation_grpc.GenerationServiceServicer):
     def __init__(
-        self, backend: Backend, keys: Keys, *, http_port: int = 0, slow_reader_s: float = SLOW_READER_S
+        self,
+        backend: Backend,
+        keys: Keys,
+        *,
+        http_port: int = 0,
+        slow_reader_s: float = SLOW_READER_S,
+        keep_alive_s: float = 0.0,
     ) -> None:
+        self._keep_alive_s = keep_alive_s
         self._backend = backend
         self._keys = keys
         self._slow_reader_s = slow_reader_s
@@ -47,11 +56,13 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             headers = merge_headers(context.invocation_metadata() or ())
             request, meter = await self._parse_request(message, headers, context)
             rounds_per_message = _rounds_per_message(headers)
+            keep_alive_s = self._keep_alive_s if headers.get(KEEP_ALIVE_KEY) == "true" else 0.0
             async with (
                 writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
+                keeping_alive(write, partial(write, _KEEP_ALIVE), keep_alive_s) as write_event,
                 aclosing(self._backend.generate(request, meter)) as events,
             ):
-                await _send(events, write, rounds_per_message, with_deltas=request.chat is not None)
+                await _send(events, write_event, rounds_per_message, with_deltas=request.chat is not None)
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
@@ -103,9 +114,10 @@ def grpc_ingress(
     shared: bool,
     http_port: int = 0,
     certificates: Certificates | None = None,
+    keep_alive_s: float = 0.0,
 ) -> WorkerServer:
     """Create the gRPC server. ``shared`` lets other replicas use the port; ``http_port`` is advertised to clients."""
-    service = GenerationService(backend, keys, http_port=http_port)
+    service = GenerationService(backend, keys, http_port=http_port, keep_alive_s=keep_alive_s)
     return WorkerServer(
         host,
         port,

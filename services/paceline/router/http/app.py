@@ -80,6 +80,7 @@ def http_app(
     origins: tuple[str, ...] = (),
     pages: Pages = NO_PAGES,
     metrics_token: str = "",
+    keep_alive_s: float = 0.0,
 ) -> Starlette:
     """Build the ASGI application of a router.
 
@@ -91,8 +92,17 @@ def http_app(
         origins: the origins that CORS allows.
         pages: the metrics endpoints, which need an admin key.
         metrics_token: a bearer token that also grants access to ``pages``.
+        keep_alive_s: the longest silence of a stream. With 0, there are no keep-alives.
     """
-    api = _Api(backend, keys, names, text_pool, max_tokens, ignore_unknown_fields=ignore_unknown_fields)
+    api = _Api(
+        backend,
+        keys,
+        names,
+        text_pool,
+        max_tokens,
+        ignore_unknown_fields=ignore_unknown_fields,
+        keep_alive_s=keep_alive_s,
+    )
     page = Page(names)
     app = application(
         ("POST", "/v1/completions", partial(api.generate, COMPLETIONS)),
@@ -142,7 +152,9 @@ class _Api:
         max_tokens: int | None,
         *,
         ignore_unknown_fields: bool,
+        keep_alive_s: float,
     ) -> None:
+        self._keep_alive_s = keep_alive_s
         self._backend = backend
         self._keys = keys
         self._names = names
@@ -191,6 +203,7 @@ class _Api:
             endpoint.error_response,
             endpoint.request_id_headers,
             echoes_request=endpoint is RESPONSES or parsed.echo or parsed.return_token_ids,
+            keep_alive_s=self._keep_alive_s,
         )
 
     async def use_tokenizer(self, api: Endpoint, route: TokenizerRoute, request: HttpRequest) -> ASGIApp:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline.router.http.chat_message import delta_json, message_json
+from paceline.router.http.event_stream import COMMENT
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
@@ -77,6 +78,7 @@ class CompletionBuilder:
     """
 
     named_events = False
+    keep_alive = COMMENT
 
     def __init__(self, request: ParsedRequest, make_reader: ReaderFactory) -> None:
         self._request = request
@@ -133,8 +135,8 @@ class CompletionBuilder:
             chunks.append(self._envelope(choices[0].started, [], streaming=True) | self._totals(choices))
         return chunks
 
-    def error_chunk(self, error: Exception) -> dict[str, Any]:
-        return error_body(error)
+    def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
+        return [error_body(error)]
 
     def _start_choice(self, index: int, started: Started) -> None:
         if index in self._choices:  # it moved to another numerics class, whose fingerprint later chunks carry

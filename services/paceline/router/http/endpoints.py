@@ -32,7 +32,7 @@ RESPONSES = Endpoint(responses.parse_response, responses.FIELDS, ResponseBuilder
 ANTHROPIC = Endpoint(
     anthropic.parse_message_request,
     anthropic.FIELDS,
-    lambda _completion, _body: MessageBuilder(),
+    lambda _completion, body: MessageBuilder(body),
     anthropic_error_response,
     (REQUEST_ID_HEADER, "request-id"),
 )

@@ -15,7 +15,9 @@ from starlette.types import Receive, Scope, Send
 
 from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
+from paceline.router.http.event_stream import EventStream
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.errors import Json, dump
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
@@ -26,11 +28,6 @@ log = logging.getLogger(__name__)
 
 ROUTE_HEADER = "x-paceline-route"
 FALLBACK_HEADER = "x-paceline-fallback"  # why the selected model did not answer
-_SSE_HEADERS = {
-    "content-type": "text/event-stream; charset=utf-8",
-    "cache-control": "no-cache",
-    "x-accel-buffering": "no",  # nginx would otherwise buffer the stream
-}
 
 ErrorResponse = Callable[[Exception, Mapping[str, str]], Response]  # takes the headers to include
 
@@ -43,6 +40,8 @@ class OutputBuilder(Protocol):
 
     named_events: bool
     """If true, each server-sent event is named after its ``type``. Otherwise the stream ends with ``[DONE]``."""
+    keep_alive: bytes
+    """A whole server-sent event that clients ignore."""
 
     @property
     def finished(self) -> bool:
@@ -57,15 +56,15 @@ class OutputBuilder(Protocol):
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         """Return the stream chunks for the event that was just added."""
 
-    def error_chunk(self, error: Exception) -> Mapping[str, Any]:
-        """Return the last chunk of a failed stream."""
+    def error_chunks(self, error: Exception) -> Sequence[Mapping[str, Any]]:
+        """Return the last chunks of a failed stream, which make the vendor's SDK raise."""
 
 
 @dataclass(slots=True)
 class GenerationResponse:
     """An ASGI response that runs one router request per choice, and cancels them when the client disconnects.
 
-    Nothing is sent before the first event, so that a rejected request gets its own HTTP status.
+    Nothing is sent before the first event or keep-alive, so that a rejected request gets its own HTTP status.
     """
 
     backend: Backend
@@ -76,6 +75,7 @@ class GenerationResponse:
     error_response: ErrorResponse
     request_id_headers: Sequence[str]
     echoes_request: bool  # the response repeats parts of the request, which may be large
+    keep_alive_s: float
     _unaudited: bool = field(default=False, init=False)
     _route_headers: dict[str, str] = field(default_factory=dict, init=False)
 
@@ -100,20 +100,21 @@ class GenerationResponse:
         return ids | self.meter.rate.headers() | self._route_headers
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with aclosing(generate_choices(self.backend, self.meter)) as events:
-            try:
-                first = await anext(events)
-                self._add_event(*first)
-                response = None if self.parsed.stream else await self._collect(events)
-            except Exception as error:  # noqa: BLE001 - error_response reports it, and logs unexpected ones
-                await events.aclose()
+        stream = EventStream(send, self._headers, self.builder.keep_alive)
+        response = None
+        try:
+            async with aclosing(generate_choices(self.backend, self.meter)) as events:
+                if self.parsed.stream:
+                    await self._send_stream(events, stream)
+                else:
+                    response = await self._collect(events)
+        except Exception as error:  # noqa: BLE001 - both branches report it, and log unexpected ones
+            if stream.started:
+                await stream.write(self._error_frames(error))
+            else:
                 self.meter.close(failed=True)
-                await self.error_response(self.parsed.client_error(error), self._headers())(scope, receive, send)
-                return
-            if response is None:
-                await self._send_stream(first, events, send)
-                return
-        await response(scope, receive, send)
+                response = self.error_response(self.parsed.client_error(error), self._headers())
+        await (stream.end() if response is None else response(scope, receive, send))
 
     def _add_event(self, index: int, event: Event) -> None:
         self.builder.add_event(index, event)
@@ -140,36 +141,28 @@ class GenerationResponse:
         pieces = await offload(self.requests[0].tenant, lambda: dump_pieces(self._marked(self.builder.body())))
         return LargeJson(pieces, self._headers())
 
-    async def _send_stream(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent], send: Send) -> None:
-        headers = _SSE_HEADERS | self._headers()
-        raw_headers = [(key.encode("latin-1"), value.encode("latin-1")) for key, value in headers.items()]
-        await send({"type": "http.response.start", "status": 200, "headers": raw_headers})
-        async with aclosing(self._frames(first, events)) as frames:
-            async for frame in frames:
-                await send({"type": "http.response.body", "body": frame, "more_body": True})
-        await send({"type": "http.response.body", "body": b""})
-
-    async def _frames(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent]) -> AsyncGenerator[bytes, None]:
-        """Yield server-sent events. A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
-        try:
-            async for piece in self._edge_frames(*first):
-                yield piece
+    async def _send_stream(self, events: AsyncIterator[ChoiceEvent], stream: EventStream) -> None:
+        """A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
+        async with keeping_alive(stream.write, stream.keep_alive, self.keep_alive_s) as write:
             async for index, event in events:
-                if self.echoes_request and not (isinstance(event, Committed) and event.index):
-                    await self._add_echoing_event(index, event)
-                    async for piece in self._edge_frames(index, event):
-                        yield piece
+                if isinstance(event, Committed) and event.index:
+                    self._add_event(index, event)
+                    for chunk in self.builder.chunks(index, event):
+                        await write(self._frame(chunk))
                     continue
-                self._add_event(index, event)
-                for chunk in self.builder.chunks(index, event):
-                    yield self._frame(chunk)
-            assert self.builder.finished, "the router's events ended without Completed"
-            if not self.builder.named_events:
-                yield b"data: [DONE]\n\n"
-        except Exception as error:  # noqa: BLE001 - error_chunk reports it, and logs unexpected ones
-            yield self._frame(self.builder.error_chunk(self.parsed.client_error(error)))
+                await self._add_echoing_event(index, event)
+                await write(b"")
+                async with aclosing(self._edge_frames(index, event)) as pieces:
+                    async for piece in pieces:
+                        await write(piece)
+        assert self.builder.finished, "the router's events ended without Completed"
+        if not self.builder.named_events:
+            await stream.write(b"data: [DONE]\n\n")
 
-    async def _edge_frames(self, index: int, event: Event) -> AsyncIterator[bytes]:
+    def _error_frames(self, error: Exception) -> bytes:
+        return b"".join(map(self._frame, self.builder.error_chunks(self.parsed.client_error(error))))
+
+    async def _edge_frames(self, index: int, event: Event) -> AsyncGenerator[bytes, None]:
         """Yield the frames of a choice's start, first round or end, which are those that may echo the request."""
         if not self.echoes_request:
             for chunk in self.builder.chunks(index, event):

@@ -70,6 +70,7 @@ class Replica:
             shared=True,
             http_port=http_port,
             certificates=self._certificates,
+            keep_alive_s=config.keep_alive_s,
         )
         self._metrics = metrics
         self._app = http_app(
@@ -82,6 +83,7 @@ class Replica:
             origins=config.http_origins,
             pages=metrics.pages() if metrics is not None else NO_PAGES,
             metrics_token=metrics_token(config),
+            keep_alive_s=config.keep_alive_s,
         )
         self._http_port = http_port
         self._http: HttpServer | None = None

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from starlette.responses import Response
 
 from paceline.router.headers import REQUEST_ID_HEADER
+from paceline.router.http.anthropic.signatures import sign
 from paceline.runtime.http.errors import Json, dump, error_body, error_headers, http_status
 from paceline.runtime.strict_json import parse_json
-from paceline.types.chat import ParsedReasoning, ParsedText
+from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import FinishReason
 from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
@@ -41,15 +41,21 @@ class MessageBuilder:
     """The ``OutputBuilder`` for ``/v1/messages``.
 
     A ``tool_use`` block cannot be marked incomplete, so calls are sent whole at the end, and a truncated one never.
+    As in Anthropic's API, a tool waives that with ``eager_input_streaming``.
     """
 
     named_events = True
+    keep_alive = b'event: ping\ndata: {"type":"ping"}\n\n'
 
-    def __init__(self) -> None:
+    def __init__(self, body: Mapping[str, Any]) -> None:
+        self._omits_thinking = (body.get("thinking") or {}).get("display") == "omitted"
+        streamed_tools = (body.get("stream") and body.get("tools")) or ()
+        self._eager_tools = {tool["name"] for tool in streamed_tools if tool.get("eager_input_streaming")}
+        self._num_eager_calls = 0  # always the first ones, which keeps the order
         self.finished = False
         self._message: dict[str, Any] = {}
         self._blocks: list[dict[str, Any]] = []  # the closed ones
-        self._open_kind = ""  # "text" or "thinking" while such a block is open
+        self._open_kind = ""  # the type of the open block, if any
         self._fragments: list[str] = []  # of the open block
         self._events: list[dict[str, Any]] = []  # produced by the latest router event
 
@@ -68,8 +74,8 @@ class MessageBuilder:
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         return self._events
 
-    def error_chunk(self, error: Exception) -> dict[str, Any]:
-        return anthropic_error_body(error)
+    def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
+        return [anthropic_error_body(error)]
 
     def _start(self, started: Started) -> None:
         self._message = {
@@ -88,8 +94,19 @@ class MessageBuilder:
         for delta in event.deltas:
             if isinstance(delta, ParsedText | ParsedReasoning):
                 self._add_text("text" if isinstance(delta, ParsedText) else "thinking", delta.text)
-        if not self._events:
-            self._emit("ping")  # a long call must not look like an idle connection
+            elif isinstance(delta, ParsedCall):
+                if delta.name in self._eager_tools and delta.index == self._num_eager_calls:
+                    self._start_eager_call(delta)
+            elif delta.index < self._num_eager_calls:
+                self._emit_for_block("delta", delta={"type": "input_json_delta", "partial_json": delta.text})
+
+    def _start_eager_call(self, call: ParsedCall) -> None:
+        self._close_block()
+        self._open_kind = "tool_use"
+        self._num_eager_calls += 1
+        self._emit_for_block(
+            "start", content_block={"type": "tool_use", "id": call.call_id, "name": call.name, "input": {}}
+        )
 
     def _add_text(self, kind: str, text: str) -> None:
         if kind != self._open_kind:
@@ -98,14 +115,16 @@ class MessageBuilder:
             signature = {"signature": ""} if kind == "thinking" else {}
             self._emit_for_block("start", content_block={"type": kind, kind: "", **signature})
         self._fragments.append(text)
-        self._emit_for_block("delta", delta={"type": f"{kind}_delta", kind: text})
+        if kind == "text" or not self._omits_thinking:
+            self._emit_for_block("delta", delta={"type": f"{kind}_delta", kind: text})
 
     def _close_block(self) -> None:
         if not (kind := self._open_kind):
             return
         block = {"type": kind, kind: "".join(self._fragments)}
-        if kind == "thinking":  # clients send back only signed blocks; the signature is never checked
-            block["signature"] = hashlib.sha256(block[kind].encode()).hexdigest()
+        if kind == "thinking":
+            block["signature"] = sign(block[kind], omitted=self._omits_thinking)
+            block[kind] = "" if self._omits_thinking else block[kind]
             self._emit_for_block("delta", delta={"type": "signature_delta", "signature": block["signature"]})
         self._emit_for_block("stop")
         self._blocks.append(block)
@@ -127,7 +146,7 @@ class MessageBuilder:
         self._blocks.append(block | {"input": arguments})
 
     def _finish(self, completed: Completed) -> None:
-        for call in completed.calls:
+        for call in completed.calls[self._num_eager_calls :]:
             self._add_call(call)
         self._close_block()
         reason = self._stop_reason(completed)
@@ -147,7 +166,7 @@ class MessageBuilder:
 
     def _stop_reason(self, completed: Completed) -> str:
         if completed.finish.reason is FinishReason.LENGTH:
-            return "max_tokens"
+            return "model_context_window_exceeded" if completed.context_full else "max_tokens"
         if any(block["type"] == "tool_use" for block in self._blocks) and not completed.call_truncated:
             return "tool_use"
         return "end_turn" if completed.finish.stop_string is None else "stop_sequence"

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from paceline.router.chat.turn import THINKING_SWITCHES
+from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.translation import Translation
@@ -17,9 +18,13 @@ from paceline.router.validation import check_count, missing, parse_text, require
 from paceline.types.errors import InvalidRequest, Unsupported
 
 NEUTRAL: NeutralValues = {
+    "compaction": (None,),
     "container": (None,),
     "context_management": (None, {}, {"edits": []}, {"edits": [{"type": "clear_thinking_20251015", "keep": "all"}]}),
+    "fallbacks": (None, []),
     "mcp_servers": (None, []),
+    "resumption": (None,),
+    "thread": (None,),
 }
 CHAT_PASSTHROUGH = frozenset({
     "model", "max_tokens", "temperature", "top_p", "top_k", "stream", "metadata", "cache_control",
@@ -42,7 +47,8 @@ _DEFAULT_EFFORT = "high"
 class _Thinking(StrictBody):
     type: Literal["enabled", "adaptive", "disabled"]
     budget_tokens: int | None = Field(default=None, ge=1)
-    display: Literal["summarized", "omitted"] | None = None
+    display: Literal["summarized", "omitted", "updates", "titles"] | None = None  # all but "omitted" show it whole
+    block_binding: dict[str, Any] | None = None  # concerns a check of signatures that is never made
 
 
 class _ToolChoice(StrictBody):
@@ -59,6 +65,7 @@ class _Format(StrictBody):
 class _OutputConfig(StrictBody):
     effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
     format: _Format | None = None
+    task_budget: None = None
 
 
 class AnthropicBody(StrictBody):
@@ -77,6 +84,9 @@ class AnthropicBody(StrictBody):
     speed: str | None = None
     inference_geo: str | None = None
     diagnostics: dict[str, Any] | None = None
+    billing_policy: Any = None
+    fallback_credit_token: Any = None
+    server_timeout_minutes: int | None = None
 
 
 FIELDS = AnthropicBody.model_fields.keys() | NEUTRAL.keys() | CHAT_PASSTHROUGH
@@ -101,21 +111,24 @@ def parse_count_request(body: Mapping[str, Any]) -> ParsedRequest:
     config = parsed.output_config or _OutputConfig()
     if (output_format := config.format or parsed.output_format) is not None:
         chat["response_format"] = {"type": "json_schema", "json_schema": {"schema": output_format.schema_}}
-    chat["reasoning_effort"] = None if config.effort == _DEFAULT_EFFORT else config.effort
-    if parsed.thinking is not None:
-        chat |= _thinking_fields(parsed.thinking, chat.get("chat_template_kwargs") or {})
+    chat |= _thinking_fields(parsed.thinking, config.effort, chat.get("chat_template_kwargs") or {})
     return _translate_messages(parsed).parse(chat)
 
 
-def _thinking_fields(thinking: _Thinking, template_kwargs: object) -> dict[str, Any]:
-    if thinking.type == "disabled":
-        return {"reasoning_effort": "none"}
-    if thinking.type == "enabled" and thinking.budget_tokens is None:
-        raise missing("thinking.budget_tokens")
-    fields: dict[str, Any] = {"thinking_token_budget": thinking.budget_tokens}
-    if isinstance(template_kwargs, dict):  # anything else is reported later
-        fields["chat_template_kwargs"] = dict.fromkeys(THINKING_SWITCHES, True) | template_kwargs
-    return fields | {"include_reasoning": thinking.display != "omitted"}
+def _thinking_fields(thinking: _Thinking | None, effort: str | None, template_kwargs: object) -> dict[str, Any]:
+    fields: dict[str, Any] = {"reasoning_effort": effort}
+    variables: dict[str, object] = dict.fromkeys(THINKING_SWITCHES, True)
+    if thinking is not None:
+        if thinking.type == "disabled":
+            return {"reasoning_effort": "none"}
+        if thinking.type == "enabled" and thinking.budget_tokens is None:
+            raise missing("thinking.budget_tokens")
+        fields["thinking_token_budget"] = thinking.budget_tokens
+    if effort == _DEFAULT_EFFORT:  # it sets no budget, and clients also send it to models that do not reason
+        variables["reasoning_effort"] = fields.pop("reasoning_effort")
+    if (thinking or effort) and isinstance(template_kwargs, dict):  # anything else is reported later
+        fields["chat_template_kwargs"] = variables | template_kwargs
+    return fields
 
 
 def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
@@ -181,6 +194,7 @@ def _add_block(translation: Translation, role: str, block: Mapping[str, Any], fi
         function = {"name": block.get("name"), "arguments": block.get("input")}
         message.setdefault("tool_calls", []).append({"id": block.get("id"), "function": function})
     elif role == "assistant" and kind in ("thinking", "redacted_thinking"):
-        message.setdefault("thinking_blocks", []).append(block)
+        thinking = block.get("thinking") or omitted_thinking(block.get("signature"), f"{field}.signature")
+        message.setdefault("thinking_blocks", []).append({**block, "thinking": thinking})
     else:
         message["content"].append(_text(block, field))

@@ -6,7 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.event_stream import COMMENT
 from paceline.runtime.http.errors import error_body
+from paceline.types.errors import Overloaded
 from paceline.types.requests import Completed, Event
 
 
@@ -14,6 +16,7 @@ class ResponseBuilder:
     """The ``OutputBuilder`` for ``/v1/responses``. It converts the chunks of ``chat`` to output items and events."""
 
     named_events = True
+    keep_alive = COMMENT
 
     def __init__(self, chat: CompletionBuilder, request_body: Mapping[str, Any]) -> None:
         self._chat = chat
@@ -46,10 +49,16 @@ class ResponseBuilder:
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         return self._events
 
-    def error_chunk(self, error: Exception) -> dict[str, Any]:
+    def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         details = error_body(error)["error"]
-        event = {"type": "error", "sequence_number": self._sequence_number}
-        return event | {name: details[name] for name in ("code", "message", "param")}
+        self._events = []
+        if self._response:
+            code = "rate_limit_exceeded" if isinstance(error, Overloaded) else "server_error"
+            failure = {"status": "failed", "error": {"code": code, "message": details["message"]}}
+            self._emit("response.failed", response=self._response | failure)
+        # The API's schema is flat, but OpenAI's SDK raises only for the nested form.
+        self._emit("error", **{name: details[name] for name in ("code", "message", "param")}, error=details)
+        return self._events
 
     def _handle_chunk(self, chunk: Mapping[str, Any]) -> None:
         if not self._response:

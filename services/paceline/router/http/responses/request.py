@@ -176,7 +176,12 @@ def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
     if "function" in tool or "name" not in tool:
         expected = '{"type": "function", "name": …, "parameters": …}'
         raise InvalidRequest(field, expected=expected, got=tool, hint="this API's tools have no `function` level")
-    return {"type": "function", "function": {name: value for name, value in tool.items() if name != "type"}}
+    if tool.get("async") not in (None, False):
+        raise Unsupported(f"{field}.async", got=tool["async"], hint="the model always waits for a tool's result")
+    return {
+        "type": "function",
+        "function": {name: value for name, value in tool.items() if name not in ("type", "async")},
+    }
 
 
 def _to_chat_tool_choice(choice: object) -> object:

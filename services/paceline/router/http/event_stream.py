@@ -1,0 +1,43 @@
+"""Writes server-sent events to an ASGI connection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from starlette.types import Send
+
+COMMENT = b": keep-alive\n\n"
+_HEADERS = {
+    "content-type": "text/event-stream; charset=utf-8",
+    "cache-control": "no-cache",
+    "x-accel-buffering": "no",  # nginx would otherwise buffer the stream
+}
+
+
+class EventStream:
+    """The status and ``headers`` are sent with the first bytes. Until then, another response can take its place."""
+
+    def __init__(self, send: Send, headers: Callable[[], Mapping[str, str]], keep_alive: bytes) -> None:
+        self.started = False
+        self._send = send
+        self._headers = headers
+        self._keep_alive = keep_alive
+        self._within_event = False
+
+    async def write(self, piece: bytes) -> None:
+        """Send an event, or a part of one. An empty piece only starts the response."""
+        if not self.started:
+            self.started = True
+            headers = {**_HEADERS, **self._headers()}
+            raw_headers = [(key.encode("latin-1"), value.encode("latin-1")) for key, value in headers.items()]
+            await self._send({"type": "http.response.start", "status": 200, "headers": raw_headers})
+        if piece:
+            self._within_event = not piece.endswith(b"\n\n")
+            await self._send({"type": "http.response.body", "body": piece, "more_body": True})
+
+    async def keep_alive(self) -> None:
+        if not self._within_event:
+            await self.write(self._keep_alive)
+
+    async def end(self) -> None:
+        await self._send({"type": "http.response.body", "body": b""})

@@ -1,0 +1,55 @@
+"""Fills the silences of a response stream. Queueing and prefill can take minutes, and proxies give up after one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+T = TypeVar("T")
+Write = Callable[[T], Awaitable[None]]
+
+
+@asynccontextmanager
+async def keeping_alive(
+    write: Write[T], ping: Callable[[], Awaitable[None]], interval_s: float
+) -> AsyncIterator[Write[T]]:
+    """Yield a wrapper of ``write``, and call ``ping`` after each ``interval_s`` without it, unless that is 0.
+
+    No two calls overlap, and only a cancellation interrupts one.
+    """
+    if not interval_s:
+        yield write
+        return
+    loop, lock = asyncio.get_running_loop(), asyncio.Lock()
+    due_at = loop.time() + interval_s
+
+    async def write_in_turn(message: T) -> None:
+        nonlocal due_at
+        async with lock:
+            await write(message)
+            due_at = loop.time() + interval_s
+
+    async def ping_when_due() -> None:
+        nonlocal due_at
+        while True:
+            await asyncio.sleep(due_at - loop.time())
+            async with lock:
+                if loop.time() >= due_at:
+                    try:
+                        await ping()
+                    except Exception:  # noqa: BLE001  # the stream is broken, which the next write reports
+                        return
+                    due_at = loop.time() + interval_s
+
+    pinging = loop.create_task(ping_when_due())
+    try:
+        yield write_in_turn
+    except Exception:
+        await lock.acquire()
+        raise
+    else:
+        await lock.acquire()
+    finally:
+        pinging.cancel()
