@@ -446,3 +446,12 @@ def test_configured_drafters_are_used_by_default(config: Object, drafters: str, 
     (text,) = (obj["data"]["config.yaml"] for name, obj in maps.items() if name.startswith("draft"))
     draft = parse(DraftConfig, expand_env(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
     assert (" ".join(drafter_names(draft)), default_drafter(draft)) == (drafters, default)
+
+
+def test_an_offline_pool_reads_the_models_that_a_fetching_pool_prepared() -> None:
+    pools = {"main": {"models": {"claim": "m"}}, "offline": {"models": {"claim": "m", "fetch": False}}}
+    deployments = named(rendered({"verifiers": pools}), "Deployment")
+    pods = (deployments[f"verifier-{name}"]["spec"]["template"]["spec"] for name in pools)
+    fetching, offline = ({one["name"]: one.get("value") for one in pod["containers"][0]["env"]} for pod in pods)
+    assert offline["PACELINE_PREPARED_HOME"] == fetching["PACELINE_HOME"]
+    assert "PACELINE_HOME" not in offline

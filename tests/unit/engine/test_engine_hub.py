@@ -198,3 +198,12 @@ def test_a_draft_model_with_a_damaged_tokenizer_is_refused_before_any_weights(hu
     hub.add("a/draft", SINGLE | tokenizer | {"tokenizer.json": b"{}"})
     assert "tokenizer.json" in run("a/target", UP.format("a/draft"))
     assert "model.safetensors" not in hub.downloads
+
+
+def test_a_commit_that_keeps_the_weights_needs_no_disk_space(hub, run):
+    repository = hub.add("a/b", SINGLE)
+    run("a/b")
+    sha = repository.commit(SINGLE | {"README.md": b"new"})
+    repository.claimed_sizes["model.safetensors"] = 1 << 60
+    assert Path(run("a/b")).name == sha
+    assert hub.downloads.count("model.safetensors") == 1

@@ -51,6 +51,7 @@ env:
   - {name: PACELINE_HOME, value: /models/paceline}
   {{- else }}
   - {name: HF_HUB_OFFLINE, value: "1"}
+  - {name: PACELINE_PREPARED_HOME, value: /models/paceline}  # PACELINE_HOME must stay writable, for compiled kernels
   {{- end }}
   {{- if and .vllm $models.claim $models.fetch }}
   {{- include "paceline.vllm.cacheEnv" . | trim | nindent 2 }}

@@ -49,6 +49,12 @@ class HubId:
 
 
 @dataclass(frozen=True, slots=True)
+class _Blob:
+    name: str  # the content's hash, under which the Hugging Face cache shares it between commits
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
 class _Commit:
     hub_id: HubId
     sha: str
@@ -67,10 +73,16 @@ class _Commit:
         gc.collect()  # the hub client's progress bars redraw over later output until they are collected
         return Path(folder)
 
-    def sizes(self, names: Collection[str]) -> dict[str, int]:
+    def blobs(self, names: Collection[str]) -> dict[str, _Blob]:
         with self._explained():
             entries = hf.list_repo_tree(self.hub_id.repository, revision=self.sha, recursive=True)
-            return {one.path: one.size for one in entries if isinstance(one, hf.RepoFile) and one.path in names}
+            files = (one for one in entries if isinstance(one, hf.RepoFile) and one.path in names)
+            return {one.path: _Blob(one.lfs.sha256 if one.lfs else one.blob_id, one.size) for one in files}
+
+    def can_link(self, blob: _Blob) -> bool:
+        """Whether another commit has left this content in the cache, so that it needs no download."""
+        folder = Path(hf.constants.HF_HUB_CACHE, f"models--{self.hub_id.repository.replace('/', '--')}", "blobs")
+        return self.local_dir is None and (folder / blob.name).is_file()
 
     def remember_revision(self, name: str) -> None:
         """Point the cache's branch or tag at this commit, for offline use. ``name`` is any downloaded file.
@@ -95,17 +107,18 @@ class PendingWeights:
     """A model's weight files, some of which are not on disk yet."""
 
     commit: _Commit
-    sizes: dict[str, int]  # by file
+    blobs: dict[str, _Blob]  # by file
 
     @property
     def num_bytes(self) -> int:
-        return sum(self.sizes.values())
+        return sum(blob.size for blob in self.blobs.values())
 
     def download(self, progress: Progress) -> Path:
         """Return the folder. Raises Unavailable if the disk is too small or the download fails."""
         commit, repository = self.commit, self.commit.hub_id.repository
         folder = commit.local_dir or _cached_folder(repository, commit.sha) or Path(hf.constants.HF_HUB_CACHE)
-        needed = sum(size for name, size in self.sizes.items() if not (folder / name).is_file())
+        missing = (blob for name, blob in self.blobs.items() if not (folder / name).is_file())
+        needed = sum(blob.size for blob in missing if not commit.can_link(blob))
         free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
         if needed > free:
             variable = "PACELINE_HOME" if commit.local_dir else "HF_HOME"
@@ -113,9 +126,10 @@ class PendingWeights:
                 f"model {repository} needs {format_bytes(needed)} of disk space, but {folder} has "
                 f"{format_bytes(free)} free; free some space, or set {variable} to a folder on another disk"
             )
-        progress(f"downloading the weights of {repository} ({format_bytes(needed)})")
-        folder = commit.download(list(self.sizes))
-        commit.remember_revision(min(self.sizes))
+        if needed:
+            progress(f"downloading the weights of {repository} ({format_bytes(needed)})")
+        folder = commit.download(list(self.blobs))
+        commit.remember_revision(min(self.blobs))
         return folder
 
 
@@ -143,7 +157,7 @@ def fetch_metadata(
     if not weights:
         raise _no_model(hub_id, commit.files, f"{model_files.SAFETENSORS} or {model_files.INDEX}")
     if not _has_files(folder, weights):
-        return folder, PendingWeights(commit, commit.sizes(weights))
+        return folder, PendingWeights(commit, commit.blobs(weights))
     commit.remember_revision(model_files.CONFIG)
     return folder, None
 
@@ -166,7 +180,7 @@ def fetch_gguf(hub_id: HubId, progress: Progress, memory_bytes: int | None = Non
         raise _no_model(hub_id, commit.files, f"a {hub_id.quantisation} GGUF file")
     folder = _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, names):
-        weights = PendingWeights(commit, commit.sizes(names))
+        weights = PendingWeights(commit, commit.blobs(names))
         _check_gguf(weights, memory_bytes)
         folder = weights.download(progress)
     commit.remember_revision(names[0])

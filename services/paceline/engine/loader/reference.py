@@ -125,7 +125,7 @@ def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference
     """
     dtype_name = str(dtype).removeprefix("torch.")
     name = f"{fingerprint(folder, layers)[:32]}-{dtype_name}-{version('transformers')}.reference"
-    path = resolver.cache_root() / "references" / name
+    path = resolver.cache_entry("references", name)
     with contextlib.suppress(OSError):
         content = path.read_bytes()
         if xxhash.xxh3_64_digest(content[_CHECKSUM_BYTES:]) == content[:_CHECKSUM_BYTES]:

@@ -109,6 +109,14 @@ def cache_root() -> Path:
     return _path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "paceline"
 
 
+def cache_entry(*parts: str) -> Path:
+    """Return a path in the cache folder, or in the read-only $PACELINE_PREPARED_HOME if it exists only there."""
+    own, prepared = cache_root().joinpath(*parts), os.environ.get("PACELINE_PREPARED_HOME")
+    if prepared and not os.path.exists(own) and os.path.exists(entry := _path(prepared).joinpath(*parts)):
+        return entry
+    return own
+
+
 def resolve(name: str, progress: Progress | None = None) -> LocalModel:
     """Locate a model, downloading or converting it if necessary.
 
@@ -246,7 +254,7 @@ def _lock(path: Path, progress: Progress) -> Iterator[None]:
 
 def demo_folder() -> Path:
     """Return the demo model's cache folder. Once it exists, the hub is never contacted for that model."""
-    return cache_root() / "models" / f"{DEMO}-{DEMO_REVISION[:12]}"
+    return cache_entry("models", f"{DEMO}-{DEMO_REVISION[:12]}")
 
 
 def _fetch_demo(staging: Path, progress: Progress) -> Path:
@@ -311,13 +319,13 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
         return staging / "model"
 
     digest = cached_digest(files, f"conversion {_CONVERSION} {[file.name for file in files]}", hash_files)
-    return ensure_built(cache_root() / "models" / f"{kind}-{digest[:32]}", build, progress)
+    return ensure_built(cache_entry("models", f"{kind}-{digest[:32]}"), build, progress)
 
 
 def cached_digest(files: Sequence[Path], context: str, compute: Callable[[], str]) -> str:
     """Return the SHA-256 that ``compute`` gives, which is cached until the files or ``context`` change."""
     key = hashlib.sha256(json.dumps([[_file_state(path) for path in files], context]).encode()).hexdigest()
-    cached = cache_root() / "fingerprints" / key
+    cached = cache_entry("fingerprints", key)
     with contextlib.suppress(OSError, ValueError):
         if re.fullmatch(r"[0-9a-f]{64}", digest := cached.read_text()):
             return digest
