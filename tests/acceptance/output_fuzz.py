@@ -12,6 +12,7 @@ from itertools import pairwise
 from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
+from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
 from paceline.types.chat import ParsedCall
 
@@ -70,7 +71,9 @@ def make_case(rng):
 
 def parse(codec, spec, opened, rounds):
     """Return the deltas, with adjacent ones of a kind joined, and the parser's totals."""
-    parser = ChatOutputParser(spec, codec.detokenizer(special=True), opened=opened, session_id="s")
+    parser = ChatOutputParser(
+        spec, codec.detokenizer(special=True), block=Block.OPEN if opened else Block.ABSENT, session_id="s"
+    )
     joined = []
     for delta in [*(delta for tokens in rounds for delta in parser.feed(tokens)), *parser.finish()]:
         if isinstance(delta, ParsedCall):

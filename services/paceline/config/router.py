@@ -10,6 +10,11 @@ from paceline.config.base import StrictConfig
 from paceline.config.common import RedisRegistry, ServiceConfig, Tls
 from paceline.types.requests import ContentPolicy
 
+# The keys of the tables in ``text``, which this layer cannot import. Tests keep them equal.
+ReasoningParserName = Literal[
+    "", "apertus", "apriel", "cohere", "command_r", "gemma4", "gpt_oss", "hunyuan", "ifm", "inkling", "kimi", "kimi_k3",
+    "minimax_m3", "mistral", "muse", "none", "seed", "solar", "think",
+]  # fmt: skip
 VllmNames = Literal["beside", "within", "none"]
 
 
@@ -99,7 +104,7 @@ class RouterConfig(ServiceConfig):
     """The drafter for requests that name none. Empty uses the draft worker's default."""
     tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
-    reasoning_parser: Literal["", "kimi", "mistral", "none", "seed", "think"] = ""
+    reasoning_parser: ReasoningParserName = ""
     """Markers that enclose a model's reasoning; `think` is `<think>` and `</think>`. Empty detects them from the chat
     template and the tokenizer."""
     reasoning_format: Literal["separate", "raw"] = "separate"

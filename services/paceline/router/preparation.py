@@ -173,8 +173,7 @@ class Preparation:
                 turn.request, encoded, model, codec, config=context.config, workers=context.workers, rng=context.rng
             )
             if codec is not None:
-                make_reader = partial(codec.detokenizer, special=True)
-                spec = replace(spec, sampling=turn.read_prompt(spec, make_reader, model.eos_token_ids))
+                spec = replace(spec, sampling=turn.read_prompt(spec, codec, model.eos_token_ids))
         except InvalidRequest as error:
             raise turn.name_field(error) from None
         if context.affinity is not None and len(context.workers.verifiers) > 1:

@@ -18,12 +18,14 @@ Scorer = Callable[[str, str | None], float]
 def final_answer(completion: str) -> str:
     """Return a completion without its reasoning and surrounding white space. Unfinished reasoning has no answer."""
     text = completion.strip()
-    for start, end in MARKERS.values():
-        reasoning, closed, answer = text.partition(end)
+    for markers in MARKERS.values():
+        reasoning, closed, answer = text.partition(markers.end + markers.next_message + markers.answer_start)
         # A chat template may open the block in the prompt. A block that opens later is part of the answer.
-        if closed and reasoning.find(start) <= 0:
+        if closed and reasoning.find(markers.start) <= 0:
+            for marker in markers.dropped:
+                answer = answer.replace(marker, "")
             return answer.strip()
-        if text.startswith(start):
+        if text.startswith(markers.start):
             return ""
     return text
 

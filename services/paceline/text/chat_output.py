@@ -9,10 +9,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from paceline.text.output_processor import StopMatcher, TokenReader
-from paceline.text.reasoning import ReasoningMarkers, ReasoningSplitter
+from paceline.text.reasoning import Block, ReasoningMarkers
+from paceline.text.reasoning_grammar import Budget
+from paceline.text.reasoning_splitter import Kind, Part, ReasoningSplitter
 from paceline.text.tools.formats import FORMATS, JSON, ToolCallParser
+from paceline.text.unclosed_calls import UnclosedCalls
 from paceline.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
 from paceline.types.requests import ToolCall
 
@@ -29,29 +33,33 @@ class OutputSpec:
     tool_format: str = JSON
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
+    budget: Budget | None = None
 
 
 class ChatOutputParser:
-    """Parses one output. Tool calls are recognised only after the reasoning has ended.
+    """Parses one output. Tool calls are recognised after the reasoning, or if they end both it and the output.
 
     Args:
         reader: A detokenizer positioned after the prompt. The verifier's text cannot be used, since it omits special
             tokens, which many models use as markers.
-        opened: The prompt ends within a reasoning block.
+        block: The state of the reasoning at the end of the prompt.
         session_id: Determines the ids of calls, so that a resumed stream repeats them.
     """
 
-    def __init__(self, spec: OutputSpec, reader: TokenReader, *, opened: bool, session_id: str) -> None:
-        self.num_reasoning_tokens = 0  # between the markers
+    def __init__(self, spec: OutputSpec, reader: TokenReader, *, block: Block, session_id: str) -> None:
+        self.num_reasoning_tokens = 0  # between the markers, without the sentence that a budget adds
         self._spec = spec
         self._reader = reader
         self._session_id = session_id
         self._stop_matcher = StopMatcher(spec.stop)
-        self._splitter = ReasoningSplitter(spec.reasoning, opened=opened) if spec.reasoning else None
-        self._marker_ids = spec.reasoning.token_ids if spec.reasoning else None
-        self._tools = ToolCallParser(spec.tool_format, spec.tool_names) if spec.tool_names else None
-        self._tool_markers = FORMATS[spec.tool_format].markers if spec.tool_names else ()
-        self._unsplit = ""  # text that the splitter has not assigned yet, kept for the raw format
+        self._splitter = ReasoningSplitter(spec.reasoning, block) if spec.reasoning else None
+        self._tags = {token: tag for tag, token in spec.reasoning.token_ids.items()} if spec.reasoning else {}
+        self._budget_used = 0
+        self._closing = False  # the budget is ending the reasoning
+        make_tool_parser = partial(ToolCallParser, spec.tool_format, spec.tool_names)
+        self._tools = make_tool_parser() if spec.tool_names else None
+        self._tool_markers = FORMATS[spec.tool_format].markers if self._tools else ()
+        self._unclosed = UnclosedCalls(self._tool_markers[:1], make_tool_parser)
         self._calls: list[tuple[ParsedCall, list[str]]] = []  # each with the fragments of its arguments
         self._dropping_calls = False
         self._finished = False
@@ -70,20 +78,29 @@ class ChatOutputParser:
     def feed(self, tokens: Sequence[int]) -> list[Delta]:
         """Parse more tokens, which exclude a final stop token, and return the deltas that became final."""
         for token in tokens:
-            is_marker = token in (self._marker_ids or ())
-            was_reasoning = self._splitter is not None and self._splitter.in_reasoning
-            self._add_text(self._decode(token, is_marker), is_marker)
-            if was_reasoning and not is_marker and self._splitter is not None and self._splitter.in_reasoning:
-                self.num_reasoning_tokens += 1
+            tag = self._tags.get(token, "")
+            text = self._decode(token, bool(tag))
+            if self._splitter is None:
+                self._add_content(text)
+            else:
+                self._split(self._splitter, token, text, tag if text.endswith(tag) else "")
         return self._take_deltas()
 
-    def finish(self) -> list[Delta]:
-        """Signal the end of the output, and return the deltas that were held back. Later calls return none."""
+    def finish(self, *, ended_turn: bool = True) -> list[Delta]:
+        """Signal the end of the output, and return the deltas that were held back. Later calls return none.
+
+        Args:
+            ended_turn: The model ended the output itself, with a stop token.
+        """
         if not self._finished:
             self._finished = True
-            self._add_text(self._before_stop(self._reader.flush(), flush=True), is_marker=False)
-            if self._splitter is not None:
-                self._add_parts(*self._splitter.finish())
+            text = self._before_stop(self._reader.flush(), flush=True)
+            if self._splitter is None:
+                self._add_content(text)
+            else:
+                self._add_parts([*self._splitter.feed(text), *self._splitter.finish()])
+                add = self._add_content if ended_turn and self._unclosed.ends_with_calls() else self._add_reasoning
+                add(self._unclosed.release())
             if self._tools is not None:
                 self._add_tool_deltas(self._tools.finish())
         return self._take_deltas()
@@ -93,7 +110,9 @@ class ChatOutputParser:
         text = self._reader.feed(token)
         if self._reader.is_text(token):
             return self._before_stop(text, flush=is_marker)
-        if self._stop_matcher.stopped_by is None and (is_marker or text in self._tool_markers):
+        if self._stop_matcher.stopped_by is None and (
+            is_marker or any(text in marker for marker in self._tool_markers)
+        ):
             return self._stop_matcher.flush() + text  # as on the verifier, stop strings do not match special tokens
         return ""
 
@@ -103,23 +122,33 @@ class ChatOutputParser:
         text = self._stop_matcher.feed(text)
         return text + self._stop_matcher.flush() if flush else text
 
-    def _add_text(self, text: str, is_marker: bool) -> None:
-        if self._splitter is None:
-            self._add_content(text)
-        else:
-            self._unsplit += text
-            self._add_parts(*self._splitter.feed(text, may_have_marker=is_marker or self._marker_ids is None))
+    def _split(self, splitter: ReasoningSplitter, token: int, text: str, tag: str) -> None:
+        was_reasoning, budget = splitter.in_reasoning, self._spec.budget
+        if was_reasoning and budget and self._budget_used >= budget.num_tokens and token == budget.closing[0]:
+            self._closing = True
+            text = text.replace("\ufffd", "")  # the budget ran out within a character
+        self._budget_used += was_reasoning
+        self._add_parts(splitter.feed(text.removesuffix(tag), tag))
+        if was_reasoning and splitter.in_reasoning and not (tag or splitter.in_marker or self._closing):
+            self.num_reasoning_tokens += 1
 
-    def _add_parts(self, reasoning: str, content: str) -> None:
-        assert self._splitter is not None
-        if self._splitter.undecided:
-            return
-        if self._spec.reasoning_format == "raw":
-            self._emit(ParsedText(self._unsplit.removesuffix(content)))
-        elif self._spec.reasoning_format == "separate":
-            self._emit(ParsedReasoning(reasoning))
-        self._unsplit = ""
-        self._add_content(content)
+    def _add_parts(self, parts: Sequence[Part]) -> None:
+        spec = self._spec
+        assert spec.reasoning is not None
+        parses_headers = self._tools is not None and spec.tool_format == spec.reasoning.tool_format
+        for kind, text in parts:
+            if kind is Kind.REASONING:
+                self._add_reasoning(self._unclosed.feed(text))
+                continue
+            self._add_reasoning(self._unclosed.release())
+            if kind is Kind.CONTENT or (kind is Kind.CALL_FRAMING and parses_headers):
+                self._add_content(text)
+            elif spec.reasoning_format == "raw":
+                self._emit(ParsedText(text))
+
+    def _add_reasoning(self, text: str) -> None:
+        if text and self._spec.reasoning_format != "hidden":
+            self._emit(ParsedText(text) if self._spec.reasoning_format == "raw" else ParsedReasoning(text))
 
     def _add_content(self, text: str) -> None:
         if self._tools is None:

@@ -44,6 +44,7 @@ class TextCodec:
         self._token_bytes = TokenBytes(self._tokenizer)
         self.fingerprint = fingerprint(files)
         self.files = files
+        self._tokens_by_suffix: dict[int, list[int]] = {}
 
     @cached_property
     def characters_per_token(self) -> int | None:
@@ -86,7 +87,14 @@ class TextCodec:
     @cached_property
     def chat_format(self) -> ChatFormat:
         added = {token.content: token_id for token_id, token in self._tokenizer.get_added_tokens_decoder().items()}
-        return detect_chat_format(self._chat.source or "", self._chat.tool_format, added)
+        return detect_chat_format(self._chat, added)
+
+    def tokens_ending_with(self, token: int) -> Sequence[int]:
+        """Return the tokens whose text ends with this one's. The first call for a token reads the whole vocabulary."""
+        if token not in self._tokens_by_suffix:
+            suffix, vocabulary = self._tokenizer.id_to_token(token), self._tokenizer.get_vocab()
+            self._tokens_by_suffix[token] = sorted(other for text, other in vocabulary.items() if text.endswith(suffix))
+        return self._tokens_by_suffix[token]
 
     def detokenizer(self, prompt: Sequence[int] = (), *, special: bool = False) -> Detokenizer:
         """Create a detokenizer for the output after ``prompt``. ``special`` keeps special tokens."""

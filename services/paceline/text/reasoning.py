@@ -1,24 +1,21 @@
-"""Reasoning models: where their reasoning begins and ends, in the output and in a grammar.
+"""The table of reasoning formats: how each model family marks its reasoning and frames its answer.
 
-Reasoning is one block at the start of the output. The model opens it, or the chat template does in the prompt.
+Reasoning is a block at the start of the output. The model opens it, or the chat template does in the prompt.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from paceline.text.lark import ANYTHING, embed, escape
-from paceline.types.params import Grammar, GrammarKind
+_TAG = re.compile(r"(<[^<>]+>|\[[^\[\]]+\]|◁[^▷]+▷)")
 
-MARKERS: Mapping[str, tuple[str, str]] = {
-    "think": ("<think>", "</think>"),  # DeepSeek, Qwen, GLM, SmolLM3, Phi and most others
-    "mistral": ("[THINK]", "[/THINK]"),
-    "seed": ("<seed:think>", "</seed:think>"),
-    "kimi": ("◁think▷", "◁/think▷"),
-}
-_MAX_LEADING_SPACE = 64  # whitespace characters held back before a possible start marker
+
+def pieces(marker: str) -> list[str]:
+    """Split a marker into its tags, each of which may be an added token, and the text between them."""
+    return [piece for piece in _TAG.split(marker) if piece]
 
 
 class Block(Enum):
@@ -27,135 +24,148 @@ class Block(Enum):
     ABSENT = auto()  # the model may open it
     OPEN = auto()
     CLOSED = auto()  # the template has turned reasoning off
+    ANSWERING = auto()  # it has also written ``answer_start``
 
 
 @dataclass(frozen=True, slots=True)
 class ReasoningMarkers:
+    """One format. An output is ``start``, reasoning, ``end``, ``next_message``, ``answer_start``, content and
+    ``answer_end``.
+    """
+
     start: str
     end: str
-    token_ids: tuple[int, int] | None = None  # set if both are single tokens; text that spells them is then just text
+    before_end: str = ""  # the whitespace that the model writes around ``end``
+    after_end: str = ""
+    next_message: str = ""  # set if the reasoning is a message of its own, so that ``end`` also ends other messages
+    answer_start: str = ""
+    answer_end: str = ""
+    framing: Sequence[str] = ()  # further markers that are dropped from the content
+    header_end: str = ""  # set if each message has a header that names its channel or recipient
+    empty: str = ""  # what a block contains when it turns reasoning off
+    may_skip: bool = False  # the model declines to reason by writing only ``end``
+    may_reopen: bool = False  # ``start`` also counts after content
+    variants: Sequence[tuple[str, str]] = ()  # other values of ``start`` and ``end``, which the prompt selects
+    tool_format: str = ""  # the tool-call format whose grammars include ``answer_start``
+    # Further template variables that turn reasoning off and on, with those two values.
+    switches: Mapping[str, tuple[str, str]] = field(default_factory=dict, hash=False)
+    # The tags that are tokens of one model. Text that spells one of them is just text.
+    token_ids: Mapping[str, int] = field(default_factory=dict, hash=False)
+
+    @property
+    def dropped(self) -> tuple[str, ...]:
+        """The markers that are not part of the content."""
+        message_end = self.end if self.next_message else ""
+        return tuple(filter(None, (message_end, self.next_message, self.answer_start, self.answer_end, *self.framing)))
+
+    @property
+    def tags(self) -> frozenset[str]:
+        markers = (self.start, self.end, *self.dropped, *map("".join, self.variants))
+        return frozenset(_TAG.findall("".join(markers)))
+
+    def variant_after(self, prompt: str) -> ReasoningMarkers:
+        for start, end in self.variants:
+            if prompt.rstrip().endswith((start, end)):
+                return replace(self, start=start, end=end)
+        return self
 
     def block_after(self, prompt: str) -> Block:
         prompt = prompt.rstrip()
-        if prompt.endswith(self.end):
+        if self.answer_start and prompt.endswith(self.answer_start):
+            return Block.ANSWERING
+        if prompt.endswith(self.start + self.end + self.next_message if self.next_message else self.end):
             return Block.CLOSED
         return Block.OPEN if prompt.endswith(self.start) else Block.ABSENT
 
     def close(self, prompt: str) -> str:
         """End a prompt with an empty reasoning block, which is how templates turn reasoning off."""
-        block = self.block_after(prompt)
-        if block is Block.CLOSED:
+        markers = self.variant_after(prompt)
+        block = markers.block_after(prompt)
+        if block is Block.OPEN:
+            prompt = prompt.rstrip()
+        elif block is Block.ABSENT:
+            prompt += (self.next_message if prompt.endswith(self.end) else "") + self.start
+        else:
             return prompt
-        opened = prompt.rstrip() if block is Block.OPEN else prompt + self.start
-        return f"{opened}\n\n{self.end}\n\n"
-
-    def grammar(self, answer: Grammar | None, *, opened: bool, budget: int | None, eos: Sequence[int]) -> Grammar:
-        """Return a grammar for free reasoning of at most ``budget`` tokens, followed by ``answer``.
-
-        As one grammar covers the whole output, drafts that cross the end of the reasoning need no special handling.
-        A budget needs ``token_ids``. Without a budget, ``answer`` is required.
-        """
-        if self.token_ids is None:
-            prefix = "" if opened else rf"\n{{0,2}}{escape(self.start)}"
-            rules = [f"reasoning[lazy]: /{prefix}{ANYTHING}{escape(self.end)}/"]
-        else:
-            start, end = self.token_ids
-            prefix = "" if opened else f"{'NEWLINES? ' if answer else ''}<[{start}]> "
-            repeat = "*" if budget is None else f"{{0,{budget}}}"
-            rules = [f"reasoning: {prefix}{_any_token_except(end, *eos)}{repeat} <[{end}]>"]
-        if answer is not None:
-            # The answer's rule is first, so that errors in a client's grammar keep their line numbers.
-            rules = [f"answer: {embed(answer)}", *rules, r"NEWLINES: /\n{1,2}/"]
-            rules.append("start: reasoning NEWLINES? answer" + ("" if opened else " | answer"))
-        else:
-            assert self.token_ids is not None, "only a budget needs a grammar without an answer"
-            rest = f"reasoning {_any_token_except(*eos)}*"
-            rules.append(f"start: {rest}" if opened else f"start: {_any_token_except(start, *eos)}* ({rest})?")
-        return Grammar(GrammarKind.LARK, "\n".join(rules))
+        return prompt + self.empty + markers.end + self.after_end + self.next_message
 
 
-def _any_token_except(*tokens: int) -> str:
-    return f"<[^{','.join(map(str, sorted(set(tokens))))}]>" if tokens else "<[*]>"
+def _cohere(answer: str) -> ReasoningMarkers:
+    return ReasoningMarkers(
+        "<|START_THINKING|>", "<|END_THINKING|>", answer_start=f"<|START_{answer}|>", answer_end=f"<|END_{answer}|>"
+    )
 
 
-class _Phase(Enum):
-    BEFORE = auto()  # a start marker may still follow
-    INSIDE = auto()
-    AFTER = auto()  # only newlines have followed the end marker
-    CONTENT = auto()
-
-
-class ReasoningSplitter:
-    """Splits streamed text into reasoning and content, whatever its chunking.
-
-    The markers are dropped, and so are the newlines that templates put around them.
-
-    Args:
-        opened: The prompt has opened the block. A model that repeats the start marker is tolerated.
-    """
-
-    def __init__(self, markers: ReasoningMarkers, *, opened: bool) -> None:
-        self._start = markers.start
-        self._end = markers.end
-        self._opened = opened
-        self._phase = _Phase.BEFORE
-        self._held = ""
-        self._has_reasoning = False
-
-    @property
-    def undecided(self) -> bool:
-        """Whether all text so far is held back, because it may yet be a start marker."""
-        return self._phase is _Phase.BEFORE
-
-    @property
-    def in_reasoning(self) -> bool:
-        return self._phase is _Phase.INSIDE or (self.undecided and self._opened)
-
-    def feed(self, text: str, *, may_have_marker: bool = True) -> tuple[str, str]:
-        """Append text, and return the reasoning and the content that became final."""
-        if self._phase is _Phase.CONTENT:
-            return "", text
-        text, self._held = self._held + text, ""
-        reasoning = ""
-        if self._phase is _Phase.BEFORE:
-            text = self._before(text, may_have_marker)
-        if self._phase is _Phase.INSIDE:
-            reasoning, text = self._inside(text, may_have_marker)
-        if self._phase is _Phase.AFTER and (text := text.lstrip("\n")):
-            self._phase = _Phase.CONTENT
-        return reasoning, text
-
-    def finish(self) -> tuple[str, str]:
-        """Return the reasoning and the content that were held back."""
-        held, self._held = self._held, ""
-        in_reasoning = self.in_reasoning
-        self._phase = _Phase.CONTENT
-        if not in_reasoning:
-            return "", held
-        return held if self._has_reasoning else held.lstrip("\n"), ""
-
-    def _before(self, text: str, may_have_marker: bool) -> str:
-        stripped = text.lstrip()
-        if len(text) - len(stripped) <= _MAX_LEADING_SPACE:
-            if may_have_marker and stripped.startswith(self._start):
-                self._phase = _Phase.INSIDE
-                return stripped.removeprefix(self._start)
-            if not stripped or (may_have_marker and self._start.startswith(stripped)):
-                self._held = text
-                return ""
-        self._phase = _Phase.INSIDE if self._opened else _Phase.CONTENT
-        return text
-
-    def _inside(self, text: str, may_have_marker: bool) -> tuple[str, str]:
-        text = text if self._has_reasoning else text.lstrip("\n")
-        reasoning, found, rest = text.partition(self._end) if may_have_marker else (text, "", "")
-        if may_have_marker and not found:
-            lengths = range(len(self._end) - 1, 0, -1)
-            reasoning = text.removesuffix(next((self._end[:n] for n in lengths if text.endswith(self._end[:n])), ""))
-        reasoning = reasoning.removesuffix("\n").removesuffix("\n")
-        if found:
-            self._phase = _Phase.AFTER
-        else:
-            self._held = text[len(reasoning) :]
-        self._has_reasoning |= bool(reasoning)
-        return reasoning, rest
+MARKERS: Mapping[str, ReasoningMarkers] = {
+    # DeepSeek, Qwen, GLM, SmolLM3, Phi and most others
+    "think": ReasoningMarkers("<think>", "</think>", before_end="\n", after_end="\n\n", empty="\n\n"),
+    "mistral": ReasoningMarkers("[THINK]", "[/THINK]"),
+    "seed": ReasoningMarkers("<seed:think>", "</seed:think>"),
+    "kimi": ReasoningMarkers("◁think▷", "◁/think▷"),
+    "kimi_k3": ReasoningMarkers(
+        "<|open|>think<|sep|>",
+        "<|close|>think<|sep|>",
+        answer_start="<|open|>response<|sep|>",
+        answer_end="<|close|>response<|sep|>",
+        framing=("<|close|>message<|sep|>",),
+        tool_format="kimi_k3",
+    ),
+    "gpt_oss": ReasoningMarkers(
+        "<|channel|>analysis<|message|>",
+        "<|end|>",
+        next_message="<|start|>assistant",
+        answer_start="<|channel|>final<|message|>",
+        framing=("<|call|>", "<|return|>", "<|constrain|>"),
+        header_end="<|message|>",
+        tool_format="gpt_oss",
+    ),
+    "gemma4": ReasoningMarkers(
+        "<|channel>thought", "<channel|>", before_end="\n", framing=("<channel|>",), empty="\n", may_reopen=True
+    ),
+    "minimax_m3": ReasoningMarkers(
+        "<mm:think>", "</mm:think>", may_skip=True, switches={"thinking_mode": ("disabled", "enabled")}
+    ),
+    "apertus": ReasoningMarkers("<|inner_prefix|>", "<|inner_suffix|>"),
+    "apriel": ReasoningMarkers(
+        "Here are my reasoning steps:",
+        "[BEGIN FINAL RESPONSE]",
+        before_end="\n",
+        after_end="\n",
+        framing=("[END FINAL RESPONSE]",),
+        empty="\n",
+    ),
+    "cohere": _cohere("TEXT"),
+    "command_r": _cohere("RESPONSE"),
+    "hunyuan": ReasoningMarkers(
+        "<think:opensource>", "</think:opensource>", switches={"reasoning_effort": ("no_think", "high")}
+    ),
+    "ifm": ReasoningMarkers(
+        "<ifm|think>",
+        "</ifm|think>",
+        empty="\n",
+        variants=(("<ifm|think_fast>", "</ifm|think_fast>"), ("<ifm|think_faster>", "</ifm|think_faster>")),
+    ),
+    "inkling": ReasoningMarkers(
+        "<|content_thinking|>",
+        "<|end_message|>",
+        next_message="<|message_model|>",
+        answer_start="<|content_text|>",
+        answer_end="<|end_message|>",
+        may_reopen=True,
+    ),
+    "muse": ReasoningMarkers(
+        " to=self<|message|>",
+        "<|eom|>",
+        next_message="<|start|>assistant",
+        answer_start=" to=user<|message|>",
+        header_end="<|message|>",
+    ),
+    "solar": ReasoningMarkers(
+        "<|think|>",
+        "<|end|>",
+        next_message="<|begin|>assistant",
+        answer_start="<|content|>",
+        answer_end="<|end|>",
+        may_reopen=True,
+    ),
+}

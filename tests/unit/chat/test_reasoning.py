@@ -104,9 +104,6 @@ async def test_options_that_a_model_cannot_follow_are_refused_by_name():
         assert (await refusal(served, thinking_token_budget=9))["param"] == "thinking_token_budget"
         assert (await refusal(served, "/v1/responses", reasoning={"effort": "low"}))["param"] == "reasoning.effort"
         assert (await chat(served, reasoning_effort="none"))["content"] == "Noon."
-    async with scripted_cluster(Script("Noon."), TOKENIZERS["text"]) as served:
-        error = await refusal(served, thinking_token_budget=9)
-        assert (error["param"], error["code"]) == ("thinking_token_budget", "unsupported_parameter")
 
 
 @each_tokenizer

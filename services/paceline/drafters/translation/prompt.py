@@ -16,7 +16,7 @@ from paceline.text.reasoning import MARKERS
 from paceline.types.errors import PacelineError
 
 _PROBE = "probe7391"
-_REASONING = [(re.escape(start), re.escape(end)) for start, end in MARKERS.values()]
+_REASONING = [(re.escape(entry.start), re.escape(entry.end + entry.next_message)) for entry in MARKERS.values()]
 _EMPTY_REASONING = re.compile("|".join(rf"\A\s*{start}\s*{end}\s*" for start, end in _REASONING))
 _REASONING_START = re.compile("|".join(start for start, _ in _REASONING))
 

@@ -12,8 +12,10 @@ from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.session import SessionSpec
 from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
+from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
 from paceline.text.reasoning import Block, ReasoningMarkers
+from paceline.text.reasoning_grammar import Budget, OutputGrammar
 from paceline.types.chat import ChatOptions, ParsedText, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import GrammarKind, SamplingParams
@@ -22,7 +24,7 @@ from paceline.types.requests import Committed, Completed, Event, MessageBody, Re
 EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
 """Reasoning tokens by effort, for templates that have no such setting. Higher efforts are unlimited."""
 THINKING_SWITCHES = ("enable_thinking", "thinking")  # template variables; each family reads one
-_PROMPT_TAIL_TOKENS = 32  # enough for a marker and the whitespace after it, at one byte per token
+_PROMPT_TAIL_TOKENS = 64  # enough for an empty reasoning block, at one byte per token
 _REPLAY_BATCH_TOKENS = 1024  # parsed before yielding to the event loop
 _NO_TOOLS = "[]"
 
@@ -42,14 +44,15 @@ class ChatTurn:
     def __init__(self, request: Request, chat_format: ChatFormat, default_format: ReasoningFormat = "separate") -> None:
         options = request.chat or ChatOptions()
         markers = chat_format.reasoning if request.chat else None
-        self._budget, self._budget_field = _thinking_budget(options, chat_format)
+        self._budget, budget_field = _thinking_budget(options, chat_format)
+        switches = markers.switches if markers else {}
         self.close_reasoning = markers if self._budget == 0 else None
         reasoning_format = options.reasoning_format or default_format
         if not _reasons_before_grammar(request, markers, reasoning_format):
             markers = None
         self._spec = OutputSpec(markers, reasoning_format, stop=request.sampling.stop)
-        self.request = replace(request, template_kwargs=_template_kwargs(request, self._budget))
-        self._grammar_field = request.grammar_field or _default_grammar_field(request) or self._budget_field
+        self.request = replace(request, template_kwargs=_template_kwargs(request, self._budget, switches))
+        self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
         if request.tools is not None or _has_tool_history(request):
             self._plan_tools(request.tools.functions if request.tools else _NO_TOOLS, options, chat_format)
         self._block = Block.CLOSED  # at the end of the prompt
@@ -66,20 +69,20 @@ class ChatTurn:
             self._spec, tool_names=plan.names, tool_format=plan.output_format, max_calls=plan.max_calls
         )
 
-    def read_prompt(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> SamplingParams:
+    def read_prompt(self, session: SessionSpec, codec: TextCodec, eos: Sequence[int]) -> SamplingParams:
         """Find whether the output begins with reasoning. Return the options, with room for that in the grammar."""
         sampling, markers = session.sampling, self._spec.reasoning
         if markers is None:
             return sampling
-        tail = "".join(map(make_reader(()).feed, session.prompt[-_PROMPT_TAIL_TOKENS:]))
-        block = self._block = markers.block_after(tail)
-        budget = self._budget if self._budget is not None and self._budget < sampling.max_tokens else None
-        if block is Block.CLOSED or (sampling.grammar is None and budget is None):
-            return sampling
-        if budget is not None and markers.token_ids is None:
-            hint = f"a budget needs {markers.start} and {markers.end} to be single tokens, which this model's are not"
-            raise Unsupported(self._budget_field, got=f"a budget of {budget} tokens", hint=hint)
-        grammar = markers.grammar(sampling.grammar, opened=block is Block.OPEN, budget=budget, eos=eos)
+        tail = "".join(map(codec.detokenizer(special=True).feed, session.prompt[-_PROMPT_TAIL_TOKENS:]))
+        markers = markers.variant_after(tail)
+        self._block = markers.block_after(tail)
+        budget = (
+            Budget.of(self._budget, markers, codec) if self._budget and self._budget < sampling.max_tokens else None
+        )
+        self._spec = replace(self._spec, reasoning=markers, budget=budget)
+        tool_format = self._spec.tool_format if self._spec.tool_names else None
+        grammar = OutputGrammar(markers, self._block, sampling.grammar, budget, eos, tool_format).build()
         return replace(sampling, grammar=grammar)
 
     async def for_choice(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> ChatTurn:
@@ -87,7 +90,7 @@ class ChatTurn:
         if self._spec.reasoning is None and not self._spec.tool_names:
             return self
         parser = ChatOutputParser(
-            self._spec, make_reader(session.prompt), opened=self._block is Block.OPEN, session_id=session.session_id
+            self._spec, make_reader(session.prompt), block=self._block, session_id=session.session_id
         )
         committed, stop_tokens = session.committed, session.sampling.ends(eos)
         for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
@@ -112,12 +115,13 @@ class ChatTurn:
             verdict, finish = event.verdict, event.verdict.finish
             has_stop_token = finish is not None and finish.stop_token_id is not None
             deltas = parser.feed(verdict.tokens[:-1] if has_stop_token else verdict.tokens)
-            deltas += parser.finish() if finish is not None else ()
+            deltas += parser.finish(ended_turn=has_stop_token) if finish is not None else ()
             if self._spec.reasoning_format == "raw" and not self._spec.tool_names:
                 deltas = [ParsedText(verdict.text)] if verdict.text else []  # omits markers that are special tokens
             return replace(event, parsed=tuple(deltas))
         if isinstance(event, Completed):
-            parser.finish()  # a resumed output may have ended before this stream began
+            # A resumed output may have ended before this stream began.
+            parser.finish(ended_turn=event.finish.stop_token_id is not None)
             return replace(
                 event,
                 reasoning_tokens=parser.num_reasoning_tokens,
@@ -143,12 +147,13 @@ def _thinking_budget(options: ChatOptions, chat_format: ChatFormat) -> tuple[int
     return EFFORT_BUDGETS.get(effort), "reasoning_effort"
 
 
-def _template_kwargs(request: Request, budget: int | None) -> str:
+def _template_kwargs(request: Request, budget: int | None, switches: Mapping[str, tuple[str, str]]) -> str:
     """Add the template variables that the reasoning options imply. The client's own take precedence."""
     effort = request.chat.reasoning_effort if request.chat else None
     if effort is None and budget is None:
         return request.template_kwargs
     implied: dict[str, object] = dict.fromkeys(THINKING_SWITCHES, budget != 0)
+    implied |= {name: off if budget == 0 else on for name, (off, on) in switches.items()}
     if effort not in (None, "none"):
         implied["reasoning_effort"] = effort
     return json.dumps(implied | json.loads(request.template_kwargs or "{}"), ensure_ascii=False)
