@@ -14,7 +14,7 @@ import pytest
 import yaml
 from paceline.local.child import ProcessSpec
 from paceline.local.supervisor import Supervisor
-from paceline_client import AsyncClient, Generation, Speculation
+from paceline_client import AsyncClient, Generation, InvalidRequestError, Speculation
 
 from bench.lib.checkout import checkout_environment
 from bench.lib.machine import ROOT
@@ -30,6 +30,7 @@ TARGET, DRAFT = "fake:step_ms=2", "fake:quality=0.8"
 NUM_REQUESTS = 8
 MAX_TOKENS = 200  # more than one grant of credit
 PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
+NEW_OPTIONS = ({"cache_salt": "s"}, {"skip_special_tokens": False}, {"include_stop_str_in_output": True})
 
 
 @pytest.fixture(scope="module")
@@ -98,3 +99,6 @@ async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Pat
             assert [(response.text, response.token_ids) for response in responses] == expected, speculation
             if speculation is FIXED:
                 assert all(response.speculation.accepted_tokens for response in responses)
+        for options in NEW_OPTIONS:
+            with pytest.raises(InvalidRequestError, match=r"older release|newer than the server"):
+                await client.generate("a", **options)

@@ -191,15 +191,17 @@ class VerifierContract:
         assert harness.verifier.submit("r1", sent, harness.now).outcome == session.verdicts[-1]
         assert harness.verifier.plan(harness.now) is None
 
-    def test_prefixes_are_cached_within_a_tenant_only(self, harness):
+    def test_prefixes_are_cached_within_a_tenant_and_salt_only(self, harness):
         prompt = random_prompt(34, 65)  # only the last token is left to compute
         cached = []
-        for tenant in ("a", "a", "b"):
-            session = harness.open(prompt, params(max_tokens=6, bad_words=((0,),), **SEEDED), tenant=tenant)
+        for tenant, salt in (("a", ""), ("a", ""), ("b", ""), ("a", "x"), ("a", "x"), ("b", "x")):
+            session = harness.open(
+                prompt, params(max_tokens=6, bad_words=((0,),), **SEEDED), tenant=tenant, cache_salt=salt
+            )
             harness.finish(session, drafter=lambda session: session.true_drafts())
             assert_acceptance_as_predicted(session)
             cached.append(session.verdicts[0].cached)
-        assert cached == [0, 64, 0]
+        assert cached == [0, 64, 0, 0, 64, 0]
 
     def test_bad_drafts_and_options_affect_only_their_own_request(self, harness):
         healthy, bad_drafts = (harness.open(random_prompt(35 + number), params(**SEEDED)) for number in range(2))

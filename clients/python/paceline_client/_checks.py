@@ -45,6 +45,12 @@ def real(field: str, value: float, low: float, high: float, expected: str) -> fl
     return value
 
 
+def boolean(field: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise invalid(field, expected="True or False", got=value)
+    return value
+
+
 def integer(field: str, value: int, low: int, high: float, expected: str) -> int:
     """Require an integer within inclusive bounds."""
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:

@@ -79,7 +79,11 @@ class RequestOptions(TypedDict, total=False):
     max_tokens: int | None
     """The maximum number of tokens to generate, at least 1."""
     stop: Sequence[str] | None
-    """Strings that stop generation. They are not included in the output."""
+    """Strings that stop generation. They may contain special tokens."""
+    include_stop_str_in_output: bool | None
+    """Whether the text ends with the stop string or stop token. By default it ends before them."""
+    skip_special_tokens: bool | None
+    """Whether special tokens are left out of the text, as they are by default."""
     stop_token_ids: Sequence[int] | None
     """Token ids that stop generation, in addition to the model's end-of-sequence tokens."""
     ignore_eos: bool | None
@@ -119,6 +123,14 @@ class RequestOptions(TypedDict, total=False):
     """The speculative decoding settings."""
     prediction: str | None
     """Text that much of the output is expected to repeat, such as a file to edit. The server drafts from it."""
+    add_special_tokens: bool | None
+    """Whether the tokenizer adds tokens such as BOS. By default it does for a text, but not for messages."""
+    truncate_prompt_tokens: int | None
+    """Keep at most this many prompt tokens. -1 keeps as many as leave room for one output token."""
+    truncation_side: Literal["left", "right"] | None
+    """The side to cut. By default it is the left, but a BOS token that the tokenizer added is kept."""
+    cache_salt: str | None
+    """A secret of 1 to 1,024 characters. Only your requests with the same salt share cached prompts and outputs."""
     request_id: str
     """Identifies the request in traces and the audit log. The server generates one if it is empty."""
     timeout: float | None
@@ -134,6 +146,8 @@ class GenerateOptions(RequestOptions, total=False):
 
     messages: Sequence[MessageLike] | None
     """Replaces ``prompt``. Each has ``content`` and a ``role``. The output is not parsed; ``chat`` does that."""
+    suffix: str | None
+    """The text after the completion. It needs a text prompt, and a model with fill-in-the-middle tokens."""
 
 
 class ChatOptions(RequestOptions, total=False):
@@ -190,6 +204,9 @@ def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
     )
     if (prediction := options.get("prediction")) is not None:
         request.prediction = checks.text("prediction", prediction)
+    if (cache_salt := options.get("cache_salt")) is not None:
+        request.cache_salt = checks.text("cache_salt", cache_salt)
+    _set_prompt_options(request.prompt_options, options)
     speculation = options.get("speculation")
     if speculation is not None:
         if not isinstance(speculation, Speculation):
@@ -203,6 +220,18 @@ def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
         if speculation.max_draft_tokens is not None:
             request.speculation.max_draft_tokens = speculation.max_draft_tokens
     return request
+
+
+def _set_prompt_options(message: generation_pb2.PromptOptions, options: Mapping[str, Any]) -> None:
+    """Leave the message unset if no option is given, because older routers reject unknown fields."""
+    if (add := options.get("add_special_tokens")) is not None:
+        message.add_special_tokens = checks.boolean("add_special_tokens", add)
+    if (limit := options.get("truncate_prompt_tokens")) is not None:
+        expected = "a positive number of tokens, or -1"
+        message.truncate_prompt_tokens = checks.integer("truncate_prompt_tokens", limit, -1, 2**63 - 1, expected)
+    for name in ("truncation_side", "suffix"):
+        if options.get(name) is not None:
+            setattr(message, name, checks.text(name, options[name]))
 
 
 def check_timeout(value: float) -> float:

@@ -50,10 +50,9 @@ def build_sampling(options: Mapping[str, Any]) -> common_pb2.SamplingOptions:
     for name, (low, high, expected) in _INT_RANGES.items():
         if options.get(name) is not None:
             setattr(sampling, name, checks.integer(name, options[name], low, high, expected))
-    if (ignore_eos := options.get("ignore_eos")) is not None:
-        if not isinstance(ignore_eos, bool):
-            raise checks.invalid("ignore_eos", expected="True or False", got=ignore_eos)
-        sampling.ignore_eos = ignore_eos
+    for name in ("ignore_eos", "skip_special_tokens", "include_stop_str_in_output"):
+        if options.get(name) is not None:
+            setattr(sampling, name, checks.boolean(name, options[name]))
     if (mode := options.get("verification_mode")) is not None:
         if mode not in _MODES:
             raise checks.invalid("verification_mode", expected="agreement or rejection", got=mode)

@@ -50,6 +50,8 @@ def _check_usable(response: AuditedResponse) -> None:
         raise _Unusable("failed, cancelled or unfinished")
     if request.get("tools") or response.end.get("calls"):
         raise _Unusable("uses tools")
+    if any(map(request.get("prompt_options", {}).get, ("suffix", "truncate_prompt_tokens"))):
+        raise _Unusable("the prompt has a suffix or may have been truncated")
 
 
 def _record(response: AuditedResponse) -> Record:

@@ -34,6 +34,8 @@ Record = dict[str, Any]
 
 SOURCE_LETTERS = {source: source.name[0] for source in TokenSource}
 MAX_REFUSED_BYTES = 16_384  # Content limit for rejected requests, whose size was never validated.
+# Options identify a response across a resume, so those that older routers lack are recorded only when they are used.
+_OMITTED_DEFAULTS = {"skip_special_tokens": True, "include_stop_str_in_output": False}
 
 
 def hash_tokens(tokens: Iterable[int]) -> str:
@@ -48,7 +50,7 @@ def sampling_options(sampling: SamplingParams | SamplingRequest) -> dict[str, An
     values["verification_mode"] = None if mode is None else mode.name.lower()
     if grammar is not None:
         values["grammar" if grammar.kind is GrammarKind.LARK else grammar.kind.value] = grammar.source
-    return {name: value for name, value in values.items() if value is not None and value != ()}
+    return {name: value for name, value in values.items() if value not in (None, (), _OMITTED_DEFAULTS.get(name))}
 
 
 class SessionRecords:
@@ -93,6 +95,7 @@ class SessionRecords:
             "resumed_at": len(self._resumed_tokens),
             "resumed": request.resume is not None,
             **({} if request.route is None else {"route": asdict(request.route)}),
+            **({"salted": True} if request.cache_salt else {}),
             "billed": {
                 # Used only if there is no end record with the meter's count.
                 "prompt_tokens": 0 if request.repeats_prompt else len(fact.prompt),
@@ -114,6 +117,8 @@ class SessionRecords:
 
     def _input(self, request: Request) -> Record:
         values: Record = {"prompt": self._fact.prompt or request.tokens, "before": self._resumed_tokens}
+        options = asdict(request.prompt_options) | ({} if request.content == "text" else {"suffix": None})
+        values["prompt_options"] = {name: value for name, value in options.items() if value is not None}
         if request.content == "text":
             chat = [
                 {"role": role, "content": body if isinstance(body, str | tuple) else asdict(body)}

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 SHARED = "shared_input"  # the key of a ``SharedInput`` in a record that is yet to be written
-INPUT_FIELDS = ("options", "prompt", "text", "messages", "tools", "prediction")
+INPUT_FIELDS = ("options", "prompt", "text", "messages", "tools", "prediction", "prompt_options")
 WINDOW = 128  # how many inputs back a reference can reach, which bounds a reader's memory
 MIN_BYTES = 1024  # a smaller input is repeated
 

@@ -62,7 +62,7 @@ class RemoteHistory(Protocol):
 
 
 class CompletionHistory:
-    """Earlier completions, isolated by tenant. Thread-safe.
+    """Earlier completions, isolated by tenant and cache salt. Thread-safe.
 
     Args:
         max_tenants: beyond this, the least recently used tenant is evicted.
@@ -98,18 +98,18 @@ class CompletionHistory:
 
     def add(self, owner: ContinuationScope, completion: Continuation) -> None:
         """Store a completion, and publish it if it is new."""
-        if self._store(owner.tenant, completion) and self._remote is not None:
+        if self._store(owner, completion) and self._remote is not None:
             self._remote.publish(owner, completion)
 
     def fetch(self, owner: ContinuationScope, contexts: tuple[bytes, ...]) -> None:
         """Fetch a remote completion of a prompt or its prefix in the background, and store it."""
         if self._remote is not None:
-            self._remote.fetch(owner, contexts, partial(self._store, owner.tenant))
+            self._remote.fetch(owner, contexts, partial(self._store, owner))
 
-    def _store(self, tenant: str, completion: Continuation) -> bool:
+    def _store(self, owner: ContinuationScope, completion: Continuation) -> bool:
         with self._lock:
-            index = self._get_index(tenant)
-            return index is not None and index.add(completion, self._clock())
+            index = self._get_index(owner.tenant)
+            return index is not None and index.add(completion, self._clock(), owner.cache_salt)
 
     def _get_index(self, tenant: str) -> CompletionIndex | None:
         if tenant in self._excluded_tenants:
@@ -142,27 +142,27 @@ class _Cursor:
 
     def look_up(self, text: Sequence[int], length: int, max_tokens: int) -> tuple[tuple[int, ...], int]:
         """Return up to ``max_tokens`` drafts after ``text[:length]``, and the match length."""
-        index = self.index
+        index, salt = self.index, self.session.cache_salt
         num_new = length - self.length
         position = self.position + num_new if self.position else 0
-        match_len = index.match_length(text, length, position)
+        match_len = index.match_length(text, length, position, salt)
         self.credit = (
             min(MAX_CREDIT, self.credit + min(match_len, num_new)) if match_len else max(0, self.credit - num_new)
         )
         if match_len < CONFIDENT_MATCH_TOKENS:
-            candidate, candidate_len = index.find(text, length)
+            candidate, candidate_len = index.find(text, length, salt)
             if candidate_len > max(match_len, self.credit // 4):  # more credit requires a longer match to switch
                 position = candidate
                 match_len = candidate_len
         max_draft_len = match_len + self.credit
         if match_len < NGRAM_SIZE:
             max_draft_len = min(self.credit, MAX_WEAK_MATCH_DRAFTS)
-            position = index.realign(position, text[length - 1]) if max_draft_len and position else 0
-            if not index.match_length(text, length, position):  # probably inside a name or number that continues
+            position = index.realign(position, text[length - 1], salt) if max_draft_len and position else 0
+            if not index.match_length(text, length, position, salt):  # probably inside a name or number that continues
                 max_draft_len = 0
         self.position = position
         self.length = length
-        return index.tokens_at(position, min(max_tokens, max_draft_len)), match_len
+        return index.tokens_at(position, min(max_tokens, max_draft_len), salt), match_len
 
 
 class ContinuationDrafter:
@@ -182,10 +182,10 @@ class ContinuationDrafter:
         cursor = None
         if index is not None:
             contexts = make_context_digests(session.tokens[: session.prompt_len])
-            position = index.completion_start(contexts)
+            position = index.completion_start(contexts, session.cache_salt)
             credit = MAX_CREDIT if position else 0
-            if not index.completion_start(contexts[:1]):
-                self.history.fetch(ContinuationScope(session.tenant, session.tokenizer), contexts)
+            if not index.completion_start(contexts[:1], session.cache_salt):
+                self.history.fetch(ContinuationScope(session.tenant, session.tokenizer, session.cache_salt), contexts)
             cursor = _Cursor(session, contexts, index, position, session.prompt_len, credit)
         self._sessions[session.session_id] = cursor
 
@@ -200,7 +200,7 @@ class ContinuationDrafter:
         if len(tokens) - prompt_len >= MIN_COMPLETION_TOKENS and _is_draft_independent(sampling):
             start = min(prompt_len, TAIL_TOKENS)
             completion = array("I", tokens[prompt_len - start :])
-            owner = ContinuationScope(session.tenant, session.tokenizer)
+            owner = ContinuationScope(session.tenant, session.tokenizer, session.cache_salt)
             self.history.add(owner, Continuation(cursor.contexts, completion, start, _noise(session)))
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
 from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
+from paceline.types.cache_salt import cache_scope
 from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
@@ -50,6 +51,11 @@ class DraftSession:
     prediction: tuple[int, ...] = ()  # the output that the client expects
     defer_prefill: bool = False  # see SessionOpen
     grammar: CompiledGrammar | None = None  # until the drafter takes it; without one, the drafter compiles its own
+    cache_salt: str = ""  # see ``digest_cache_salt``
+
+    @property
+    def cache_scope(self) -> str:
+        return cache_scope(self.tenant, self.cache_salt)
 
     def one_hot(self, draft: Sequence[int]) -> tuple[SparseDistribution, ...]:
         """Return the distributions of a deterministic draft. Only rejection mode needs them."""
@@ -67,6 +73,7 @@ class DraftSession:
             sampling=opening.sampling,
             choice=opening.choice,
             tenant=opening.tenant,
+            cache_salt=opening.cache_salt,
             continuations=opening.continuations,
             tokenizer=opening.tokenizer_fingerprint,
             prediction=opening.prediction,

@@ -28,7 +28,7 @@ class _Entry:
             return count < base_len
         return (
             count < base_len
-            and session.tenant == self.session.tenant
+            and session.cache_scope == self.session.cache_scope
             and session.tokens[:count] == self.computed[:count]
         )
 
@@ -102,7 +102,7 @@ class DraftKvCache:
         entry = self._entries.get(session_id)
         rounded = min(-(-max_len // RESERVE_TOKENS) * RESERVE_TOKENS, self._engine.info.context_length)
         if entry is None:
-            cached = self._engine.admit(KvRequest(session_id, session.tokens[:base_len], rounded, session.tenant))
+            cached = self._engine.admit(KvRequest(session_id, session.tokens[:base_len], rounded, session.cache_scope))
             if cached is None:
                 return None
             entry = self._entries[session_id] = _Entry(session, session.tokens[:cached], cached, rounded)

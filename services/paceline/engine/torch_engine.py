@@ -178,7 +178,7 @@ class TorchEngine:
         """Raises InvalidRequest as ``reserve`` does."""
         if request.max_len > self.info.context_length:
             raise context_exceeded(request.max_len, self.info.context_length)
-        return self._store.admit(request, make_salt(self.info.numerics_class, request.tenant, page=PAGE))
+        return self._store.admit(request, make_salt(self.info.numerics_class, request.cache_scope, page=PAGE))
 
     @torch.inference_mode()
     def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:

@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from paceline.types.cache_salt import cache_scope
+
 SCHEMA = 1
 DIGEST_BYTES = 8
 NOISE_BYTES = 12
@@ -26,10 +28,12 @@ class ContinuationScope(NamedTuple):
 
     tenant: str
     tokenizer: str  # fingerprint
+    cache_salt: str = ""
 
     def make_key(self, context: bytes) -> bytes:
         """Return the 32-byte lookup key for a context digest. The key reveals nothing about the context."""
-        return hashlib.sha256(repr((SCHEMA, *self, context)).encode()).digest()
+        scope = cache_scope(self.tenant, self.cache_salt)
+        return hashlib.sha256(repr((SCHEMA, scope, self.tokenizer, context)).encode()).digest()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """A Redis index of where routers have sent prompts, so that each prefers the verifier that has the prefix cached.
 
-An entry maps a prefix hash (``rounds.affinity``, salted with the tenant) to the last verifier's address. Only a few
+An entry maps a prefix hash (``rounds.affinity``, within a cache scope) to the last verifier's address. Only a few
 prefixes of a prompt are indexed, each 1.5 times as long as the one before. Entries are hints: they count only for
 verifiers that this router knows, and a slow or unreachable index gives none.
 """
@@ -36,15 +36,15 @@ class AffinityIndex:
     def state(self) -> CacheTier:
         return self._redis.state()
 
-    async def lookup(self, tenant: str, prompt: Sequence[int]) -> dict[str, int]:
+    async def lookup(self, cache_scope: str, prompt: Sequence[int]) -> dict[str, int]:
         """Return the probable number of cached prompt tokens by verifier address, in one round trip."""
-        prefixes = _indexed_prefixes(tenant, prompt)
+        prefixes = _indexed_prefixes(cache_scope, prompt)
         found = zip(await self._store.find(list(prefixes)), prefixes.values(), strict=True)
         return {bytes(address).decode(errors="replace"): num_tokens for address, num_tokens in found if address}
 
-    def record(self, tenant: str, prompt: Sequence[int], address: str) -> None:
+    def record(self, cache_scope: str, prompt: Sequence[int], address: str) -> None:
         """Record in the background that a verifier received this prompt."""
-        entries = dict.fromkeys(_indexed_prefixes(tenant, prompt), (address.encode(),))
+        entries = dict.fromkeys(_indexed_prefixes(cache_scope, prompt), (address.encode(),))
         if entries and len(self._writes) < MAX_PENDING_WRITES:
             write = asyncio.create_task(self._store.put(entries))
             self._writes.add(write)
@@ -55,9 +55,9 @@ class AffinityIndex:
         await self._redis.close()
 
 
-def _indexed_prefixes(tenant: str, prompt: Sequence[int]) -> dict[bytes, int]:
+def _indexed_prefixes(cache_scope: str, prompt: Sequence[int]) -> dict[bytes, int]:
     """Map the hash of each indexed prefix to its length in tokens, shortest first."""
-    hashes = prefix_hashes(tenant, tuple(prompt))
+    hashes = prefix_hashes(cache_scope, tuple(prompt))
     prefixes = {}
     num_blocks = MIN_PREFIX_BLOCKS
     while num_blocks <= len(hashes):

@@ -33,6 +33,12 @@ class Backend(Protocol):
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         """Return a detokenizer positioned after the prompt, or None if the model has no tokenizer."""
 
+    async def tokenizer_model(self, request: Request) -> str:
+        """Return the request's model or, for a route, the first of its models that is up. Raises Unavailable.
+
+        Rules apply only if the request has messages.
+        """
+
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         """Return the model's tokenizer, if any, and its context length. Raises NotFound."""
 
@@ -105,6 +111,9 @@ class LazyBackend:
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         return self._connected().token_reader(model, prompt)
+
+    async def tokenizer_model(self, request: Request) -> str:
+        return await self._connected().tokenizer_model(request)
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         return self._connected().codec(model)

@@ -13,7 +13,14 @@ from typing import Any, TypeVar, cast
 from paceline.config.router import RouterConfig
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.chat.turn import ChatTurn
-from paceline.router.resolve import engine_options, new_session_id, resolve, resolve_model, texts_to_encode
+from paceline.router.resolve import (
+    check_prompt_options,
+    engine_options,
+    new_session_id,
+    resolve,
+    resolve_model,
+    texts_to_encode,
+)
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.rounds.workers import Workers
 from paceline.router.routes.fallback import possible_attempts
@@ -23,7 +30,7 @@ from paceline.router.tenants.metering import PromptSize
 from paceline.runtime.offload import offload
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
+from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.messages import Finish
@@ -154,14 +161,15 @@ class Preparation:
         context, config = self._context, self._context.config
         model = self.model(request)
         codec = context.codecs(model.codec_fingerprint)
-        if options := engine_options(request, codec, config):
+        if options := engine_options(request, model, codec, config):
             model = context.workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
-        if codec is not None and request.text is not None:
-            require_text_fits(codec, request.text, model.context_length)
+        check_prompt_options(request, model, codec)
         plan = partial(ChatTurn, request, chat_format_of(codec, config), config.reasoning_format)
         turn = await offload(request.tenant, plan, num_bytes=_planned_bytes(request))
         texts = texts_to_encode(turn, codec)
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
+        if (limit := request.prompt_options.max_tokens(model.context_length)) is not None and request.resume is None:
+            max_work = Work(min(max_work.prompt_tokens, limit), max_work.output_tokens)
         return CheckedPrompt(model, codec, turn, texts, max_work, {})
 
     async def _resolve(self, request: Request, deadline: float) -> tuple[SessionSpec, Finish | None]:
@@ -177,7 +185,7 @@ class Preparation:
         except InvalidRequest as error:
             raise turn.name_field(error) from None
         if context.affinity is not None and len(context.workers.verifiers) > 1:
-            spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.tenant, spec.prompt))
+            spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.cache_scope, spec.prompt))
         return spec, finish
 
     async def _encode(self, request: Request, prompt: CheckedPrompt, deadline: float) -> EncodedTexts:

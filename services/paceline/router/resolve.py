@@ -12,7 +12,8 @@ from paceline.router.chat.turn import ChatTurn
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.rounds.workers import Workers
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
+from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits, require_text_fits, truncate
+from paceline.text.infill import infill_stop_tokens
 from paceline.text.output_processor import resume as replay_output
 from paceline.types.capabilities import required_options
 from paceline.types.errors import InvalidRequest, NotFound, Unavailable, Unsupported, quoted
@@ -25,7 +26,16 @@ SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128
 MAX_PROMPT_LOGPROBS = 2**16  # they must fit in one message
 MAX_LEASE_EPOCH = 2**62  # leaves room for many more opens below the wire format's 2**64
-_ACCEPTANCE_FIELDS = ("verification_mode", "relaxed_acceptance", "temperature")  # greedy decoding never rejects
+_CAPABILITY_FIELDS = (
+    "verification_mode",
+    "temperature",  # greedy decoding never rejects
+    "relaxed_acceptance",
+    "skip_special_tokens",
+    "include_stop_str_in_output",
+    "stop",
+    "stop_token_ids",
+    "ignore_eos",
+)
 
 
 def resolve_model(request: Request, workers: Workers, usable: Callable[[], Iterable[Model]]) -> VerifierInfo:
@@ -67,7 +77,7 @@ def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
         hint = "this model's verifier provides no tokenizer; send token ids"
         raise Unsupported("bad_words" if words else given[0], got="text", hint=hint)
     # A prediction only saves time, so it must not fail a request on a model that the client did not choose.
-    may_be_fallback = request.resume is not None or bool(request.route and request.route.failed)
+    may_be_fallback = _may_be_fallback(request)
     if codec is None and request.prediction and not may_be_fallback:
         raise Unsupported("prediction", got="text", hint="this model's verifier provides no tokenizer; leave it out")
     # A bad word is banned both with and without a leading space.
@@ -81,14 +91,47 @@ def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
         turn.close_reasoning,
         request.prediction,
         truncate_prediction=may_be_fallback,
+        options=request.prompt_options,
     )
 
 
-def engine_options(request: Request, codec: TextCodec | None, config: RouterConfig) -> dict[str, object]:
-    """Return the request's options that not every engine supports. They are known before it is tokenised."""
+def _may_be_fallback(request: Request) -> bool:
+    return request.resume is not None or bool(request.route and request.route.failed)
+
+
+def check_prompt_options(request: Request, model: VerifierInfo, codec: TextCodec | None) -> None:
+    """Raise InvalidRequest if it is clear without tokenising that the input cannot become a prompt."""
+    options, limit = request.prompt_options, request.prompt_options.truncate_prompt_tokens
+    if options.suffix and request.text is None and request.resume is None:
+        raise InvalidRequest(
+            "suffix", expected="it with a text prompt", got="token ids" if request.tokens else "a chat"
+        )
+    if limit is None:
+        if codec is not None and request.text is not None:
+            require_text_fits(codec, request.text + (options.suffix or ""), model.context_length)
+    elif limit > model.context_length and not _may_be_fallback(request):
+        expected = f"at most the model's context length, {model.context_length}, or -1"
+        raise InvalidRequest("truncate_prompt_tokens", expected=expected, got=limit)
+
+
+def engine_options(
+    request: Request, model: VerifierInfo, codec: TextCodec | None, config: RouterConfig
+) -> dict[str, object]:
+    """Return the request's options that not every verifier supports. They are known before tokenisation."""
     requested = _with_model_defaults(request.sampling, codec, config)
-    given = {name: value for name in _ACCEPTANCE_FIELDS if (value := getattr(requested, name)) is not None}
-    return required_options(SamplingParams(**given))
+    given = {name: value for name in _CAPABILITY_FIELDS if (value := getattr(requested, name)) is not None}
+    sampling = SamplingParams(**given)
+    return required_options(sampling, request.cache_salt, _special_stops(sampling, model, codec))
+
+
+def _special_stops(sampling: SamplingParams, model: VerifierInfo, codec: TextCodec | None) -> tuple[str, ...]:
+    """Return the special tokens in the stop strings, except for those that end the output anyway."""
+    if codec is None or not sampling.stop:
+        return ()
+    ends = sampling.ends(model.eos_token_ids)
+    return tuple(
+        name for token, name in codec.detokenizer().special_tokens_in(sampling.stop).items() if token not in ends
+    )
 
 
 def resolve(
@@ -107,7 +150,8 @@ def resolve(
     """
     resume = request.resume
     committed = resume.committed if resume else ()
-    prompt = resume.prompt_tokens if resume else request.tokens or encoded.prompt
+    tokens = truncate(request.tokens or (), request.prompt_options, model.context_length)
+    prompt = resume.prompt_tokens if resume else tokens or encoded.prompt
     require_prompt_fits(len(prompt), model.context_length)
     max_output = model.context_length - len(prompt)
     if resume is not None:
@@ -116,6 +160,9 @@ def resolve(
     _check_tokens("resume.committed_token_ids", committed, model)
     request = replace(request, sampling=_with_model_defaults(request.sampling, codec, config))
     sampling = _sampling(request, max_output, encoded.words, config, rng)
+    if request.prompt_options.suffix and codec is not None and not sampling.ignore_eos:
+        ends = (token for token in infill_stop_tokens(codec) if token < model.vocab_size)
+        sampling = replace(sampling, stop_token_ids=tuple(dict.fromkeys((*sampling.stop_token_ids, *ends))))
     _check_tokens("logit_bias", [token for token, _ in sampling.logit_bias], model)
     _check_tokens("bad_words", [token for word in sampling.bad_words for token in word], model)
     _check_prompt_logprobs(sampling, len(prompt))
@@ -137,6 +184,8 @@ def resolve(
         tenant=request.tenant,
         domain=request.domain,
         prediction=encoded.prediction,
+        special_stops=_special_stops(sampling, model, codec),
+        cache_salt=request.cache_salt,
     )
     return spec, _previous_finish(spec, model, codec)
 

@@ -258,8 +258,11 @@ class Router:
             return None
         return codec.detokenizer(prompt, special=True) if codec else None
 
+    async def tokenizer_model(self, request: Request) -> str:
+        return request.model if self._routes is None else await self._routes.tokenizer_model(request)
+
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        info = self._workers.resolve(model if self._routes is None else self._routes.default_model(model))
+        info = self._workers.resolve(model)
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def chat_format(self, model: str) -> ChatFormat:

@@ -68,7 +68,7 @@ class Sessions:
         self._rounds.submit(spec, model, now)
         session = self._rounds.sessions.get(session_id)
         if self._affinity is not None and session is not None and session.verifier is not None:
-            self._affinity.record(spec.tenant, spec.prompt, session.verifier.worker)
+            self._affinity.record(spec.cache_scope, spec.prompt, session.verifier.worker)
         self._flush()
         return queue
 

@@ -50,7 +50,7 @@ class ReplayEngine(FakeEngine, ABC):
         return self._table.reserve(session_id, max_len) is not None
 
     def admit(self, request: KvRequest) -> int | None:
-        admission = self._table.admit(request, make_salt("", request.tenant, page=PAGE))
+        admission = self._table.admit(request, make_salt("", request.cache_scope, page=PAGE))
         return None if admission is None else admission.reused
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from paceline.text.output_processor import StopMatcher, TokenReader
+from paceline.text.output_processor import TokenReader, make_stop_matcher
 from paceline.text.reasoning import Block, ReasoningMarkers
 from paceline.text.reasoning_grammar import Budget
 from paceline.text.reasoning_splitter import Kind, Part, ReasoningSplitter
@@ -34,6 +34,8 @@ class OutputSpec:
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
     budget: Budget | None = None
+    skip_special_tokens: bool = True
+    include_stop: bool = False
 
 
 class ChatOutputParser:
@@ -51,7 +53,9 @@ class ChatOutputParser:
         self._spec = spec
         self._reader = reader
         self._session_id = session_id
-        self._stop_matcher = StopMatcher(spec.stop)
+        self._stop_matcher = make_stop_matcher(
+            spec.stop, reader, skip_special=spec.skip_special_tokens, include_stop=spec.include_stop
+        )
         self._splitter = ReasoningSplitter(spec.reasoning, block) if spec.reasoning else None
         self._tags = {token: tag for tag, token in spec.reasoning.token_ids.items()} if spec.reasoning else {}
         self._budget_used = 0
@@ -76,7 +80,7 @@ class ChatOutputParser:
         return tuple(ToolCall(call.call_id, call.name, "".join(fragments)) for call, fragments in calls)
 
     def feed(self, tokens: Sequence[int]) -> list[Delta]:
-        """Parse more tokens, which exclude a final stop token, and return the deltas that became final."""
+        """Parse more tokens, without a stop token that has no text, and return the deltas that became final."""
         for token in tokens:
             tag = self._tags.get(token, "")
             text = self._decode(token, bool(tag))
@@ -106,15 +110,19 @@ class ChatOutputParser:
         return self._take_deltas()
 
     def _decode(self, token: int, is_marker: bool) -> str:
-        """Return a token's text, within the stop strings. Special tokens have none unless they are markers."""
+        """Return a token's text, within the stop strings. Skipped special tokens have none unless they are markers."""
         text = self._reader.feed(token)
         if self._reader.is_text(token):
             return self._before_stop(text, flush=is_marker)
-        if self._stop_matcher.stopped_by is None and (
-            is_marker or any(text in marker for marker in self._tool_markers)
-        ):
-            return self._stop_matcher.flush() + text  # as on the verifier, stop strings do not match special tokens
-        return ""
+        matcher = self._stop_matcher
+        if matcher.stopped_by is not None or not text:
+            return ""
+        is_marker = is_marker or any(text in marker for marker in self._tool_markers)
+        if not self._spec.skip_special_tokens:
+            return self._before_stop(text, flush=is_marker)
+        preceding = self._before_stop(matcher.placeholder(text), flush=is_marker)
+        is_kept = is_marker and (self._spec.include_stop or not matcher.stopped_by)
+        return preceding + text if is_kept else preceding
 
     def _before_stop(self, text: str, *, flush: bool) -> str:
         if self._stop_matcher.stopped_by is not None:

@@ -26,6 +26,7 @@ from paceline.types.requests import Toolbox
 from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
+_UNMERGED_CHARACTER = "\x01"  # vocabularies do not join it to the text that follows
 
 
 class TextCodec:
@@ -70,6 +71,27 @@ class TextCodec:
         """Tokenize text. ``special`` adds tokens such as BOS; special tokens in the text are always parsed."""
         with panics_as_errors():
             return list(self._tokenizer.encode(text, add_special_tokens=special).ids)
+
+    def encode_continuation(self, text: str) -> list[int]:
+        """Tokenize text without the space that SentencePiece tokenizers put before a document."""
+        lead = self.encode(_UNMERGED_CHARACTER, special=False)
+        if lead and self._token_bytes.within_text(lead[0]).startswith(b" "):
+            tokens = self.encode(_UNMERGED_CHARACTER + text, special=False)
+            if tokens[: len(lead)] == lead:
+                return tokens[len(lead) :]
+        return self.encode(text, special=False)
+
+    @cached_property
+    def added_around(self) -> tuple[Sequence[int], Sequence[int]]:
+        """The special tokens that ``encode`` adds before a text, and those that it adds after."""
+        with panics_as_errors():
+            encoding = self._tokenizer.encode("a")
+        own = [index for index, is_added in enumerate(encoding.special_tokens_mask) if not is_added]
+        return (encoding.ids[: own[0]], encoding.ids[own[-1] + 1 :]) if own else (encoding.ids, ())
+
+    def token_ids(self, names: Sequence[str]) -> list[int]:
+        """Return the ids of those names that are in the vocabulary."""
+        return [token for token in map(self._tokenizer.token_to_id, names) if token is not None]
 
     def decode(self, tokens: Sequence[int], *, prompt: Sequence[int] = ()) -> str:
         """Return the text that ``tokens`` append to ``prompt``, skipping special tokens."""

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
+from paceline.text.infill import encode_infill
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
 from paceline.types.params import MAX_PREDICTION_TOKENS
-from paceline.types.requests import Content, MessageBody, Toolbox, ToolResult
+from paceline.types.requests import DEFAULT_PROMPT_OPTIONS, Content, MessageBody, PromptOptions, Toolbox, ToolResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,7 @@ class RequestTexts:
     close_reasoning: ReasoningMarkers | None = None  # end the prompt with an empty reasoning block
     prediction: str = ""
     truncate_prediction: bool = False  # if it is too long, instead of rejecting it
+    options: PromptOptions = DEFAULT_PROMPT_OPTIONS
 
     @property
     def characters(self) -> int:
@@ -31,7 +33,7 @@ class RequestTexts:
         messages = self.messages or ()
         message_chars = sum(len(role) + 64 + sum(map(len, _texts_in(content))) for role, content in messages)
         tool_chars = len(self.tools.functions) if self.tools else 0
-        texts = (self.prompt or "", self.template_kwargs, self.prediction, *self.words)
+        texts = (self.prompt or "", self.options.suffix or "", self.template_kwargs, self.prediction, *self.words)
         return message_chars + tool_chars + sum(map(len, texts))
 
 
@@ -62,21 +64,46 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
     """
     prompt: Sequence[int] = ()
     if texts.prompt is not None:
-        require_text_fits(codec, texts.prompt, context_length)
-        prompt = codec.encode(texts.prompt)
+        special = texts.options.add_special_tokens is not False
+        prompt = _encode_prompt(codec, texts.prompt, texts.options, context_length, "prompt", special=special)
     elif texts.messages is not None:
         messages = codec.merge_messages([to_template_message(role, body) for role, body in texts.messages])
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
         if texts.close_reasoning is not None:
             text = texts.close_reasoning.close(text)
-        require_text_fits(codec, text, context_length, "messages")
-        prompt = codec.encode(text, special=False)  # the template writes special tokens itself
+        special = bool(texts.options.add_special_tokens)  # the template writes special tokens itself
+        prompt = _encode_prompt(codec, text, texts.options, context_length, "messages", special=special)
     if texts.prompt is not None or texts.messages is not None:
         # Fail before passing on an oversized token list.
         require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
     words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
     return EncodedTexts(tuple(prompt), words, prediction)
+
+
+def _encode_prompt(
+    codec: TextCodec, text: str, options: PromptOptions, context_length: int, field: str, *, special: bool
+) -> Sequence[int]:
+    limit = options.max_tokens(context_length)
+    if limit is None:
+        require_text_fits(codec, text + (options.suffix or ""), context_length, field)
+        if options.suffix:
+            return encode_infill(codec, text, options.suffix, special=special)
+        return codec.encode(text, special=special)
+    if codec.characters_per_token is not None:
+        max_chars = 2 * codec.characters_per_token * context_length  # the cut is far from the tokens that are kept
+        text = text[:max_chars] if options.truncation_side == "right" else text[-max_chars:]
+    tokens = codec.encode(text, special=special)
+    leading = codec.added_around[0] if special and options.truncation_side is None else ()
+    if 0 < len(leading) < limit < len(tokens):
+        return [*leading, *tokens[len(leading) - limit :]]
+    return truncate(tuple(tokens), options, context_length)
+
+
+def truncate(tokens: tuple[int, ...], options: PromptOptions, context_length: int) -> tuple[int, ...]:
+    if (limit := options.max_tokens(context_length)) is None:
+        return tokens
+    return tokens[:limit] if options.truncation_side == "right" else tokens[-limit:]
 
 
 def _encode_prediction(codec: TextCodec, texts: RequestTexts, context_length: int) -> tuple[int, ...]:

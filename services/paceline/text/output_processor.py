@@ -15,6 +15,7 @@ from typing import Protocol
 from tokenizers import Tokenizer, decoders, pre_tokenizers
 
 from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.text.stop_strings import StopMatcher
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import SamplingParams
@@ -94,6 +95,9 @@ class TokenReader(Protocol):
     def is_text(self, token: int) -> bool:
         """Return whether the token is in the vocabulary and not special."""
 
+    def special_tokens_in(self, texts: Sequence[str]) -> dict[int, str]:
+        """Return the names of the special tokens that occur in the texts, by id."""
+
     def read(self, token: int) -> str:
         """Return the text that the token would add next, without consuming it. Empty if it ends mid-character."""
 
@@ -131,6 +135,10 @@ class Detokenizer:
     def is_text(self, token: int) -> bool:
         """Return whether the token adds at least one byte of text."""
         return self._token_bytes.is_text(token)
+
+    def special_tokens_in(self, texts: Sequence[str]) -> dict[int, str]:
+        joined = "\0".join(texts)
+        return {token: name for token, name in self._token_bytes.special.items() if name in joined}
 
     def feed(self, token: int) -> str:
         """Append a token and return the text that became final, which is empty while a character is incomplete."""
@@ -181,73 +189,20 @@ class Detokenizer:
         return text
 
 
-class StopMatcher:
-    """Finds the first stop string in streamed text and emits the text before it.
-
-    The text ends at the first character that completes a stop string; if it completes several, the longest wins. The
-    result does not depend on how the text is chunked.
-
-    Invariant: ``held`` is the longest suffix of the text so far that is a proper prefix of a stop string, so emitted
-    text is never part of one.
-    """
-
-    __slots__ = ("_held", "_longest", "_stops", "stopped_by")
-
-    def __init__(self, stops: Sequence[str]) -> None:
-        assert all(stops), f"an empty stop string would end every output immediately: {stops!r}"
-        # Longest first: of the stop strings that end at the same character, the first one found counts.
-        self._stops = sorted(set(stops), key=lambda stop: (-len(stop), stop))
-        self._longest = max(map(len, stops), default=0)
-        self._held = ""
-        self.stopped_by: str | None = None
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether there are no stop strings."""
-        return not self._stops
-
-    @property
-    def held(self) -> str:
-        return self._held
-
-    def feed(self, text: str) -> str:
-        """Append text and return the part now known to precede any stop string. Sets ``stopped_by`` on a match."""
-        assert self.stopped_by is None, f"text after the stop string {self.stopped_by!r}"
-        if not self._stops:
-            return text
-        text = self._held + text
-        found = self._first_match(text)
-        if found is not None:
-            end, self.stopped_by = found
-            self._held = ""
-            return text[: end - len(self.stopped_by)]
-        num_held = self._partial_match_len(text)
-        self._held = text[len(text) - num_held :]
-        return text[: len(text) - num_held]
-
-    def flush(self) -> str:
-        """Return the held text when the output ends without a stop string."""
-        held, self._held = self._held, ""
-        return held
-
-    def _first_match(self, text: str) -> tuple[int, str] | None:
-        ends = [(text.find(stop) + len(stop), stop) for stop in self._stops if stop in text]
-        return min(ends, key=lambda found: found[0], default=None)
-
-    def _partial_match_len(self, text: str) -> int:
-        """Length of the longest suffix that is a proper prefix of a stop string."""
-        for length in range(min(self._longest - 1, len(text)), 0, -1):
-            suffix = text[-length:]
-            if any(stop.startswith(suffix) for stop in self._stops):
-                return length
-        return 0
+def make_stop_matcher(
+    stop: Sequence[str], reader: TokenReader, *, skip_special: bool, include_stop: bool
+) -> StopMatcher:
+    """The verifier and the router's chat parser must cut an output at the same place."""
+    skipped = reader.special_tokens_in(stop) if stop and skip_special else {}
+    return StopMatcher(stop, list(skipped.values()), include_stop=include_stop)
 
 
 class OutputProcessor:
     """Detokenizes one output and decides when it finishes. No token may be pushed after that.
 
     A stop token (EOS or one from the request) is committed but has no text. The token that completes a stop string is
-    committed, and the text is cut before the stop string. Any other finish flushes the held text.
+    committed, and the text is cut before the stop string. ``include_stop_str_in_output`` keeps the text of both. Any
+    other finish flushes the held text.
 
     Args:
         max_tokens: The maximum output length.
@@ -255,7 +210,7 @@ class OutputProcessor:
         committed: The number of tokens already committed; see ``resume``.
     """
 
-    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "committed", "finish", "stop_tokens")
+    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "_params", "committed", "finish", "stop_tokens")
 
     def __init__(
         self,
@@ -270,7 +225,13 @@ class OutputProcessor:
         self.stop_tokens = params.ends(eos)
         self._max_tokens = max_tokens
         self._detokenizer = detokenizer
-        self._matcher = StopMatcher(params.stop)
+        self._matcher = make_stop_matcher(
+            params.stop,
+            detokenizer,
+            skip_special=params.skip_special_tokens,
+            include_stop=params.include_stop_str_in_output,
+        )
+        self._params = params
         self.committed = committed
         self.finish: Finish | None = None
 
@@ -282,7 +243,8 @@ class OutputProcessor:
         """Push tokens until the output ends. Return their text and how many were committed."""
         if len(tokens) < self.remaining and self._matcher.is_empty and self.stop_tokens.isdisjoint(tokens):
             self.committed += len(tokens)  # the usual round, in which nothing can end the output
-            return "".join(map(self._detokenizer.feed, tokens)), len(tokens)
+            read = self._detokenizer.feed if self._params.skip_special_tokens else self._read
+            return "".join(map(read, tokens)), len(tokens)
         texts = [self.push(token) for token in tokens if self.finish is None]
         return "".join(texts), len(texts)
 
@@ -290,19 +252,25 @@ class OutputProcessor:
         """Commit a token and return the text that became final. Sets ``finish`` if the output ends here."""
         assert self.finish is None, f"token {token} after the end: {self.finish}"
         self.committed += 1
-        text = ""
-        if token in self.stop_tokens:
+        is_stop = token in self.stop_tokens
+        text = self._read(token) if not is_stop or self._params.include_stop_str_in_output else ""
+        if is_stop:
             self.finish = Finish(FinishReason.STOP, stop_token_id=token)
-        else:
-            text = self._detokenizer.feed(token)
-            if self.committed == self._max_tokens:
-                self.finish = Finish(FinishReason.LENGTH)
+        elif self.committed == self._max_tokens:
+            self.finish = Finish(FinishReason.LENGTH)
         if self.finish is not None:
             text += self._detokenizer.flush()
         text = self._matcher.feed(text)
         if self._matcher.stopped_by is not None:
             self.finish = Finish(FinishReason.STOP, stop_string=self._matcher.stopped_by)
         return text if self.finish is None else text + self._matcher.flush()
+
+    def _read(self, token: int) -> str:
+        text = self._detokenizer.feed(token)
+        if text or self._detokenizer.is_text(token):
+            return text
+        name = self._detokenizer.read(token)
+        return self._matcher.placeholder(name) if self._params.skip_special_tokens else name
 
 
 # Resuming replays only the last tokens, because later output depends only on the last few characters:

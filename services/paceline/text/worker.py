@@ -21,7 +21,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
-from paceline.types.requests import Content, MessageBody, Toolbox, ToolCall, ToolResult
+from paceline.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
 
 NICENESS = 5  # decoding rounds take priority
 CONTAINER_VALUES = 8
@@ -42,7 +42,7 @@ class Jobs:
         tools = texts["tools"] and Toolbox(**texts["tools"])
         markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
         restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
-        request_texts = RequestTexts(**{**texts, **restored})
+        request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
         encoded = encode(self._codecs[codec_id], request_texts, context_length)
         parts = (encoded.prompt, *encoded.words, encoded.prediction)
         self.payload = array("I", chain(*parts)).tobytes()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from paceline.types.errors import Unsupported
@@ -15,22 +15,39 @@ VLLM = "vllm"
 REJECTION_MODE = "verification_mode"
 RELAXED_ACCEPTANCE = "relaxed_acceptance"
 
+# Those that older verifiers would ignore. A verifier lacks them unless it declares them.
+CACHE_SALT = "cache_salt"
+INCLUDE_STOP = "include_stop_str_in_output"
+SKIP_SPECIAL_TOKENS = "skip_special_tokens"
+SPECIAL_STOPS = "stop.special_tokens"
+DECLARED_OPTIONS = frozenset({CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS})
+
 UP_TO_ROUNDING = "lossless up to rounding"  # the claim of a verifier without ``identical_text``
 
 
-def required_options(params: SamplingParams) -> dict[str, object]:
-    """Return the options that a request uses and that not every engine supports, with their values."""
+def required_options(
+    params: SamplingParams, cache_salt: str = "", special_stops: Sequence[str] = ()
+) -> dict[str, object]:
+    """Return the options that a request uses and that not every verifier supports, with their values."""
     options: dict[str, object] = {}
     if params.rejects:
         options[REJECTION_MODE] = "rejection"
     if params.relaxed_acceptance is not None:
         options[RELAXED_ACCEPTANCE] = params.relaxed_acceptance
+    if params.include_stop_str_in_output:
+        options[INCLUDE_STOP] = True
+    if not params.skip_special_tokens:
+        options[SKIP_SPECIAL_TOKENS] = False
+    if special_stops:
+        options[SPECIAL_STOPS] = list(special_stops)
+    if cache_salt:
+        options[CACHE_SALT] = "a salt"
     return options
 
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """The defaults describe a verifier that is too old to declare any."""
+    """Apart from ``DECLARED_OPTIONS``, the defaults describe a verifier that is too old to declare any."""
 
     engine: str = NATIVE
     unsupported_options: frozenset[str] = frozenset()
@@ -49,4 +66,5 @@ class Capabilities:
     def require_options(self, options: Mapping[str, object]) -> None:
         for option, value in options.items():
             if option in self.unsupported_options:
-                raise Unsupported(option, got=value, hint=f"the {self.engine} engine lacks it; leave it out")
+                lacking = "the verifier's older release" if option in DECLARED_OPTIONS else f"the {self.engine} engine"
+                raise Unsupported(option, got=value, hint=f"{lacking} lacks it; leave it out")

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple
 
+from paceline.types.cache_salt import cache_scope
 from paceline.types.features import Feed
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -155,6 +156,11 @@ class SessionOpen:
     tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects; for draft workers only
     defer_prefill: bool = False  # a draft model must not prefill before a task asks for drafts
+    cache_salt: str = ""  # see ``digest_cache_salt``
+
+    @property
+    def cache_scope(self) -> str:
+        return cache_scope(self.tenant, self.cache_salt)
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

@@ -94,6 +94,8 @@ class SamplingParams:
     prompt_logprobs: int | None = None
     grammar: Grammar | None = None
     relaxed_acceptance: float | None = None  # lossy: accept drafts with this share of the top probability
+    skip_special_tokens: bool = True
+    include_stop_str_in_output: bool = False  # also applies to the text of a stop token
 
     def __post_init__(self) -> None:
         _require_real("temperature", self.temperature, 0, 100)

@@ -8,6 +8,7 @@ from typing import Literal
 
 from paceline.types.capabilities import NATIVE
 from paceline.types.chat import ChatOptions, Delta, ParsedText
+from paceline.types.errors import InvalidRequest
 from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -86,6 +87,37 @@ class SamplingRequest:
     prompt_logprobs: int | None = None
     grammar: Grammar | None = None
     relaxed_acceptance: float | None = None
+    skip_special_tokens: bool | None = None
+    include_stop_str_in_output: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PromptOptions:
+    """How a request's input becomes its prompt tokens. Raises InvalidRequest naming an invalid field."""
+
+    add_special_tokens: bool | None = None  # by default only to a text, since a chat template writes its own
+    truncate_prompt_tokens: int | None = None  # -1 keeps as many as the context allows
+    truncation_side: str | None = None  # None cuts on the left, but keeps the tokens that the tokenizer added
+    suffix: str | None = None  # the text after the completion; an empty one is like none
+
+    def __post_init__(self) -> None:
+        limit = self.truncate_prompt_tokens
+        if limit is not None and limit != -1 and not 0 < limit < 2**63:
+            raise InvalidRequest("truncate_prompt_tokens", expected="a positive number of tokens, or -1", got=limit)
+        if self.truncation_side not in (None, "left", "right"):
+            raise InvalidRequest("truncation_side", expected="left or right", got=self.truncation_side)
+        if self.suffix and limit is not None:
+            hint = "truncation would remove the fill-in-the-middle tokens; shorten the texts instead"
+            raise InvalidRequest("suffix", expected="it without truncate_prompt_tokens", got="both", hint=hint)
+
+    def max_tokens(self, context_length: int) -> int | None:
+        """Return the length to truncate to, if any. It leaves room for an output token."""
+        if (limit := self.truncate_prompt_tokens) is None:
+            return None
+        return limit if 0 < limit < context_length else context_length - 1
+
+
+DEFAULT_PROMPT_OPTIONS = PromptOptions()
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +208,8 @@ class Request:
     merges_when_busy: bool = False  # the same for a stream: only a few rounds, and only under load
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
+    prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
+    cache_salt: str = ""  # see ``digest_cache_salt``
 
     @property
     def domain(self) -> str:

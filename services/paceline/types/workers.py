@@ -124,6 +124,7 @@ class DraftInfo:
     sampler_version: str = ""
     fallback_drafter: str = ""  # `auto` without its model; older workers have none
     resources: ComputeResources | None = None  # None if not reported
+    takes_cache_salt: bool = False
 
     def has_lookups(self, drafter: DrafterInfo) -> bool:
         """Whether a drafter is `auto`, with or without its model."""

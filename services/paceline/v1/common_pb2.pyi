@@ -39,7 +39,7 @@ VERIFICATION_MODE_AGREEMENT: VerificationMode
 VERIFICATION_MODE_REJECTION: VerificationMode
 
 class SamplingOptions(_message.Message):
-    __slots__ = ("temperature", "top_k", "top_p", "min_p", "seed", "max_tokens", "stop", "stop_token_ids", "ignore_eos", "verification_mode", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "min_tokens", "bad_words", "logprobs", "prompt_logprobs", "grammar", "relaxed_acceptance")
+    __slots__ = ("temperature", "top_k", "top_p", "min_p", "seed", "max_tokens", "stop", "stop_token_ids", "ignore_eos", "verification_mode", "repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias", "min_tokens", "bad_words", "logprobs", "prompt_logprobs", "grammar", "relaxed_acceptance", "skip_special_tokens", "include_stop_str_in_output")
     class LogitBiasEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,8 @@ class SamplingOptions(_message.Message):
     PROMPT_LOGPROBS_FIELD_NUMBER: _ClassVar[int]
     GRAMMAR_FIELD_NUMBER: _ClassVar[int]
     RELAXED_ACCEPTANCE_FIELD_NUMBER: _ClassVar[int]
+    SKIP_SPECIAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    INCLUDE_STOP_STR_IN_OUTPUT_FIELD_NUMBER: _ClassVar[int]
     temperature: float
     top_k: int
     top_p: float
@@ -87,7 +89,9 @@ class SamplingOptions(_message.Message):
     prompt_logprobs: int
     grammar: Grammar
     relaxed_acceptance: float
-    def __init__(self, temperature: _Optional[float] = ..., top_k: _Optional[int] = ..., top_p: _Optional[float] = ..., min_p: _Optional[float] = ..., seed: _Optional[int] = ..., max_tokens: _Optional[int] = ..., stop: _Optional[_Iterable[str]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., ignore_eos: _Optional[bool] = ..., verification_mode: _Optional[_Union[VerificationMode, str]] = ..., repetition_penalty: _Optional[float] = ..., presence_penalty: _Optional[float] = ..., frequency_penalty: _Optional[float] = ..., logit_bias: _Optional[_Mapping[int, float]] = ..., min_tokens: _Optional[int] = ..., bad_words: _Optional[_Iterable[_Union[TokenSequence, _Mapping]]] = ..., logprobs: _Optional[int] = ..., prompt_logprobs: _Optional[int] = ..., grammar: _Optional[_Union[Grammar, _Mapping]] = ..., relaxed_acceptance: _Optional[float] = ...) -> None: ...
+    skip_special_tokens: bool
+    include_stop_str_in_output: bool
+    def __init__(self, temperature: _Optional[float] = ..., top_k: _Optional[int] = ..., top_p: _Optional[float] = ..., min_p: _Optional[float] = ..., seed: _Optional[int] = ..., max_tokens: _Optional[int] = ..., stop: _Optional[_Iterable[str]] = ..., stop_token_ids: _Optional[_Iterable[int]] = ..., ignore_eos: _Optional[bool] = ..., verification_mode: _Optional[_Union[VerificationMode, str]] = ..., repetition_penalty: _Optional[float] = ..., presence_penalty: _Optional[float] = ..., frequency_penalty: _Optional[float] = ..., logit_bias: _Optional[_Mapping[int, float]] = ..., min_tokens: _Optional[int] = ..., bad_words: _Optional[_Iterable[_Union[TokenSequence, _Mapping]]] = ..., logprobs: _Optional[int] = ..., prompt_logprobs: _Optional[int] = ..., grammar: _Optional[_Union[Grammar, _Mapping]] = ..., relaxed_acceptance: _Optional[float] = ..., skip_special_tokens: _Optional[bool] = ..., include_stop_str_in_output: _Optional[bool] = ...) -> None: ...
 
 class TokenSequence(_message.Message):
     __slots__ = ("ids",)
@@ -186,7 +190,7 @@ class Resync(_message.Message):
     def __init__(self, reason: _Optional[_Union[Resync.Reason, str]] = ..., known_len: _Optional[int] = ...) -> None: ...
 
 class SessionOpen(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more")
+    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +208,7 @@ class SessionOpen(_message.Message):
     PREDICTION_FIELD_NUMBER: _ClassVar[int]
     DEFER_PREFILL_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     router_id: str
@@ -221,7 +226,8 @@ class SessionOpen(_message.Message):
     prediction: _containers.RepeatedScalarFieldContainer[int]
     defer_prefill: bool
     more: _containers.RepeatedCompositeFieldContainer[SessionOpen]
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ...) -> None: ...
+    cache_salt: str
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ...) -> None: ...
 
 class OpenResponse(_message.Message):
     __slots__ = ("incarnation", "model_id", "takes_more", "more")

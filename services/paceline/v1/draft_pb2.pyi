@@ -24,7 +24,7 @@ class DrafterDescription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ...) -> None: ...
 
 class DraftDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -34,6 +34,7 @@ class DraftDescription(_message.Message):
     PREFERRED_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     RESOURCES_FIELD_NUMBER: _ClassVar[int]
+    TAKES_CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -43,7 +44,8 @@ class DraftDescription(_message.Message):
     preferred_drafter: str
     fallback_drafter: str
     resources: _common_pb2.ComputeResources
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ...) -> None: ...
+    takes_cache_salt: bool
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ...) -> None: ...
 
 class DraftTask(_message.Message):
     __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens")

@@ -85,18 +85,20 @@ class HeadDescription(_message.Message):
     def __init__(self, model_id: _Optional[str] = ..., fingerprint: _Optional[str] = ...) -> None: ...
 
 class Capabilities(_message.Message):
-    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "tree_drafts")
+    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "tree_drafts", "declared_options")
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     UNSUPPORTED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     IDENTICAL_TEXT_FIELD_NUMBER: _ClassVar[int]
     DRAFTS_IN_PREFILL_FIELD_NUMBER: _ClassVar[int]
     TREE_DRAFTS_FIELD_NUMBER: _ClassVar[int]
+    DECLARED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     engine: str
     unsupported_options: _containers.RepeatedScalarFieldContainer[str]
     identical_text: bool
     drafts_in_prefill: bool
     tree_drafts: bool
-    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ..., tree_drafts: _Optional[bool] = ...) -> None: ...
+    declared_options: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ..., tree_drafts: _Optional[bool] = ..., declared_options: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FeatureFeed(_message.Message):
     __slots__ = ("address", "incarnation", "lease_epoch", "projector")

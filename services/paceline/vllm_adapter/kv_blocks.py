@@ -41,13 +41,13 @@ class VllmBlockCache:
         self.max_message_bytes: int = (envs.VLLM_MQ_MAX_CHUNK_BYTES_MB << 20) - MESSAGE_OVERHEAD_BYTES
         self.facts: tuple[object, ...] = ("vllm", self.page_tokens, self.pages_per_block, *connector.layouts)
 
-    def new_prefix(self, tenant: str, tokens: Sequence[int]) -> VllmPrefix:
+    def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> VllmPrefix:
         request = Request(  # never scheduled: it only hashes the pages as a session's request does
             request_id="prefix",
             prompt_token_ids=list(tokens),
             sampling_params=SamplingParams(),
             pooling_params=None,
-            cache_salt=cache_salt(tenant),
+            cache_salt=cache_salt(cache_scope),
             block_hasher=self.core.request_block_hasher,
         )
         return VllmPrefix(self, request)

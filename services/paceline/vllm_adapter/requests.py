@@ -24,9 +24,9 @@ class OutputWithFeatures(ModelRunnerOutput):
     features: dict[str, NDArray[np.uint8]]  # [rows, bytes], by projector fingerprint
 
 
-def cache_salt(tenant: str) -> str:
-    """Prefixes are shared only within a tenant."""
-    return f"tenant:{tenant}"
+def cache_salt(cache_scope: str) -> str:
+    """Prefixes are shared only within a tenant and cache salt."""
+    return f"tenant:{cache_scope}"
 
 
 def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
@@ -58,7 +58,7 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
         prompt_token_ids=list(item.tokens[:prompt_len]),
         sampling_params=sampling_params,
         pooling_params=None,
-        cache_salt=cache_salt(opening.tenant),
+        cache_salt=cache_salt(opening.cache_scope),
         block_hasher=block_hasher,
     )
     if len(item.tokens) > prompt_len:

@@ -49,7 +49,11 @@ async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> 
         assert await fetched(other, ANN, COMPLETION.contexts) == [COMPLETION]
         assert await fetched(other, ANN, make_context_digests([*PROMPT[:80], 7, 8, 9])) == [COMPLETION]
         assert await fetched(other, ANN, make_context_digests(range(2, 50))) == []
-        for stranger in (ContinuationScope("bob", ANN.tokenizer), ContinuationScope("ann", "another")):
+        for stranger in (
+            ContinuationScope("bob", ANN.tokenizer),
+            ContinuationScope("ann", "another"),
+            ANN._replace(cache_salt="x"),
+        ):
             assert await fetched(other, stranger, COMPLETION.contexts) == []
 
 

@@ -239,3 +239,21 @@ def _tokens(passages: CompletionIndex, start: int, end: int) -> list[int]:
 
 def _contains(whole: list[int], part: list[int]) -> bool:
     return any(whole[at : at + len(part)] == part for at in range(len(whole) - len(part) + 1))
+
+
+def test_salts_separate_completions_but_share_the_tenants_quota() -> None:
+    drafter = ContinuationDrafter(CompletionHistory(tokens_per_tenant=1000, max_tenants=2))
+    exchange = text(50, 1), text(90, 2)
+    written(drafter, *exchange, tenant="other")
+    assert [written(drafter, *exchange, cache_salt=salt) for salt in ("x", "", "y") * 2] == [90] * 3 + [10] * 3
+    assert {written(drafter, *exchange, cache_salt=str(number)) for number in range(12)} == {90}
+    assert [written(drafter, *exchange, cache_salt=salt) for salt in ("x", "", "")] == [90, 90, 10]
+    assert written(drafter, *exchange, tenant="other") == 10
+
+
+@pytest.mark.parametrize(("own", "other"), [("x", "y"), ("", "y"), ("x", "")])
+def test_a_session_does_not_run_on_into_the_completion_of_another_salt(own: str, other: str) -> None:
+    drafter = ContinuationDrafter(CompletionHistory())
+    written(drafter, text(50, 1), text(90, 2), cache_salt=own)
+    written(drafter, [7], text(90, 3), cache_salt=other)
+    assert written(drafter, text(50, 1), [*text(90, 2), 5, 7, *text(90, 3)], cache_salt=own) == 10 + 92

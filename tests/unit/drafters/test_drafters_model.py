@@ -271,3 +271,18 @@ def test_the_next_turn_starts_from_its_own_tenants_cached_prompt_and_completion(
     assert engine.rows - before == 70 - cached
     assert propose(drafter, second, 4) == plain(second, 4)
     engine.check_integrity()
+
+
+def test_a_cached_prompt_is_reused_only_under_its_salt():
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine)
+    computed_all = []
+    for salt in ("x", "", "y", "x"):
+        before = engine.rows
+        opened = session("s", list(range(60)), sampling=SAMPLED, cache_salt=salt)
+        drafter.open(opened)
+        prefill(drafter)
+        propose(drafter, opened, 1)
+        drafter.close("s")
+        computed_all.append(engine.rows - before >= 60)
+    assert computed_all == [True, True, True, False]

@@ -103,7 +103,7 @@ class KvMachine(RuleBasedStateMachine):
         assert reused < len(request.tokens)
         assert self.table.free_tokens >= request.headroom
         self.reused += reused
-        self.clients[request.session_id] = Client(tuple(request.tokens), request.tenant, reused, request.max_len)
+        self.clients[request.session_id] = Client(tuple(request.tokens), request.cache_scope, reused, request.max_len)
 
     @rule(
         name=SESSION,

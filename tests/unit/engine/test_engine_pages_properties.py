@@ -26,7 +26,7 @@ class Pages(KvMachine):
         self.slots: list[Written | None] = [None] * ((pages + 1) * PAGE)
 
     def admit(self, request: KvRequest) -> int | None:
-        admission = self.table.admit(request, make_salt("class", request.tenant, page=PAGE))
+        admission = self.table.admit(request, make_salt("class", request.cache_scope, page=PAGE))
         if admission is None:
             return None
         for page in admission.new_pages:  # like KVStore.clear; a shared page here would fail the check

@@ -115,6 +115,9 @@ class ScriptedRouter:
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader:
         return _Names()
 
+    async def tokenizer_model(self, request: Request) -> str:
+        return request.model
+
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         return TextCodec(fake_tokenizer_files()), MODEL.context_length
 

@@ -220,7 +220,7 @@ ECHOES: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"guided_regex": HUGE}, {"sampling": common.SamplingOptions(grammar=common.Grammar(regex=HUGE))}),
     ({"response_format": {"type": HUGE}}, {}),
     ({"speculation": {HUGE: 1}}, {}),
-    ({"suffix": HUGE}, {}),
+    ({"prompt_embeds": HUGE}, {}),
 ]
 
 

@@ -138,6 +138,6 @@ async def test_unknown_fields_can_be_ignored(caplog: pytest.LogCaptureFixture) -
         assert (await client.post("/v1/completions", json=body)).json()["error"]["param"] == "bogus"
     async with client_of(ignore_unknown_fields=True) as client:
         assert (await client.post("/v1/completions", json=body)).status_code == 200
-        refused = await client.post("/v1/completions", json=body | {"suffix": "end"})
-        assert refused.json()["error"]["param"] == "suffix", "a known field that would change the output"
+        refused = await client.post("/v1/completions", json=body | {"use_beam_search": True})
+        assert refused.json()["error"]["param"] == "use_beam_search", "a known field that would change the output"
     assert "'bogus'" in caplog.text

@@ -18,7 +18,7 @@ BOTH_UNSUPPORTED: list[tuple[str, Any]] = [
 ]
 COMPLETION_UNSUPPORTED: list[tuple[str, Any]] = [
     *BOTH_UNSUPPORTED,
-    ("suffix", "end"),
+    ("prompt_embeds", "AA=="),
 ]
 CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
     *BOTH_UNSUPPORTED,

@@ -18,7 +18,7 @@ from paceline.v1 import generation_pb2
 from paceline_client._wire import parse_models
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
-from tests.unit.router.router_workers import VLLM_CAPABILITIES, ScriptedVerifier, VerifierScript
+from tests.unit.router.router_workers import VLLM_CAPABILITIES, ScriptedDraft, ScriptedVerifier, VerifierScript
 from tests.waiting import PATIENCE_S
 
 REJECTION = ask(sampling=SamplingRequest(verification_mode=VerificationMode.REJECTION))
@@ -76,3 +76,29 @@ async def test_a_refusal_by_open_itself_reaches_the_client_by_name():
             await collect(router, REJECTION)
         assert caught.value.field == "verification_mode"
         assert router.snapshot().rounds.verifier_opens == 1
+
+
+@pytest.mark.parametrize(
+    ("field", "request_"),
+    [
+        ("cache_salt", ask(3, cache_salt="s")),
+        ("skip_special_tokens", ask(sampling=SamplingRequest(max_tokens=3, skip_special_tokens=False))),
+        ("include_stop_str_in_output", ask(sampling=SamplingRequest(max_tokens=3, include_stop_str_in_output=True))),
+        ("stop", ask(sampling=SamplingRequest(max_tokens=3, stop=("<|im_start|>user",)))),
+    ],
+)
+async def test_a_worker_that_would_ignore_an_option_never_gets_it(field, request_):
+    async with cluster([ScriptedVerifier()]) as router:
+        with pytest.raises(Unsupported, match=rf"^{field}.*older release"):
+            await collect(router, request_)
+        ends_anyway = SamplingRequest(max_tokens=3, stop=("<|im_end|>",), stop_token_ids=(257,))
+        await collect(router, ask(sampling=ends_anyway))
+    old, new, old_draft = (
+        ScriptedVerifier(),
+        ScriptedVerifier(VerifierScript(capabilities=Capabilities())),
+        ScriptedDraft(),
+    )
+    async with cluster([old, new], [old_draft]) as router:
+        await collect(router, request_)
+        assert (old.opened, new.opened) == (0, 1)
+        assert not (request_.cache_salt and old_draft.opened)

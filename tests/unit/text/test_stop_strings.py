@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.text.output_processor import StopMatcher
+from paceline.text.stop_strings import StopMatcher
 
 
 def naive(text: str, stops: list[str]) -> tuple[str, str | None]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult
@@ -176,6 +176,12 @@ async def test_only_the_loading_session_waits_for_a_slow_store_and_it_resumes_at
         assert all(rig.engine.blocks[name] == name for name in names(PROMPT))
         assert max(rig.engine.transfers) == 2
         assert await rig.step() == ["loading"]
+
+
+async def test_a_salted_session_stores_blocks_of_its_own(store):
+    async with running(store) as rig:
+        await rig.prefill(replace(opening("salted", PROMPT), cache_salt="x"))
+        await until(lambda: len(store.records) == 10)
 
 
 async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session(store):

@@ -145,6 +145,15 @@ async def test_another_tenant_finds_nothing(tiers: TieredCache) -> None:
         assert await second.first_round(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
 
 
+async def test_a_salt_separates_blocks_that_count_against_one_tenant(tiers: TieredCache) -> None:
+    hits = []
+    for salt in ("", "x", "y", "x"):
+        with node(tiers) as fresh:
+            reused, _ = await fresh.first_round(replace(opening(tokens=PROMPT, tenant="a"), cache_salt=salt))
+        hits.append(reused > 0)
+    assert (hits, list(tiers.tenants())) == ([False, False, False, True], ["a"])
+
+
 async def test_evicted_blocks_are_loaded_again(tiers: TieredCache) -> None:
     with node(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
         _, tokens = await only.first_round(opening("s1", PROMPT, max_tokens=2))

@@ -94,7 +94,7 @@ class ScriptedEngine:
         return fresh is not None
 
     def admit(self, request: KvRequest) -> int | None:
-        admission = self.table.admit(request, make_salt("class-a", request.tenant, page=PAGE))
+        admission = self.table.admit(request, make_salt("class-a", request.cache_scope, page=PAGE))
         if admission is None:
             return None
         self._clear(admission.new_pages)
@@ -173,6 +173,11 @@ class Words(Detokenizer):
 
     def feed(self, token: int) -> str:
         return WORDS[token]
+
+    read = feed
+
+    def special_tokens_in(self, texts: Sequence[str]) -> dict[int, str]:
+        return {}
 
     def flush(self) -> str:
         return ""

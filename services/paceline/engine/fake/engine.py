@@ -182,7 +182,7 @@ class FakeEngine:
     def admit(self, request: KvRequest) -> int | None:
         if request.max_len > _CONTEXT_LENGTH:
             raise context_exceeded(request.max_len, _CONTEXT_LENGTH)
-        admission = self._table.admit(request, make_salt(self._info.numerics_class, request.tenant, page=PAGE))
+        admission = self._table.admit(request, make_salt(self._info.numerics_class, request.cache_scope, page=PAGE))
         if admission is None:
             return None
         self._clear(admission.new_pages)

@@ -94,9 +94,9 @@ class Blocks:
     def read(self, pages: Sequence[int], segment: str, into: memoryview) -> None:
         self._memory.read_pages(segment, pages, into)
 
-    def page_hashes(self, tenant: str, tokens: Sequence[int]) -> list[bytes]:
+    def page_hashes(self, cache_scope: str, tokens: Sequence[int]) -> list[bytes]:
         """Hash the pages of a prompt's full blocks, excluding the last token, which is always computed."""
-        salt = make_salt(self._numerics_class, tenant, page=PAGE)
+        salt = make_salt(self._numerics_class, cache_scope, page=PAGE)
         hashes = hash_prompt(salt, tuple(tokens[:-1]), PAGE)
         return list(hashes[: len(hashes) // self.pages * self.pages])
 

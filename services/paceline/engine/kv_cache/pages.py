@@ -38,7 +38,7 @@ class KvRequest:
     session_id: str
     tokens: Sequence[int]  # prompt and committed output
     max_len: int  # positions to reserve; ``reserve`` can add more later
-    tenant: str = ""  # authenticated; pages are shared only within a tenant
+    cache_scope: str = ""  # the authenticated tenant and any cache salt; pages are shared only within it
     share: bool = True  # use the prefix cache; False if the prompt's logits are needed
     headroom: int = 0  # positions that must stay free for running sessions to grow into
 

@@ -5,7 +5,7 @@ A hash covers a page's tokens and all tokens before them, because its KV entries
     hash 0 = SHA-256(salt ‖ tokens of page 0)        hash n = SHA-256(hash n-1 ‖ tokens of page n)
 
 The salt contains the numerics class and the authenticated tenant (never a name that the caller supplies), so timing
-cannot reveal how another tenant's prompts begin.
+cannot reveal how another tenant's prompts begin. A request's cache salt only narrows that scope.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from itertools import takewhile
 SCHEMA = 1  # increment when the meaning of a hash changes
 
 
-def make_salt(numerics_class: str, tenant: str, *, page: int) -> bytes:
-    """Return the start of a tenant's hash chains. ``page`` is the number of tokens per page."""
-    return hashlib.sha256(repr((SCHEMA, numerics_class, page, tenant)).encode()).digest()
+def make_salt(numerics_class: str, cache_scope: str, *, page: int) -> bytes:
+    """Return the start of a scope's hash chains. ``page`` is the number of tokens per page."""
+    return hashlib.sha256(repr((SCHEMA, numerics_class, page, cache_scope)).encode()).digest()
 
 
 def hash_page(parent: bytes, tokens: Sequence[int]) -> bytes:

@@ -50,7 +50,13 @@ class ChatTurn:
         reasoning_format = options.reasoning_format or default_format
         if not _reasons_before_grammar(request, markers, reasoning_format):
             markers = None
-        self._spec = OutputSpec(markers, reasoning_format, stop=request.sampling.stop)
+        self._spec = OutputSpec(
+            markers,
+            reasoning_format,
+            stop=request.sampling.stop,
+            skip_special_tokens=request.sampling.skip_special_tokens is not False,
+            include_stop=bool(request.sampling.include_stop_str_in_output),
+        )
         self.request = replace(request, template_kwargs=_template_kwargs(request, self._budget, switches))
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
         if request.tools is not None or _has_tool_history(request):
@@ -92,7 +98,7 @@ class ChatTurn:
         parser = ChatOutputParser(
             self._spec, make_reader(session.prompt), block=self._block, session_id=session.session_id
         )
-        committed, stop_tokens = session.committed, session.sampling.ends(eos)
+        committed, stop_tokens = session.committed, () if self._spec.include_stop else session.sampling.ends(eos)
         for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
             parser.feed(
                 [token for token in committed[index : index + _REPLAY_BATCH_TOKENS] if token not in stop_tokens]
@@ -114,7 +120,9 @@ class ChatTurn:
         if isinstance(event, Committed):
             verdict, finish = event.verdict, event.verdict.finish
             has_stop_token = finish is not None and finish.stop_token_id is not None
-            deltas = parser.feed(verdict.tokens[:-1] if has_stop_token else verdict.tokens)
+            deltas = parser.feed(
+                verdict.tokens[:-1] if has_stop_token and not self._spec.include_stop else verdict.tokens
+            )
             deltas += parser.finish(ended_turn=has_stop_token) if finish is not None else ()
             if self._spec.reasoning_format == "raw" and not self._spec.tool_names:
                 deltas = [ParsedText(verdict.text)] if verdict.text else []  # omits markers that are special tokens

@@ -11,16 +11,28 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from paceline.router.grpc.chat import check_chat_counts, from_chat, to_delta, with_chat_options
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count, validate_id
+from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import TokenSource as Source
 from paceline.types.messages import Trace
 from paceline.types.params import MAX_BAD_WORD_TOKENS, SpeculationMode, SpeculationParams, VerificationMode
-from paceline.types.requests import Committed, Completed, Event, Model, Request, Resume, SamplingRequest, Started
+from paceline.types.requests import (
+    Committed,
+    Completed,
+    Event,
+    Model,
+    PromptOptions,
+    Request,
+    Resume,
+    SamplingRequest,
+    Started,
+)
 from paceline.types.wire import SAMPLING_FIELDS, from_grammar, sorted_biases, to_finish, to_logprobs
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 
 MAX_UNKNOWN_BYTES = 4096  # beyond this, the message is not searched for the unknown field's path
+MAX_TRUNCATED_TOKENS = 2**16  # token ids beyond the context length, as many as an HTTP body may have
 _MODES = {
     generation.SPECULATION_MODE_UNSPECIFIED: SpeculationMode.AUTO,
     generation.SPECULATION_MODE_AUTO: SpeculationMode.AUTO,
@@ -67,7 +79,8 @@ def _check_counts(message: generation.GenerateRequest, max_input_tokens: int) ->
         check_count(name, len(getattr(sampling, name)))
     for word in sampling.bad_words:
         check_count("bad_words.ids", len(word.ids), MAX_BAD_WORD_TOKENS)
-    check_count("prompt", len(message.tokens.ids), max_input_tokens)
+    max_excess = MAX_TRUNCATED_TOKENS if message.prompt_options.truncate_prompt_tokens else 0
+    check_count("prompt", len(message.tokens.ids), max_input_tokens + max_excess)
     check_count("resume", len(resume.prompt_token_ids) + len(resume.committed_token_ids), max_input_tokens)
 
 
@@ -92,6 +105,8 @@ def from_generate(
         speculation=_speculation(message.speculation),
         choice=message.choice,
         prediction=message.prediction,
+        prompt_options=PromptOptions(**{field.name: value for field, value in message.prompt_options.ListFields()}),
+        cache_salt=digest_cache_salt(message.cache_salt if message.HasField("cache_salt") else None),
         resume=resume,
         tenant=caller.tenant,
         quota=caller.quota,

@@ -214,7 +214,8 @@ class _Api:
             return api.error_response(error, {})
         try:
             await Meter.admit(caller)
-            tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller)
+            baggage = parse_baggage(merge_headers(request.headers.items()))
+            tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller, baggage)
             async with self._read_body(request, caller, dict) as body:
                 pieces = await offload(caller.tenant, partial(dump_pieces, await route(tokenizer, body)))
             return LargeJson(pieces, caller.rate.headers())
@@ -268,8 +269,8 @@ class _Api:
         raise InvalidRequest("path", expected="a generation endpoint", got="/v1/embeddings", hint=hint)
 
     async def tokenizer_info(self, request: HttpRequest) -> ASGIApp:
-        tokenizer = TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request))
-        return Json(tokenizer.info(request.query_params.get("model", "")))
+        tokenizer = TokenizerEndpoints(self._backend, self._text_pool, self._authenticate(request), {})
+        return Json(await tokenizer.info(request.query_params.get("model", "")))
 
     async def version(self, request: HttpRequest) -> ASGIApp:
         return Json({"version": metadata.version("paceline")})

@@ -86,7 +86,7 @@ class CompletionBuilder:
         self._is_chat = request.messages is not None
         self._created = int(time.time())
         self._choices: dict[int, _Choice] = {}
-        self._decoded_prompts: dict[int, str] = {}
+        self._decoded_prompts: dict[tuple[int, str], str] = {}  # by prompt index and model
         self._num_prompt_tokens = 0  # counts a prompt as often as the response reports it
 
     @property
@@ -195,15 +195,17 @@ class CompletionBuilder:
         return "tool_calls" if called and reason is FinishReason.STOP else _FINISH_REASONS[reason]
 
     def _prompt_text(self, choice: _Choice) -> str:
-        """Return the prompt as the client sent it. Token ids are decoded, including special tokens."""
+        """Return the prompt as the client sent it, after truncation. Token ids are decoded, with special tokens."""
         index = choice.index // self._request.n
         prompt = self._request.prompts[index]
-        if isinstance(prompt, str):
+        if isinstance(prompt, str) and self._request.prompt_options.truncate_prompt_tokens is None:
             return prompt
-        if index not in self._decoded_prompts:
+        key = index, choice.started.model
+        if key not in self._decoded_prompts:
             reader = choice.echo_reader
-            self._decoded_prompts[index] = "" if reader is None else "".join(map(reader.feed, prompt))
-        return self._decoded_prompts[index]
+            pieces = [] if reader is None else list(map(reader.feed, choice.started.prompt_tokens))
+            self._decoded_prompts[key] = _kept_text(prompt, pieces) if isinstance(prompt, str) else "".join(pieces)
+        return self._decoded_prompts[key]
 
     def _entry(self, choice: _Choice, content: dict[str, Any], finish_reason: str | None) -> dict[str, Any]:
         """Build an element of ``choices``, consuming the pending log probabilities and token ids."""
@@ -259,6 +261,14 @@ class CompletionBuilder:
     def _usage(self, num_prompt: int, num_generated: int) -> dict[str, Any]:
         num_output = 0 if self._request.echo_only else num_generated
         return {"prompt_tokens": num_prompt, "completion_tokens": num_output, "total_tokens": num_prompt + num_output}
+
+
+def _kept_text(prompt: str, pieces: Sequence[str]) -> str:
+    """Return what truncation left of a prompt, given the texts of its tokens. The first may be an added BOS."""
+    decoded, after_first = "".join(pieces), "".join(pieces[1:])
+    if prompt in decoded:
+        return prompt
+    return after_first if decoded not in prompt and after_first in prompt else decoded
 
 
 def _provenance(event: Committed, reader: TokenReader | None) -> dict[str, Any]:

@@ -17,33 +17,26 @@ NeutralValues = dict[str, Sequence[object]]  # by field name
 
 _COMMON_NEUTRAL: NeutralValues = {
     "allowed_token_ids": (None,),
-    "cache_salt": (None,),
     "ec_transfer_params": (None, {}),
-    "include_stop_str_in_output": (None, False),
     "kv_transfer_params": (None, {}),
     "logprob_token_ids": (None,),
     "priority": (None, 0),
     "repetition_detection": (None,),
     "routed_experts_prompt_start": (None, 0),
     "service_tier": (None, "auto", "default"),
-    "skip_special_tokens": (None, True),
     "store": (None, False),
-    "truncate_prompt_tokens": (None,),
     "use_beam_search": (None, False),
     "vllm_xargs": (None, {}),
     "watermarking": (None, False),
 }
 COMPLETION_NEUTRAL: NeutralValues = {
     **_COMMON_NEUTRAL,
-    "add_special_tokens": (None, True),
     "prompt_embeds": (None, []),
-    "suffix": (None, ""),
     "thinking_token_budget": (None, -1),
 }
 CHAT_NEUTRAL: NeutralValues = {
     **_COMMON_NEUTRAL,
     "add_generation_prompt": (None, True),
-    "add_special_tokens": (None, False),
     "audio": (None,),
     "chat_template": (None,),
     "continue_final_message": (None, False),
@@ -61,12 +54,9 @@ CHAT_NEUTRAL: NeutralValues = {
 }
 # Error hints for the fields that have an alternative.
 _HINTS = {
-    "add_special_tokens": "send token ids from /tokenize instead",
     "allowed_token_ids": "use structured_outputs or logit_bias instead",
-    "cache_salt": "the prefix cache is isolated per tenant; give clients that must not share it separate tenants",
     "logprob_token_ids": "use logprobs to get the most likely tokens",
     "priority": "set tenant weights in router.api_keys_file instead",
-    "truncate_prompt_tokens": "truncate the prompt on the client and send its token ids",
 }
 
 

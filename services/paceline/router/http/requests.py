@@ -21,6 +21,7 @@ from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, drop_n
 from paceline.router.http.grammar import parse_grammar
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
 from paceline.router.validation import parse_text, validate_id
+from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.chat import ChatOptions, ReasoningEffort
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import (
@@ -30,7 +31,15 @@ from paceline.types.params import (
     SpeculationParams,
     VerificationMode,
 )
-from paceline.types.requests import BAD_WORD_FORMS, MAX_CHOICES, Request, SamplingRequest, Toolbox
+from paceline.types.requests import (
+    BAD_WORD_FORMS,
+    DEFAULT_PROMPT_OPTIONS,
+    MAX_CHOICES,
+    PromptOptions,
+    Request,
+    SamplingRequest,
+    Toolbox,
+)
 
 COMPLETION_MAX_TOKENS = 16  # OpenAI's default for text completions; chat completions default to the server's limit
 MAX_TOTAL_CHOICES = 1024  # per request, over all its prompts
@@ -63,6 +72,8 @@ class ParsedRequest:
     request_id: str = ""
     grammar_field: str = ""
     prediction: str | None = None
+    prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
+    cache_salt: str = ""
     client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
 
     def to_request(self) -> Request:
@@ -77,6 +88,8 @@ class ParsedRequest:
             grammar_field=self.grammar_field,
             speculation=self.speculation,
             prediction=self.prediction or "",
+            prompt_options=self.prompt_options,
+            cache_salt=self.cache_salt,
         )
 
     def client_error(self, error: Exception) -> Exception:
@@ -141,6 +154,14 @@ class _Body(StrictBody):
     stop: Any = None
     stop_token_ids: Any = None
     ignore_eos: bool | None = None
+    skip_special_tokens: bool | None = Field(None, description="Leave special tokens out of the text. Default: true.")
+    include_stop_str_in_output: bool | None = Field(None, description="Keep the stop string or stop token in the text.")
+    add_special_tokens: bool | None = Field(None, description="Add tokens such as BOS. Default: true, except in chats.")
+    truncate_prompt_tokens: int | None = Field(None, description="Keep this many prompt tokens; -1 keeps all that fit.")
+    truncation_side: Literal["left", "right"] | None = Field(
+        None, description="Default: left, but keeping a BOS token."
+    )
+    cache_salt: str | None = Field(None, description="Share cached data only with requests that have the same salt.")
     verification_mode: Literal["agreement", "rejection"] | None = None
     relaxed_acceptance: FiniteFloat | None = None
     speculation: _Speculation | None = None
@@ -165,8 +186,7 @@ class _Body(StrictBody):
     prompt_cache_retention: str | None = None
     session_id: str | None = None
     length_penalty: FiniteFloat | None = None  # applies to beam search, which is rejected
-    spaces_between_special_tokens: bool | None = None  # the output text has no special tokens
-    truncation_side: Literal["left", "right"] | None = None  # applies to prompt truncation, which is rejected
+    spaces_between_special_tokens: bool | None = None  # no spaces are ever inserted
     # vLLM uses the next three only when it renders a prompt without generating.
     return_token_offsets: bool | None = None
     return_mm_kwargs: bool | None = None
@@ -176,6 +196,7 @@ class _Body(StrictBody):
 
 class CompletionBody(_Body):
     prompt: Any
+    suffix: _Text | None = Field(None, description="The text after the completion, for fill-in-the-middle models.")
     echo: bool | None = None
     best_of: int | None = None
     logprobs: int | None = None
@@ -207,7 +228,10 @@ def parse_completion(body: Mapping[str, Any]) -> ParsedRequest:
     if fields.best_of is not None and fields.best_of != (fields.n or 1):
         hint = "choices are sampled independently, and all of them are returned"
         raise InvalidRequest("best_of", expected=f"the value of n ({fields.n or 1})", got=fields.best_of, hint=hint)
-    parsed = replace(_parse_common(fields, max_tokens, fields.logprobs), prompts=prompts)
+    if fields.suffix and fields.echo:
+        raise InvalidRequest("suffix", expected="it without echo", got="both", hint="join the texts on the client")
+    parsed = _parse_common(fields, max_tokens, fields.logprobs)
+    parsed = replace(parsed, prompts=prompts, prompt_options=replace(parsed.prompt_options, suffix=fields.suffix))
     if parsed.num_choices > MAX_TOTAL_CHOICES:
         expected = f"at most {MAX_TOTAL_CHOICES} choices in total (prompts times n)"
         raise InvalidRequest("prompt", expected=expected, got=parsed.num_choices)
@@ -278,6 +302,8 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
             stop=_parse_stop(body.stop),
             stop_token_ids=parse_token_ids(stop_token_ids, "stop_token_ids"),
             ignore_eos=body.ignore_eos,
+            skip_special_tokens=body.skip_special_tokens,
+            include_stop_str_in_output=body.include_stop_str_in_output,
             verification_mode=VerificationMode[body.verification_mode.upper()] if body.verification_mode else None,
             relaxed_acceptance=body.relaxed_acceptance,
             grammar=grammar,
@@ -289,6 +315,8 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
             continuations=speculation.continuations is not False,
         ),
         prediction=None if body.prediction is None else _parse_prediction(body.prediction),
+        prompt_options=PromptOptions(body.add_special_tokens, body.truncate_prompt_tokens, body.truncation_side),
+        cache_salt=digest_cache_salt(body.cache_salt),
         stream=bool(body.stream),
         include_usage=bool(options and options.include_usage),
         include_provenance=bool(options and options.include_provenance),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -19,8 +20,10 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode, require_text_fits
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import InvalidRequest, NotFound, Unsupported
+from paceline.types.requests import Request
 
 _NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
+_CHAT_FIELDS = ("messages", "tools", "chat_template_kwargs", "add_special_tokens")
 
 
 class TokenizeBody(StrictBody):
@@ -46,23 +49,25 @@ class DetokenizeBody(StrictBody):
 class TokenizerEndpoints:
     """Serves the tokenizer routes. Long texts are encoded in ``text_pool``, or inline if it is None."""
 
-    def __init__(self, backend: Backend, text_pool: TextPool | None, caller: Caller) -> None:
+    def __init__(
+        self, backend: Backend, text_pool: TextPool | None, caller: Caller, baggage: Mapping[str, str]
+    ) -> None:
         self._backend = backend
         self._caller = caller
+        self._baggage = baggage
         self._text_pool = text_pool
 
     async def tokenize(self, body: Mapping[str, Any]) -> dict[str, Any]:
         request = await offload(self._caller.tenant, partial(validate, TokenizeBody, body))
-        codec, context_length = self._codec(request.model)
+        # No rule applies: token ids must mean the same to /detokenize and as a prompt, whatever their text.
+        model = await self._model(Request(model=request.model))
+        codec, context_length = self._codec(model)
         if (request.prompt is None) == (request.messages is None):
             raise InvalidRequest("prompt", expected="either a prompt or messages", got=sorted(body))
         if request.messages is not None:
-            if request.add_special_tokens:
-                raise Unsupported("add_special_tokens", got=True, hint="the chat template adds the special tokens")
-            chat_fields = {
-                name: getattr(request, name) for name in ("model", "messages", "tools", "chat_template_kwargs")
-            }
-            tokens = await self._chat_prompt(await offload(self._caller.tenant, partial(parse_chat, chat_fields)))
+            chat_fields = {name: getattr(request, name) for name in _CHAT_FIELDS}
+            parsed = await offload(self._caller.tenant, partial(parse_chat, chat_fields))
+            tokens = await self._chat_prompt(parsed, model)
         else:
             text = parse_text(request.prompt, "prompt")
             require_text_fits(codec, text, context_length)
@@ -74,13 +79,13 @@ class TokenizerEndpoints:
 
     async def count_tokens(self, body: Mapping[str, Any]) -> dict[str, Any]:
         parsed = await offload(self._caller.tenant, partial(parse_count_request, body))
-        return {"input_tokens": len(await self._chat_prompt(parsed))}
+        return {"input_tokens": len(await self._chat_prompt(parsed, await self._model(parsed.to_request())))}
 
-    async def _chat_prompt(self, parsed: ParsedRequest) -> Sequence[int]:
+    async def _chat_prompt(self, parsed: ParsedRequest, model: str) -> Sequence[int]:
         """Return the prompt that a chat request would have."""
-        codec, _ = self._codec(parsed.model)
+        codec, _ = self._codec(model)
         try:
-            make_turn = partial(ChatTurn, parsed.to_request(), self._backend.chat_format(parsed.model))
+            make_turn = partial(ChatTurn, parsed.to_request(), self._backend.chat_format(model))
             turn = await offload(self._caller.tenant, make_turn)
             return await self._encode(codec, texts_to_encode(turn, codec))
         except InvalidRequest as error:
@@ -95,7 +100,7 @@ class TokenizerEndpoints:
     async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
         """Decode token ids, including special tokens."""
         request = validate(DetokenizeBody, body)
-        codec, _ = self._codec(request.model)
+        codec, _ = self._codec(await self._model(Request(model=request.model)))
         reader = codec.detokenizer((), special=True)
 
         def decode() -> str:
@@ -103,10 +108,16 @@ class TokenizerEndpoints:
 
         return {"prompt": await offload(self._caller.tenant, decode)}
 
-    def info(self, model: str) -> dict[str, Any]:
-        codec, context_length = self._codec(model)
+    async def info(self, model: str) -> dict[str, Any]:
+        codec, context_length = self._codec(await self._model(Request(model=model)))
         names = {name: codec.special_tokens.get(name) for name in ("bos_token", "eos_token", "pad_token", "unk_token")}
         return names | {"model_max_length": context_length, "chat_template": codec.chat_template}
+
+    async def _model(self, request: Request) -> str:
+        caller = self._caller
+        return await self._backend.tokenizer_model(
+            replace(request, tenant=caller.tenant, quota=caller.quota, baggage=self._baggage)
+        )
 
     def _codec(self, model: str) -> tuple[TextCodec, int]:
         try:

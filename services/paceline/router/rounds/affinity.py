@@ -22,9 +22,9 @@ MAX_VERIFIERS_PER_PREFIX = 4
 
 
 @lru_cache(maxsize=8)  # the choices of a request share their prompt
-def prefix_hashes(tenant: str, prompt: tuple[int, ...]) -> tuple[bytes, ...]:
-    """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the tenant."""
-    key, hashes = tenant.encode(), []
+def prefix_hashes(cache_scope: str, prompt: tuple[int, ...]) -> tuple[bytes, ...]:
+    """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the cache scope."""
+    key, hashes = cache_scope.encode(), []
     for start in range(0, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):
         block = struct.pack(f"<{HASH_BLOCK_TOKENS}I", *prompt[start : start + HASH_BLOCK_TOKENS])
         key = hashlib.blake2b(block, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()

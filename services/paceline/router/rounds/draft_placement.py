@@ -141,7 +141,8 @@ class DraftPlacement:
 
     def _select_drafter(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)
-        return self._state.workers.select_drafter(self._state.model_of(session), name, deprioritised)
+        salted = bool(session.spec.cache_salt)
+        return self._state.workers.select_drafter(self._state.model_of(session), name, deprioritised, salted=salted)
 
     def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
         scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)

@@ -44,6 +44,7 @@ class Leases:
             sampling=spec.sampling,
             choice=spec.choice,
             tenant=spec.tenant,
+            cache_salt=spec.cache_salt,
             request_id=spec.request_id,
             drafter=drafter,
             defer_prefill=defer_prefill,

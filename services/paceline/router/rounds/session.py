@@ -14,6 +14,7 @@ from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.late_draft import LateDraft
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.steering import UNLIMITED, DraftLimits
+from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
 from paceline.types.facts import UNPAIRED, AheadOutcome, Pairing
@@ -67,6 +68,12 @@ class SessionSpec:
     prediction: tuple[int, ...] = ()  # the output that the client expects
     merges_rounds: bool = False  # the client does not need each token at once
     is_stream: bool = False  # it needs each token soon, though
+    special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
+    cache_salt: str = ""  # see ``digest_cache_salt``
+
+    @property
+    def cache_scope(self) -> str:
+        return cache_scope(self.tenant, self.cache_salt)
 
 
 @dataclass(slots=True)
@@ -102,12 +109,12 @@ class Session:
         self.session_id = spec.session_id
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
         self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
-        self.required_options = required_options(spec.sampling)
+        self.required_options = required_options(spec.sampling, spec.cache_salt, spec.special_stops)
         self.model = model  # from its current verifier, or from a candidate before placement
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.tokens = [*spec.prompt, *spec.committed]
         self.digest = PrefixDigest(self.tokens)
-        self.prefix_hashes = prefix_hashes(spec.tenant, spec.prompt)
+        self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
         self.started = self.backpressured = False

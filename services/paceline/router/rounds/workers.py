@@ -185,7 +185,7 @@ class Workers:
         return any(verifier.address not in exclude for verifier in same_class or serving)
 
     def select_drafter(
-        self, verifier: VerifierInfo, drafter_name: str, deprioritised: Collection[str] = ()
+        self, verifier: VerifierInfo, drafter_name: str, deprioritised: Collection[str] = (), *, salted: bool = False
     ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort."""
         available = [
@@ -193,6 +193,7 @@ class Workers:
             for worker in self.draft_workers.values()
             if worker.serving
             and worker.has_capacity
+            and (worker.info.takes_cache_salt or not salted)
             and (drafter := worker.info.drafter_for(drafter_name, verifier)) is not None
         ]
 

@@ -73,6 +73,7 @@ def uses_token_ids(request: Request) -> bool:
 
 def _prompt_chars(request: Request) -> int:
     num_chars = len(request.text or "") + CHARS_PER_TOKEN * len(request.tokens or ())
+    num_chars += len(request.prompt_options.suffix or "")
     for _, content in request.messages or ():
         num_chars += sum(map(len, _text_parts(content)))
         if isinstance(content, MessageBody):

@@ -7,6 +7,7 @@ import itertools
 import logging
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -27,7 +28,7 @@ from paceline.router.routes.selection import (
 from paceline.runtime.bounded_thread import BoundedThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.reloader import Reloader
-from paceline.types.errors import InvalidRequest, NotFound
+from paceline.types.errors import InvalidRequest, NotFound, Unavailable
 from paceline.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
 
 log = logging.getLogger(__name__)
@@ -125,11 +126,22 @@ class RouteTable:
                 aliases.append(replace(described, model_id=alias, routes_to=models))
         return [replace(model, is_default_route=model.model_id == book.default) for model in (*served, *aliases)]
 
-    def default_model(self, name: str) -> str:
-        """Return the default model of the route of this name, or else the name itself."""
+    async def tokenizer_model(self, request: Request) -> str:
+        """See ``Backend.tokenizer_model``."""
         book = self._routes.book
-        route = book.routes.get(name or book.default)
-        return name if route is None else route.model
+        alias = request.model or book.default
+        if (route := book.routes.get(alias)) is None:
+            return request.model
+        if request.messages is not None and (routing := await self.choose(request)) is not None:
+            _, route, models = routing
+        else:
+            models = select(route, [], {}, request.quota.permits).models
+            models = models or reachable_models(route, request.tenant, request.quota) or (route.model,)
+        models = models if "unavailable" in route.fallback_on else models[:1]
+        for model in sorted(models, key=lambda model: not self._workers.serves(model, ())):
+            with suppress(NotFound):  # the tokenizer of a model that is down may still be known
+                return self._workers.resolve(model).model_id
+        raise Unavailable(f"no verifier of route {alias!r} is up")
 
     async def choose(self, request: Request) -> Routing | None:
         """Return the route and its models to try, or None if the request is not routed."""

@@ -52,6 +52,8 @@ SAMPLING_FIELDS = (
     "logprobs",
     "prompt_logprobs",
     "relaxed_acceptance",
+    "skip_special_tokens",
+    "include_stop_str_in_output",
 )
 
 

@@ -153,7 +153,7 @@ def from_draft_description(message: draft_pb2.DraftDescription) -> DraftInfo:
     """Raises Unsupported if the worker speaks another protocol."""
     check_protocol(message.protocol_version)
     return DraftInfo(
-        **select(message, ("incarnation", "sampler_version", "fallback_drafter")),
+        **select(message, ("incarnation", "sampler_version", "fallback_drafter", "takes_cache_salt")),
         **select(message.limits, ("max_sessions", "max_draft_tokens")),
         drafters=tuple(
             DrafterInfo(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
-from paceline.types.capabilities import Capabilities
+from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
     Fence,
@@ -52,6 +52,7 @@ _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill", "tree_drafts")
+_UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
 _PLAIN_SOURCES = (TokenSource.TARGET_ONLY,)
 _verdict_extras = attrgetter(*{*Verdict.__match_args__} - {"tokens", "sources", "text", "verifier_model_id"})
 _plain_columns = attrgetter(
@@ -255,13 +256,17 @@ def from_cache(message: verifier_pb2.VerifyBatchResult) -> tuple[CacheTier, ...]
 
 def to_capabilities(capabilities: Capabilities) -> verifier_pb2.Capabilities:
     return verifier_pb2.Capabilities(
-        **select(capabilities, _CAPABILITY_FIELDS), unsupported_options=sorted(capabilities.unsupported_options)
+        **select(capabilities, _CAPABILITY_FIELDS),
+        unsupported_options=sorted(capabilities.unsupported_options),
+        declared_options=sorted(DECLARED_OPTIONS - capabilities.unsupported_options),
     )
 
 
 def from_capabilities(message: verifier_pb2.Capabilities) -> Capabilities:
     return Capabilities(
-        **select(message, _CAPABILITY_FIELDS), unsupported_options=frozenset(message.unsupported_options)
+        **select(message, _CAPABILITY_FIELDS),
+        unsupported_options=frozenset(message.unsupported_options)
+        | DECLARED_OPTIONS.difference(message.declared_options),
     )
 
 
@@ -277,7 +282,7 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
         projectors=tuple(message.projectors),
         vocabulary=from_vocabulary(model.vocabulary),
-        capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else Capabilities(),
+        capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else _UNDECLARED,
         resources=from_resources(message.resources),
         max_credit=message.max_credit or 1,
         head=HeadInfo(message.head.model_id, message.head.fingerprint) if message.HasField("head") else None,

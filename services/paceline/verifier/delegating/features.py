@@ -19,7 +19,7 @@ from paceline.engine.kv_cache.sizes import PAGE
 class SessionFeatures:
     """One session's features, from position 0."""
 
-    last_hash: bytes  # of the last full page, or the tenant's salt
+    last_hash: bytes  # of the last full page, or the cache scope's salt
     pages: list[bytes] = field(default_factory=list)
     tail: bytearray = field(default_factory=bytearray)  # the rows after the full pages
 
@@ -33,8 +33,8 @@ class FeatureCache:
         self._max_pages = capacity_tokens // PAGE
         self._pages: OrderedDict[bytes, bytes] = OrderedDict()  # by prefix hash, least recently used first
 
-    def new_session(self, tenant: str) -> SessionFeatures:
-        return SessionFeatures(make_salt("", tenant, page=PAGE))
+    def new_session(self, cache_scope: str) -> SessionFeatures:
+        return SessionFeatures(make_salt("", cache_scope, page=PAGE))
 
     def length(self, session: SessionFeatures) -> int:
         return len(session.pages) * PAGE + len(session.tail) // self._row_bytes

@@ -48,12 +48,15 @@ class _Chain:
     The keys use Paceline's hash: the engine's own may be seeded differently in each process.
     """
 
-    def __init__(self, cache: BlockCache, layout: bytes, salt: bytes, tenant: str, tokens: Sequence[int]) -> None:
-        self.tenant = tenant
+    def __init__(
+        self, cache: BlockCache, layout: bytes, salt: bytes, opening: SessionOpen, tokens: Sequence[int]
+    ) -> None:
+        self.tenant = opening.tenant
         self.tokens = tokens  # committed tokens, to which the session appends
         self.keys: list[ChainedKey] = []
         self.num_saved = 0  # leading blocks that were saved or were prefix cache hits
         self._cache = cache
+        self._cache_scope = opening.cache_scope
         self._layout = layout
         self._last_hash = salt
         self._prefix: CachedPrefix | None = None
@@ -67,7 +70,7 @@ class _Chain:
         size = self._cache.block_tokens
         tokens = self.tokens[len(self.keys) * size : self.num_blocks * size]
         if self._prefix is None:
-            self._prefix = self._cache.new_prefix(self.tenant, tokens)
+            self._prefix = self._cache.new_prefix(self._cache_scope, tokens)
         else:
             self._prefix.extend(tokens)
         for block_hash in hash_pages(self._last_hash, tokens, page=size):
@@ -118,7 +121,7 @@ class DelegatingKvConnector(KvConnectorBase):
             request_id, opening, tokens, *_ = plan.rounds[item.round_index]
             chain = self._chains.get(request_id)
             if chain is None:
-                chain = self._chains[request_id] = self._new_chain(opening.tenant, tokens)
+                chain = self._chains[request_id] = self._new_chain(opening, tokens)
                 chain.num_saved = (item.num_cached_tokens or 0) // self._cache.block_tokens
             if self._saves_new_blocks and chain.num_saved < chain.num_blocks:
                 self._queue_save(chain, None)
@@ -130,15 +133,15 @@ class DelegatingKvConnector(KvConnectorBase):
                     await self._save(chain, chain.num_blocks)
                 await self._tiers.wait_for_writes()
 
-    def _new_chain(self, tenant: str, tokens: Sequence[int]) -> _Chain:
-        salt = make_salt(self._numerics_class, tenant, page=self._cache.block_tokens)
-        return _Chain(self._cache, self._layout, salt, tenant, tokens)
+    def _new_chain(self, opening: SessionOpen, tokens: Sequence[int]) -> _Chain:
+        salt = make_salt(self._numerics_class, opening.cache_scope, page=self._cache.block_tokens)
+        return _Chain(self._cache, self._layout, salt, opening, tokens)
 
     def _prefill_s(self, num_blocks: int) -> float:
         return num_blocks * self._cache.block_tokens * self._token_s
 
     async def _load_prefix(self, opening: SessionOpen) -> None:
-        chain = self._new_chain(opening.tenant, opening.tokens)
+        chain = self._new_chain(opening, opening.tokens)
         if not chain.num_blocks:
             return
         prefix = chain.update()

@@ -219,8 +219,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
     def _keep_features(self, session: VerifierSession, step: StepFeatures, end: int) -> None:
         """Store a step's features before position ``end``, and queue them for the session's draft worker."""
         if session not in self._features:
-            tenant = session.ledger.opening.tenant
-            self._features[session] = {name: cache.new_session(tenant) for name, cache in self._feature_caches.items()}
+            scope = session.ledger.opening.cache_scope
+            self._features[session] = {name: cache.new_session(scope) for name, cache in self._feature_caches.items()}
         for name, features in self._features[session].items():
             rows = step.rows[name][: (end - step.start) * self.info.features[name]]
             self._feature_caches[name].extend(features, session.ledger.tokens, step.start, rows)

@@ -98,7 +98,7 @@ class KvAdmission:
                 session_id=session.session_id,
                 tokens=session.ledger.tokens,
                 max_len=len(session.ledger.tokens),
-                tenant=session.ledger.opening.tenant,
+                cache_scope=session.ledger.opening.cache_scope,
                 share=self._share_prefixes and session.prompt_logprobs is None,
                 headroom=headroom if running else 0,
             )

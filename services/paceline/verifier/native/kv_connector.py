@@ -52,7 +52,7 @@ class KvConnector(KvConnectorBase):
         self._prompt_keys = lru_cache(8)(lambda hashes: self._keys(blocks.split(hashes)))  # choices share a prompt
 
     async def _load_prefix(self, opening: SessionOpen) -> None:
-        page_hashes = self._blocks.page_hashes(opening.tenant, opening.tokens)
+        page_hashes = self._blocks.page_hashes(opening.cache_scope, opening.tokens)
         await self._load_missing(
             opening.tenant,
             self._prompt_keys(tuple(page_hashes)),
@@ -111,9 +111,9 @@ class KvConnector(KvConnectorBase):
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                for tenant, tokens in self._verifier.tenants_and_tokens() if self._tiers.tiers else ():
+                for cache_scope, tokens in self._verifier.scopes_and_tokens() if self._tiers.tiers else ():
                     await self._tiers.write_out(
-                        self._keys(self._blocks.split(self._blocks.page_hashes(tenant, tokens)))
+                        self._keys(self._blocks.split(self._blocks.page_hashes(cache_scope, tokens)))
                     )
 
     def _copy_blocks(self, blocks: list[FullBlock]) -> list[tuple[ChainedKey, memoryview]]:

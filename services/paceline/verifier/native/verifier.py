@@ -71,8 +71,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         session = self._table.get(session_id)
         return session.ledger.opening.tenant if session else None
 
-    def tenants_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
-        return [(session.ledger.opening.tenant, tuple(session.ledger.tokens)) for session in self._table]
+    def scopes_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
+        return [(session.ledger.opening.cache_scope, tuple(session.ledger.tokens)) for session in self._table]
 
     def estimate_prefill_s(self, num_tokens: int) -> float:
         return num_tokens * self._pacer.prefill_token_s()

@@ -51,7 +51,7 @@ class VllmDraftEngine:
 
     def admit(self, request: KvRequest) -> int | None:
         self._require_within_context(request.max_len)
-        salt = make_salt(self.info.numerics_class, request.tenant, page=self._table.page_size)
+        salt = make_salt(self.info.numerics_class, request.cache_scope, page=self._table.page_size)
         allocation = self._table.admit(request, salt)
         return None if allocation is None else allocation.reused
 

@@ -29,7 +29,7 @@ NEUTRAL: NeutralValues = {
 CHAT_PASSTHROUGH = frozenset({
     "model", "max_tokens", "temperature", "top_p", "top_k", "stream", "metadata", "cache_control",
     # Extensions.
-    "seed", "min_p", "speculation", "chat_template_kwargs", "request_id",
+    "seed", "min_p", "speculation", "chat_template_kwargs", "request_id", "cache_salt",
 })  # fmt: skip
 """Fields that have the same name and meaning as in chat completions."""
 _RENAMED = {

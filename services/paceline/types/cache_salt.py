@@ -1,0 +1,23 @@
+"""Cache salts divide a tenant's cached data. Quotas and fair shares remain those of the tenant."""
+
+from __future__ import annotations
+
+import hashlib
+
+from paceline.types.errors import InvalidRequest
+
+MAX_CACHE_SALT_CHARS = 1024
+
+
+def digest_cache_salt(salt: str | None) -> str:
+    """Return what stands for a client's salt beyond the frontends, since it is a secret. Empty if there is none."""
+    if salt is None:
+        return ""
+    if not 0 < len(salt) <= MAX_CACHE_SALT_CHARS:
+        raise InvalidRequest("cache_salt", expected=f"1 to {MAX_CACHE_SALT_CHARS} characters", got=len(salt))
+    return hashlib.sha256(salt.encode(errors="surrogatepass")).hexdigest()
+
+
+def cache_scope(tenant: str, cache_salt: str) -> str:
+    """Name the sessions that may share cached data. No salt can lead into another tenant's scope."""
+    return f"{tenant}\0{cache_salt}" if cache_salt else tenant
