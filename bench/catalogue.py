@@ -71,6 +71,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),
+        "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", "agent-loop"),
         "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", "clients"),
         "traces": Run("tests.acceptance.traces", "Jaeger and Phoenix return per-token provenance", "traces"),
         "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),
