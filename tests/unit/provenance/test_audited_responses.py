@@ -115,7 +115,7 @@ async def test_replay_reports_the_divergence_and_the_changed_fingerprint(tmp_pat
 def test_every_sampling_option_round_trips_through_its_record(kind: GrammarKind) -> None:
     sampling = SamplingParams(
         0.5, 7, 0.75, 0.125, 2**64 - 1, 9, ("x",), (3,), False, VerificationMode.REJECTION, 1.5, 0.5, 0.25,
-        ((4, -1.0),), 2, ((5, 6),), 0, 1, Grammar(kind, "{}"),
+        ((4, -1.0),), 2, ((5, 6),), 0, 1, Grammar(kind, "{}"), None, False, True,
     )  # fmt: skip
     record = {"content": "ids", "prompt": [1], "options": sampling_options(sampling), "model": "m", "choice": 3}
     arguments = _request_arguments(json.loads(json.dumps(record | {"request_id": "r"})), answered=True)

@@ -100,8 +100,8 @@ def _request_arguments(request: dict[str, Any], *, answered: bool) -> dict[str, 
     options = request["options"] | {"logit_bias": dict(request["options"].get("logit_bias", ()))}
     prompt = request.get("prompt") or request.get("text")
     given = {"prompt": prompt} if prompt else {"messages": request["messages"]}
-    if not request["prompt_hash"]:  # otherwise they have been applied to the recorded tokens
-        given |= request.get("prompt_options", {})
+    if "prompt_options" in request and not request["prompt_hash"]:  # a resolved prompt already reflects them
+        given |= request["prompt_options"]
     if request.get("salted"):  # the salt is not recorded, and the prompt must stay out of the shared caches
         given["cache_salt"] = secrets.token_hex()
     # Without continuations, the output cannot become drafts for the tenant that replays it.
