@@ -30,7 +30,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients agent-loop bench bench-pair bench-ahead bench-quantised wheel wheel-test arm interchange vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients agent-loop bench bench-pair bench-ahead bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -137,6 +137,9 @@ clients: install ## Test third-party clients (MODEL=fake: is faster; ONLY=name s
 agent-loop: install ## Run a tool loop with reasoning on SmolLM3-3B (GGUF=FILE adds that file)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
 	$(BIN)/python -m bench agent_loop --check --report --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+
+vocabularies: install ## Compare GGUF tokenizers with llama.cpp's expected ids (FOLDER=its models folder)
+	$(BIN)/python -m bench vocabularies $(FOLDER) --check --report
 
 bench-pair: install ## Measure the speedup of the 1.7B and 135M pair
 	$(BIN)/python -m bench pair --check --report

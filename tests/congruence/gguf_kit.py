@@ -11,6 +11,7 @@ import numpy as np
 from tokenizers import pre_tokenizers
 
 Tensors = dict[str, np.ndarray[Any, Any]]
+_PERMUTED = ("llama", "mistral3", "smollm3", "granite")
 
 
 def gguf_metadata(config: Any, architecture: str) -> dict[str, Any]:
@@ -37,8 +38,22 @@ def gguf_metadata(config: Any, architecture: str) -> dict[str, Any]:
         metadata |= {"rope.scaling.type": rope["rope_type"], "rope.scaling.factor": float(rope["factor"])}
     if rope["rope_type"] == "yarn":
         metadata["rope.scaling.original_context_length"] = rope["original_max_position_embeddings"]
-    if architecture in ("gemma2", "gemma3", "phi3") and config.sliding_window:
-        metadata["attention.sliding_window"] = config.sliding_window
+        metadata |= {f"rope.scaling.yarn_{key}": float(rope[key]) for key in ("beta_fast", "beta_slow") if key in rope}
+    return metadata | _family_metadata(config, architecture)
+
+
+def _family_metadata(config: Any, architecture: str) -> dict[str, Any]:
+    metadata, rope = {}, config.rope_parameters
+    if architecture in ("gemma2", "gemma3", "phi3"):
+        metadata["attention.sliding_window"] = config.sliding_window or 0
+    if config.model_type == "ministral3":
+        metadata["rope.scaling.yarn_log_multiplier"] = rope["mscale_all_dim"]
+        metadata["attention.temperature_scale"] = rope["llama_4_scaling_beta"]
+    if architecture == "smollm3":
+        metadata["attention.rope_pattern"] = [bool(flag) for flag in config.no_rope_layers]
+    if architecture == "granite":
+        metadata |= {"attention.scale": config.attention_multiplier, "embedding_scale": config.embedding_multiplier}
+        metadata |= {"residual_scale": config.residual_multiplier, "logit_scale": config.logits_scaling}
     if hasattr(config, "num_experts_per_tok"):
         metadata |= {"expert_count": config.num_local_experts, "expert_used_count": config.num_experts_per_tok}
     if architecture == "qwen3moe":
@@ -65,7 +80,7 @@ def gguf_tensors(model: Any, architecture: str) -> Tensors:
             continue
         gguf_name, data = names.get_name(hf_name, try_suffixes=(".weight", ".bias")), tensor.float().numpy()
         assert gguf_name is not None, hf_name
-        if architecture == "llama" and gguf_name.endswith(("attn_q.weight", "attn_k.weight")):
+        if architecture in _PERMUTED and gguf_name.endswith(("attn_q.weight", "attn_k.weight")):
             heads = config.num_attention_heads if "attn_q" in gguf_name else config.num_key_value_heads
             data = data.reshape(heads, 2, -1, data.shape[1]).swapaxes(1, 2).reshape(data.shape)
         if architecture.startswith("gemma") and gguf_name.endswith("norm.weight"):
@@ -102,14 +117,15 @@ def write_gguf(
     metadata = {f"{architecture}.{key}": value for key, value in gguf_metadata(model.config, architecture).items()}
     metadata |= {"general.file_type": 0, "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2"}
     metadata |= {f"tokenizer.ggml.{key}_token_id": token_id for token_id, key in enumerate(("padding", "bos", "eos"))}
+    merges = [" ".join(token) for token in vocabulary if len(token) == 2]
+    metadata |= {"tokenizer.ggml.tokens": vocabulary, "tokenizer.ggml.merges": merges}
     add: dict[type, Callable[[str, Any], None]] = {
-        bool: writer.add_bool, int: writer.add_uint32, float: writer.add_float32, str: writer.add_string
+        bool: writer.add_bool, int: writer.add_uint32, float: writer.add_float32, str: writer.add_string,
+        list: writer.add_array,
     }  # fmt: skip
     for key, value in (metadata | (settings or {})).items():
         if value is not None:
             add[type(value)](key, value)
-    writer.add_token_list(vocabulary)
-    writer.add_token_merges([" ".join(token) for token in vocabulary if len(token) == 2])
     tensors = gguf_tensors(model, architecture)
     change(tensors)
     for key, data in tensors.items():

@@ -16,10 +16,12 @@ from huggingface_hub import split_torch_state_dict_into_shards
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader import model_files, resolver
-from paceline.engine.loader.convert import main
+from paceline.engine.loader.convert import convert_gguf, main
 from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_settings import gguf_eos_token_ids
+from paceline.engine.loader.gguf_checks import check_header
 from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, random_tokens, tiny_model
@@ -63,6 +65,12 @@ def llama() -> Any:
     return tiny_model(configs()["llama"], torch.float32)
 
 
+def convert_and_load(path: Path, folder: Path) -> tuple[Any, TextCodec]:
+    check_header([path])
+    convert_gguf(path, folder)
+    return load_model(folder, dtype=torch.float32), TextCodec(tokenizer_files(folder))
+
+
 def pickle_model(model: Any, folder: Path, size: str) -> None:
     """Write a pickled checkpoint as older versions of transformers did, in shards of at most ``size``."""
     model.save_pretrained(folder)
@@ -81,11 +89,11 @@ def test_gguf_round_trip_preserves_the_model(name: str, tmp_path: Path) -> None:
     architecture, config = MODELS[name]
     model = tiny_model(config, torch.float32)
     write_gguf(tmp_path / "model.gguf", model, architecture)
-    loaded, tokenizer = read_gguf([tmp_path / "model.gguf"], tmp_path)
+    loaded, codec = convert_and_load(tmp_path / "model.gguf", tmp_path / "converted")
     torch.testing.assert_close(compute_logits(loaded), compute_logits(model), atol=1e-4, rtol=0)
     assert loaded.config.max_position_embeddings == model.config.max_position_embeddings
     assert loaded.generation_config.eos_token_id == [2]
-    assert tokenizer("ab ab")["input_ids"]
+    assert codec.encode("ab ab")
 
 
 def test_sharded_gguf_loads_only_with_all_shards_in_order(llama: Any, tmp_path: Path) -> None:
@@ -95,7 +103,7 @@ def test_sharded_gguf_loads_only_with_all_shards_in_order(llama: Any, tmp_path: 
     assert resolver.parse(str(files[0])).model_id == "tiny"
     for shard in (files[0], files[2]):
         assert resolver.gguf_shards(shard) == files
-    loaded, _ = read_gguf(files, tmp_path)
+    loaded = read_gguf(files, tmp_path)
     torch.testing.assert_close(compute_logits(loaded), compute_logits(llama), atol=1e-4, rtol=0)
     (tmp_path / "elsewhere").mkdir()
     link = tmp_path / "elsewhere" / "model.gguf"
@@ -117,19 +125,19 @@ def test_gguf_loading_ignores_sibling_files_and_the_working_directory(
         (tmp_path / name).mkdir()
         write_gguf(tmp_path / name / "model.gguf", model, "llama")
     monkeypatch.chdir(tmp_path / "here")
-    _, isolated = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
+    _, isolated = convert_and_load(tmp_path / "there" / "model.gguf", tmp_path / "isolated")
     for name, content in fake_tokenizer_files().items():
         (tmp_path / "there" / name).write_bytes(content)
-    loaded, tokenizer = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
+    loaded, codec = convert_and_load(tmp_path / "there" / "model.gguf", tmp_path / "converted")
     torch.testing.assert_close(compute_logits(loaded), compute_logits(llama), atol=1e-4, rtol=0)
-    assert tokenizer("ab ab")["input_ids"] == isolated("ab ab")["input_ids"]
-    assert tokenizer.chat_template is None
+    assert codec.encode("ab ab") == isolated.encode("ab ab")
+    assert codec.chat_template is None
 
 
 def test_the_dtype_follows_the_tensors_and_not_the_declared_file_type(llama: Any, tmp_path: Path) -> None:
     for file_type in (None, 1, 7):
         write_gguf(tmp_path / "model.gguf", llama, "llama", settings={"general.file_type": file_type})
-        loaded, _ = read_gguf([tmp_path / "model.gguf"], tmp_path)
+        loaded = read_gguf([tmp_path / "model.gguf"], tmp_path)
         assert loaded.dtype == torch.float32
 
     def halve(float32_names: Sequence[str], tensors: Tensors) -> None:
@@ -138,7 +146,7 @@ def test_the_dtype_follows_the_tensors_and_not_the_declared_file_type(llama: Any
 
     for float32_names, dtype in (((), torch.float16), (("output.weight",), torch.float32)):
         write_gguf(tmp_path / "model.gguf", llama, "llama", change=partial(halve, float32_names))
-        assert read_gguf([tmp_path / "model.gguf"], tmp_path)[0].dtype == dtype
+        assert read_gguf([tmp_path / "model.gguf"], tmp_path).dtype == dtype
 
 
 def _without(name: str) -> Any:
@@ -199,6 +207,20 @@ def test_missing_extra_or_misshapen_tensors_are_named_in_the_error(
         ("tokenizer.ggml.what_comes_next", 1),
         ("tokenizer.ggml.eot_token_id", 2**32 - 1),
         ("tokenizer.ggml.bos_token_id", "<s>"),
+        ("tokenizer.ggml.model", "bert"),
+        ("tokenizer.ggml.merges", None),
+        ("tokenizer.ggml.tokens", 5),
+        ("tokenizer.ggml.tokens", ["a", "b", "a"]),
+        ("tokenizer.ggml.token_type", [1, 1]),
+        ("tokenizer.ggml.add_bos_token", "false"),
+        ("tokenizer.ggml.normalizer.lowercase", True),
+        ("tokenizer.chat_template", 1),
+        ("general.sampling.top_p", 1.5),
+        ("general.sampling.temp", "warm"),
+        ("llama.attention.head_count", 0),
+        ("llama.attention.head_count_kv", [2, 1]),
+        ("llama.context_length", 0),
+        ("llama.block_count", 3),
         ("split.count", 3),
     ],
 )
@@ -214,46 +236,13 @@ def test_unsupported_metadata_is_named_in_the_error(name: str, value: Any, llama
     else:
         write_gguf(path, llama, "llama", settings={name: value})
     with pytest.raises(InvalidRequest, match=name.replace(".", r"\.")):
-        read_gguf([path], tmp_path)
+        check_header([path])
 
 
 def test_a_layer_count_beyond_the_weights_is_rejected(llama: Any, tmp_path: Path) -> None:
     write_gguf(tmp_path / "model.gguf", llama, "llama", settings={"llama.block_count": 2**32 - 1})
     with pytest.raises(InvalidRequest, match="weights for all that its configuration describes"):
         read_gguf([tmp_path / "model.gguf"], tmp_path)
-
-
-def test_digit_splitting_follows_the_pre_tokenizer(llama: Any, tmp_path: Path) -> None:
-    tokens = {}
-    for pre in ("gpt-2", "smollm"):
-        write_gguf(tmp_path / f"{pre}.gguf", llama, "llama", settings={"tokenizer.ggml.pre": pre})
-        _, tokenizer = read_gguf([tmp_path / f"{pre}.gguf"], tmp_path)
-        words = tokenizer.backend_tokenizer.pre_tokenizer.pre_tokenize_str("a  20")
-        tokens[pre] = [word for word, _ in words]
-    assert tokens == {"gpt-2": ["a", "Ġ", "Ġ20"], "smollm": ["a", "ĠĠ", "2", "0"]}
-
-
-def test_add_bos_and_ignore_merges_follow_llama_cpp(llama: Any, tmp_path: Path) -> None:
-    for pre, add_bos, expects_bos, ignore_merges in (
-        ("gpt-2", None, 0, 0),
-        ("llama-bpe", None, 1, 1),
-        ("llama-bpe", False, 0, 1),
-    ):
-        settings = {"tokenizer.ggml.pre": pre, "tokenizer.ggml.add_bos_token": add_bos}
-        write_gguf(tmp_path / "model.gguf", llama, "llama", settings=settings)
-        _, tokenizer = read_gguf([tmp_path / "model.gguf"], tmp_path)
-        assert (tokenizer("ab")["input_ids"][0] == 1) == expects_bos
-        assert tokenizer.backend_tokenizer.model.ignore_merges == ignore_merges
-
-
-def test_the_end_of_turn_token_falls_back_to_known_token_texts() -> None:
-    metadata = {
-        "tokenizer.ggml.tokens": ["a", "<s>", "<|eot_id|>", "<|end|>"],
-        "tokenizer.ggml.token_type": [1, 3, 3, 1],
-    }
-    metadata |= {"tokenizer.ggml.eos_token_id": 1}
-    assert gguf_eos_token_ids(metadata) == [1, 2]
-    assert gguf_eos_token_ids(metadata | {"tokenizer.ggml.eot_token_id": 0}) == [0, 1]
 
 
 def test_model_metadata_in_a_later_shard_is_rejected(llama: Any, tmp_path: Path) -> None:

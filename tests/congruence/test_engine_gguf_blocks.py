@@ -70,7 +70,7 @@ def relative_error(engine, model):
 def test_the_converted_model_equals_the_one_that_transformers_expands(name, tmp_path):
     write_quantised(tmp_path / "model.gguf", name)
     folder = convert(tmp_path / "model.gguf")
-    expected, _ = read_gguf([tmp_path / "model.gguf"], tmp_path)
+    expected = read_gguf([tmp_path / "model.gguf"], tmp_path)
     torch.testing.assert_close(load_model(folder, dtype=torch.bfloat16).state_dict(), expected.state_dict())
     engine = load_engine(EngineSpec(str(folder), dtype="float32", kv_tokens=256)).engine
     assert engine.info.numerics["matmul"] == "native blocks 1"

@@ -28,8 +28,10 @@ from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
+from paceline.runtime.process import WARNING
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
+from paceline.text.readiness import check_prompts
 from paceline.types import wire
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
@@ -54,7 +56,7 @@ LoadedTarget = LoadedEngine | LoadedRoundEngine
 
 
 def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
-    """Load the target model and its projectors. Raise InvalidRequest for a projector that does not match it."""
+    """Load the target model and its projectors. Raise InvalidRequest if one, or the tokenizer, does not match it."""
     projectors = [_load_projector(folder) for folder in config.projectors]
     if len({projector.fingerprint for projector in projectors}) < len(projectors):
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
@@ -66,6 +68,10 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     else:
         settings = config.engine.model_dump(exclude={"name", "vllm"})
         loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
+    if config.engine.model.partition(":")[0] != "fake":
+        info, codec = loaded.engine.info, text.TextCodec(loaded.tokenizer_files)
+        for warning in check_prompts(codec, info.vocab_size, min(info.context_length, info.kv_tokens)):
+            progress(f"{WARNING}{info.model_id}: {warning}")
     if not config.engine.weights:  # a quantised target has another fingerprint, but is close enough for its drafters
         for folder, projector in zip(config.projectors, projectors, strict=True):
             _check_projector_target(folder, projector, loaded.engine.info, config.engine.model)

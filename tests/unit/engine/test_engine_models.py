@@ -142,12 +142,12 @@ def test_a_failed_build_leaves_nothing(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == [".model.lock"]
 
 
-def test_a_broken_gguf_file_reports_the_converters_error(tmp_path: Path, home: Path) -> None:
+def test_a_broken_gguf_file_is_reported_in_one_line(tmp_path: Path, home: Path) -> None:
     broken = tmp_path / "broken.gguf"
     broken.write_bytes(b"GGUF, but not really")
-    with pytest.raises(InvalidRequest, match=r"expected a fully loadable model, got '.*broken\.gguf'; [^\n]*$"):
+    with pytest.raises(InvalidRequest, match=r"expected an intact GGUF file, got '.*broken\.gguf'; [^\n]*$"):
         resolver.fetch(str(broken))
-    assert [path.name for path in (home / "models").iterdir() if not path.name.endswith(".lock")] == []
+    assert not (home / "models").exists()
     other = tmp_path / "model.bin"
     other.write_bytes(b"")
     with pytest.raises(InvalidRequest, match=r"a \.gguf file"):

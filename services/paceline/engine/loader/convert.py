@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,21 +22,22 @@ from transformers import AutoTokenizer
 from paceline.engine.loader import reference, resolver
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import convert_blocks
+from paceline.engine.loader.gguf_header import read_header
+from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
 from paceline.engine.loader.model_files import INDEX, PICKLED_INDEX, metadata_files, pickled_files
-from paceline.engine.loader.weights import load_pickled
+from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
-def convert_gguf(source: Path, target: Path) -> None:
-    """Convert a GGUF model to a folder with unquantised safetensors weights and tokenizer.json."""
-    model, tokenizer = read_gguf(resolver.gguf_shards(source), target.parent)
-    model.save_pretrained(target)
-    tokenizer.save_pretrained(target)
-
-
-def convert_gguf_blocks(source: Path, target: Path) -> None:
-    """Like ``convert_gguf``, but keep quantised matrices as they are."""
-    if not convert_blocks(resolver.gguf_shards(source), target):
-        convert_gguf(source, target)
+def convert_gguf(source: Path, target: Path, *, expand: bool = True) -> None:
+    """Convert a GGUF model to a safetensors folder. Without ``expand``, quantised matrices stay as they are."""
+    shards = resolver.gguf_shards(source)
+    header = read_header(shards)
+    with as_invalid_request(source):
+        if not convert_blocks(header, target, expand=expand):
+            read_gguf(shards, target.parent).save_pretrained(target)
+        for name, content in gguf_tokenizer_files(header.metadata).items():
+            (target / name).parent.mkdir(exist_ok=True)
+            (target / name).write_bytes(content)
 
 
 def convert_pickled(source: Path, target: Path) -> None:
@@ -60,9 +63,9 @@ def convert_tokenizer(source: Path, target: Path) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    converters = {
+    converters: dict[str, Callable[[Path, Path], None]] = {
         "gguf": convert_gguf,
-        "gguf-blocks": convert_gguf_blocks,
+        "gguf-blocks": partial(convert_gguf, expand=False),
         "pickled": convert_pickled,
         "tokenizer": convert_tokenizer,
     }

@@ -8,65 +8,42 @@ it gets an absolute path in an otherwise empty folder.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import gguf
+import numpy as np
 import torch
-from tokenizers import pre_tokenizers
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GgufConfig
-from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
+from transformers import AutoConfig, AutoModelForCausalLM, GgufConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-from paceline.engine.loader.gguf_settings import build_config, gguf_eos_token_ids, require_tokenizer
+from paceline.engine.loader.gguf_header import Header, TensorEntry, read_header
+from paceline.engine.loader.gguf_settings import build_config
 from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import Unsupported
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
 _HEAD = "output.weight"
 ROPE_FACTORS = "rope_freqs.weight"  # divisors of the rotary frequencies
 _LLAMA3 = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
-# Pre-tokenizers that split like GPT-2's, and those that also split off each digit.
-_AS_GPT2 = {"gpt-2", "mpt", "olmo", "jais"}
-_SPLIT_DIGITS = {"smollm", "starcoder", "refact", "command-r", "codeshell", "exaone"}
-# Pre-tokenizers that skip BPE merges for words in the vocabulary, and add BOS by default.
-_IGNORE_MERGES = {
-    "falcon-h1", "falcon3", "jina-v5-nano", "lfm2", "llama-bpe", "llama-v3", "llama3", "midm-2.0", "pixtral", "tekken"
-}  # fmt: skip
+# Architectures that transformers cannot read from GGUF. Their tensors are named and ordered like Llama's.
+LLAMA_VARIANTS = {"mistral3", "smollm3", "granite"}
 
 
-def read_gguf(files: Sequence[Path], workspace: Path) -> tuple[Any, Any]:
-    """Return the model and tokenizer in these shards. ``workspace`` needs disk space for all of them.
+def read_gguf(files: Sequence[Path], workspace: Path) -> Any:
+    """Return the model in these shards. ``workspace`` needs disk space for all of them.
 
     Raises InvalidRequest or Unsupported, naming what cannot be converted.
     """
+    header = read_header(files)
     with as_invalid_request(files[0]), tempfile.TemporaryDirectory(dir=workspace) as folder:
-        readers = open_shards(files)
         joined = Path(folder).resolve() / "model.gguf"
         if len(files) == 1:
             joined.symlink_to(files[0].resolve())
         else:
-            _join(readers, joined)
-            readers = [gguf.GGUFReader(joined)]
-        return _read(readers[0], joined)
-
-
-def open_shards(files: Sequence[Path]) -> list[Any]:
-    """Check that the shards are complete and in order, and that only the first one has settings."""
-    readers, first = [gguf.GGUFReader(path) for path in files], files[0]
-    for index, reader in enumerate(readers):
-        count, number = (
-            field.contents() if (field := reader.fields.get(name)) else default
-            for name, default in (("split.count", 1), ("split.no", 0))
-        )
-        if (count or 1, number) != (len(readers), index):
-            expected = f"{count} files named {first.stem}-00001-of-{count:05}.gguf and so on"
-            raise InvalidRequest("split.count", expected=expected, got=f"{len(readers)}")
-        for name in sorted(reader.fields.keys() - readers[0].fields.keys()):
-            hint = "settings are read only from the first shard"
-            raise Unsupported(name, got=reader.fields[name].contents(), hint=hint)
-    return readers
+            _join([gguf.GGUFReader(path) for path in files], joined)
+        return _read(header, joined)
 
 
 def _join(readers: Sequence[Any], target: Path) -> None:
@@ -88,29 +65,31 @@ def _join(readers: Sequence[Any], target: Path) -> None:
     writer.close()
 
 
-def read_metadata(reader: Any) -> dict[str, Any]:
-    return {name: field.contents() for name, field in reader.fields.items()}
+def map_tensor(tensor: TensorEntry) -> np.ndarray[Any, Any]:
+    """Map a tensor's values, or the bytes of its rows if NumPy lacks its type."""
+    data = np.memmap(tensor.path, np.uint8, "r", tensor.start, (tensor.num_bytes,))
+    return data.view({"F32": "<f4", "F16": "<f2"}.get(tensor.type_name, "u1")).reshape(*tensor.shape[:-1], -1)
 
 
-def read_config(metadata: Mapping[str, Any], tensors: Mapping[str, Any]) -> Any:
-    arguments = build_config(metadata, tied=_HEAD not in tensors)
-    require_tokenizer(metadata, pre_tokenizers={*_AS_GPT2, *_SPLIT_DIGITS, *GGUF_PRE_TOKENIZER_SPLITS})
+def read_config(header: Header) -> Any:
+    arguments = build_config(header.metadata, tied=_HEAD not in header.tensors)
+    if header.metadata["general.architecture"] in LLAMA_VARIANTS:  # transformers' defaults are for one vocabulary
+        arguments = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id")) | arguments
     config: Any = AutoConfig.for_model(**arguments)
-    if ROPE_FACTORS in tensors:
-        config.rope_parameters = _scaled_rope(config, torch.tensor(tensors[ROPE_FACTORS].data))
+    if ROPE_FACTORS in header.tensors:
+        config.rope_parameters = _scaled_rope(config, torch.tensor(map_tensor(header.tensors[ROPE_FACTORS])))
     return config
 
 
-def _read(reader: Any, path: Path) -> tuple[Any, Any]:
-    metadata, tensors = read_metadata(reader), {tensor.name: tensor for tensor in reader.tensors}
-    config = read_config(metadata, tensors)
+def _read(header: Header, path: Path) -> Any:
+    metadata, tensors, config = header.metadata, header.tensors, read_config(header)
     if has_experts(config):
         raise Unsupported("model", got="expanding a mixture of experts from GGUF", hint="use its safetensors version")
-    empty_model(config, [int(tensor.n_elements) for tensor in reader.tensors])
+    empty_model(config, header.tensor_sizes)
     auto: Any = AutoModelForCausalLM
     model, report = auto.from_pretrained(
         str(path.parent), gguf_file=str(path), config=config, output_loading_info=True, ignore_mismatched_sizes=True,
-        dtype=_dtype(reader), quantization_config=GgufConfig(dequantize=True),
+        dtype=expanded_dtype(header), quantization_config=GgufConfig(dequantize=True),
     )  # fmt: skip
     known = {
         ROPE_FACTORS,
@@ -119,13 +98,12 @@ def _read(reader: Any, path: Path) -> tuple[Any, Any]:
     require_exact_weights(
         missing=report["missing_keys"], mismatched=report["mismatched_keys"], unexpected=tensors.keys() - known
     )
-    model.generation_config.eos_token_id = gguf_eos_token_ids(metadata) or None
-    return model, read_tokenizer(metadata, path)
+    return model
 
 
-def _dtype(reader: Any) -> torch.dtype:
+def expanded_dtype(header: Header) -> torch.dtype:
     """Choose a dtype from the matrices' actual types, ignoring the declared file type."""
-    kinds = {tensor.tensor_type.name for tensor in reader.tensors if len(tensor.shape) > 1}
+    kinds = {tensor.type_name for tensor in header.tensors.values() if len(tensor.shape) > 1}
     if not kinds <= _FLOATS.keys():
         return torch.bfloat16
     return _FLOATS[kinds.pop()] if len(kinds) == 1 else torch.float32
@@ -156,18 +134,3 @@ def _scaled_rope(config: Any, factors: torch.Tensor) -> dict[str, Any]:
             ROPE_FACTORS, got="factors that are not Llama 3's", hint="use the model's safetensors version"
         )
     return scaled
-
-
-def read_tokenizer(metadata: Mapping[str, Any], path: Path) -> Any:
-    """``path`` is absolute, in an otherwise empty folder."""
-    kind = metadata.get("tokenizer.ggml.pre")
-    ignore_merges = metadata["tokenizer.ggml.model"] == "gpt2" and kind in _IGNORE_MERGES
-    options = {"add_bos_token": True} if ignore_merges and "tokenizer.ggml.add_bos_token" not in metadata else {}
-    tokenizer: Any = AutoTokenizer.from_pretrained(str(path.parent), gguf_file=str(path), **options)
-    if kind in _SPLIT_DIGITS:
-        tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
-            [pre_tokenizers.Digits(individual_digits=True), pre_tokenizers.ByteLevel(add_prefix_space=False)]
-        )
-    if ignore_merges:
-        tokenizer.backend_tokenizer.model.ignore_merges = True
-    return tokenizer

@@ -2,14 +2,14 @@
 
 Tensors get transformers' names and row order, and experts are stored one by one. A matrix in one of
 ``block_formats.FORMATS`` is copied byte for byte; one in another quantised format is expanded to bfloat16.
+Unquantised models that transformers cannot read from GGUF are converted here too.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,53 +22,53 @@ from torch import Tensor
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.experts import split_experts
 from paceline.engine.loader import gguf as reading
-from paceline.engine.loader.gguf_settings import gguf_eos_token_ids
-from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, GENERATION, INDEX, NUM_PARAMETERS, read_json
-from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
+from paceline.engine.loader.gguf_header import Header, TensorEntry
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, INDEX, NUM_PARAMETERS, read_json
+from paceline.engine.loader.weights import empty_model, require_exact_weights
 
 _SHARD_BYTES = 128 << 20
 _EXPERT = re.compile(r"model\.layers\.(\d+)\.mlp\.experts\.(\d+)\.(gate|up|down)_proj\.weight")
 _ROTATED = {"attn_q.weight": "num_attention_heads", "attn_k.weight": "num_key_value_heads"}
 
 
-def convert_blocks(files: Sequence[Path], target: Path) -> bool:
-    """Write the folder, or return False if the model has nothing to keep quantised. Raises as ``read_gguf``."""
-    with as_invalid_request(files[0]):
-        readers = reading.open_shards(files)
-        metadata = reading.read_metadata(readers[0])
-        tensors = {tensor.name: tensor for reader in readers for tensor in reader.tensors}
-        config, architecture = reading.read_config(metadata, tensors), metadata["general.architecture"]
-        quantised = any(tensor.tensor_type.name in FORMATS for tensor in tensors.values())
-        if architecture == "gpt2" or not (quantised or reading.has_experts(config)):  # GPT-2's matrices are transposed
-            return False
-        model = empty_model(config, [int(tensor.n_elements) for tensor in tensors.values()])
-        split_experts(model)
-        shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
-        sources = _locate(shapes, tensors, architecture, config.num_hidden_layers)
-        target.mkdir()
-        _write_shards(target, ((name, _convert(*source, architecture, config)) for name, source in sources.items()))
-        formats = {name: tensor.tensor_type.name for name, (tensor, _) in sources.items() if _stays_quantised(tensor)}
-        model.config.architectures = [type(model).__name__]
-        model.config.save_pretrained(target)
+def convert_blocks(header: Header, target: Path, *, expand: bool) -> bool:
+    """Write the weights and configuration, or return False if that is left to ``read_gguf``.
+
+    With ``expand``, nothing stays quantised.
+    """
+    config, architecture = reading.read_config(header), header.metadata["general.architecture"]
+    quantised = not expand and any(tensor.type_name in FORMATS for tensor in header.tensors.values())
+    keep_blocks = quantised or (reading.has_experts(config) and not expand)
+    if architecture in reading.LLAMA_VARIANTS:
+        architecture = "llama"
+    elif architecture == "gpt2" or not keep_blocks:  # GPT-2's matrices are transposed
+        return False
+    model = empty_model(config, header.tensor_sizes)
+    split_experts(model)
+    shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+    sources = _locate(shapes, header.tensors, architecture, config.num_hidden_layers)
+    formats = {name: tensor.type_name for name, (tensor, _) in sources.items() if quantised and _has_kernel(tensor)}
+    converted = (_convert(*source, architecture, config, as_blocks=name in formats) for name, source in sources.items())
+    target.mkdir()
+    _write_shards(target, zip(sources, converted, strict=True))
+    model.config.architectures = [type(model).__name__]
+    model.config.save_pretrained(target)
+    extra: dict[str, Any] = {"dtype": str(reading.expanded_dtype(header)).removeprefix("torch.")}
+    if keep_blocks:
         extra = {BLOCK_FORMATS: formats, NUM_PARAMETERS: sum(parameter.numel() for parameter in model.parameters())}
-        (target / CONFIG).write_text(json.dumps(read_json(target / CONFIG) | extra, indent=2))
-        (target / GENERATION).write_text(json.dumps({"eos_token_id": gguf_eos_token_ids(metadata)}))
-        with tempfile.TemporaryDirectory(dir=target.parent) as folder:
-            link = Path(folder).resolve() / "model.gguf"
-            link.symlink_to(files[0].resolve())
-            reading.read_tokenizer(metadata, link).save_pretrained(target)
+    (target / CONFIG).write_text(json.dumps(read_json(target / CONFIG) | extra, indent=2))
     return True
 
 
 def _locate(
-    shapes: Mapping[str, tuple[int, ...]], tensors: Mapping[str, Any], architecture: str, layers: int
-) -> dict[str, tuple[Any, int | None]]:
+    shapes: Mapping[str, tuple[int, ...]], tensors: Mapping[str, TensorEntry], architecture: str, layers: int
+) -> dict[str, tuple[TensorEntry, int | None]]:
     """Find each of a model's tensors in the file, with its index if it is one of stacked experts."""
     names = reading.gguf_names(shapes, architecture, layers)
     experts = {name: match for name in shapes if (match := _EXPERT.fullmatch(name))}
     names |= {name: f"blk.{match[1]}.ffn_{match[3]}_exps.weight" for name, match in experts.items()}
     stacked = (1 + max((int(match[2]) for match in experts.values()), default=0),)
-    found = {name: tuple(map(int, tensors[names[name]].shape[::-1])) for name in shapes if names.get(name) in tensors}
+    found = {name: tensors[names[name]].shape for name in shapes if names.get(name) in tensors}
     expected = {name: stacked + shape if name in experts else shape for name, shape in shapes.items()}
     require_exact_weights(
         missing=shapes.keys() - found.keys(),
@@ -78,14 +78,14 @@ def _locate(
     return {name: (tensors[names[name]], int(experts[name][2]) if name in experts else None) for name in shapes}
 
 
-def _stays_quantised(tensor: Any) -> bool:
-    return tensor.tensor_type.name in FORMATS and len(tensor.shape) > 1 and "ffn_gate_inp" not in tensor.name
+def _has_kernel(tensor: TensorEntry) -> bool:
+    return tensor.type_name in FORMATS and len(tensor.shape) > 1 and "ffn_gate_inp" not in tensor.name
 
 
-def _convert(tensor: Any, expert: int | None, architecture: str, config: Any) -> Tensor:
-    data = tensor.data if expert is None else tensor.data[expert]
-    kind = tensor.tensor_type
-    if _stays_quantised(tensor) or kind.name in {"F32", "F16"}:
+def _convert(tensor: TensorEntry, expert: int | None, architecture: str, config: Any, *, as_blocks: bool) -> Tensor:
+    data = reading.map_tensor(tensor) if expert is None else reading.map_tensor(tensor)[expert]
+    kind = gguf.GGMLQuantizationType[tensor.type_name]
+    if as_blocks or kind.name in {"F32", "F16"}:
         values = torch.from_numpy(np.array(data))
     else:
         values = torch.from_numpy(gguf.dequantize(data, kind)).to(torch.bfloat16)

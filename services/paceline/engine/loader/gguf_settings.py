@@ -1,4 +1,4 @@
-"""Translates GGUF metadata to a transformers configuration.
+"""Translates GGUF metadata to a transformers configuration, sampling defaults and chat templates.
 
 transformers reads the common settings and ignores the rest. Here an unknown setting is an error, because it could
 change every logit.
@@ -6,25 +6,27 @@ change every logit.
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from paceline.engine.loader.model_files import GGUF_ARCHITECTURES
+from paceline.text.tokenizer_config import DEFAULT_TEMPLATE
 from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import SamplingParams
 
 _IGNORED = {"rope.scaling.finetuned", "tensor_data_layout"}
-_TOKENIZER = "tokenizer.ggml."
-_READ_BY_TRANSFORMERS = {
-    "add_bos_token", "add_eos_token", "merges", "model", "pre", "scores", "token_type", "token_type_count", "tokens",
+TOKENIZER = "tokenizer.ggml."
+_SAMPLING = {
+    "temp": "temperature", "top_k": "top_k", "top_p": "top_p", "min_p": "min_p", "penalty_repeat": "repetition_penalty"
 }  # fmt: skip
-_EOS_KEYS = ("eos_token_id", "eot_token_id", "eom_token_id")
-_END_OF_TURN_TOKENS = {"<|eot_id|>", "<|im_end|>", "<|end|>", "<end_of_turn>"}
-_CONTROL = 3  # GGUF token type
+_TEMPLATE_KEY = re.compile(r"tokenizer\.chat_template(?:\.(\w{1,100}))?")
 _DEFAULT_THETA = 10000.0  # llama.cpp's default
 # The 27B models, recognised by their depth, do not scale attention scores by head_dim.
 _GEMMA2_27B_LAYERS = 46
 _GEMMA3_27B_LAYERS = 62
-_USE_SAFETENSORS = "use the model's safetensors version"
+USE_SAFETENSORS = "use the model's safetensors version"
 
 
 class Settings:
@@ -39,9 +41,27 @@ class Settings:
         """Raises InvalidRequest if the value is not a number, or is missing and has no default."""
         self._used.add(name)
         value = self._values.get(name, default)
-        if isinstance(value, bool) or not isinstance(value, int | float):
+        if isinstance(value, list) and len(set(value)) == 1:  # given for each layer
+            value = value[0]
+        if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
             raise InvalidRequest(self.prefix + name, expected="a number", got=value)
         return value
+
+    def size(self, name: str, default: int | None = None) -> int:
+        value = self.number(name, default)
+        if not isinstance(value, int) or value < 1:
+            raise InvalidRequest(self.prefix + name, expected="a positive integer", got=value)
+        return value
+
+    def flag(self, name: str, *, default: bool) -> bool:
+        self._used.add(name)
+        value = self._values.get(name, default)
+        if not isinstance(value, bool):
+            raise InvalidRequest(self.prefix + name, expected="true or false", got=value)
+        return value
+
+    def names(self) -> list[str]:
+        return sorted(self._values)
 
     def get(self, name: str) -> Any:
         self._used.add(name)
@@ -55,57 +75,59 @@ class Settings:
 
     def finish(self) -> None:
         for name in sorted(self._values.keys() - self._used):
-            raise Unsupported(self.prefix + name, got=self._values[name], hint=_USE_SAFETENSORS)
+            raise Unsupported(self.prefix + name, got=self._values[name], hint=USE_SAFETENSORS)
 
 
 def build_config(metadata: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
     """Return the arguments of ``AutoConfig.for_model``. ``tied`` means that the file has no separate LM head."""
     name = metadata.get("general.architecture")
-    if name not in _ARCHITECTURES:
-        raise Unsupported("general.architecture", got=name, hint=f"supported in GGUF: {', '.join(_ARCHITECTURES)}")
+    if not isinstance(name, str) or name not in _ARCHITECTURES:
+        expected = f"one that is supported in GGUF ({', '.join(_ARCHITECTURES)})"
+        raise InvalidRequest("general.architecture", expected=expected, got=name, hint=USE_SAFETENSORS)
     if metadata.get("general.type", "model") != "model":
         raise Unsupported("general.type", got=metadata["general.type"], hint="use a file that contains a full model")
     settings = Settings(metadata, f"{name}.")
-    tokenizer = Settings(metadata, _TOKENIZER)
+    tokenizer = Settings(metadata, TOKENIZER)
+    tokens = tokenizer.get("tokens")
     ids = {"bos": "bos", "eos": "eos", "pad": "padding", "unk": "unknown"}
     config = {
-        "vocab_size": settings.number("vocab_size", len(tokenizer.get("tokens") or ())),
+        "vocab_size": settings.number("vocab_size", len(tokens) if isinstance(tokens, list) else 0),
         "tie_word_embeddings": tied,
         **{f"{ours}_token_id": tokenizer.get(f"{theirs}_token_id") for ours, theirs in ids.items()},
         **_ARCHITECTURES[name](settings),
     }
+    if "sliding_window" not in config:
+        settings.expect("attention.sliding_window", 0)
     settings.finish()
     return {name: value for name, value in config.items() if value is not None}
 
 
-def require_tokenizer(metadata: Mapping[str, Any], pre_tokenizers: Collection[str]) -> None:
-    """Reject tokenizer settings that transformers would misread. ``pre_tokenizers`` lists the supported ones."""
-    count = len(metadata.get(f"{_TOKENIZER}tokens") or ())
-    ids = {name for name in metadata if name.startswith(_TOKENIZER) and name.endswith("_token_id")}
-    for name in sorted(ids):
-        if type(metadata[name]) is not int or not 0 <= metadata[name] < count:
-            raise InvalidRequest(name, expected=f"one of {count} tokens", got=metadata[name])
-    settings = Settings(metadata, _TOKENIZER, _READ_BY_TRANSFORMERS | {name.removeprefix(_TOKENIZER) for name in ids})
-    architecture = metadata["general.architecture"]
-    sentencepiece = settings.get("model") != "gpt2"
-    if not sentencepiece and settings.get("pre") not in pre_tokenizers and architecture != "gpt2":
-        raise Unsupported(f"{_TOKENIZER}pre", got=settings.get("pre"), hint=_USE_SAFETENSORS)
-    settings.expect("add_space_prefix", sentencepiece and not architecture.startswith("gemma"))
-    for name in ("add_sep_token", "remove_extra_whitespaces"):
-        settings.expect(name, value=False)
-    settings.finish()
+def read_sampling(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the sampling defaults by their names in generation_config.json. Raises InvalidRequest for a bad one."""
+    settings, defaults = Settings(metadata, "general.sampling."), {}
+    for key, name in _SAMPLING.items():
+        if settings.get(key) is None or (key == "penalty_repeat" and settings.get("penalty_last_n") == 0):
+            continue
+        value = settings.number(key)
+        if key in {"temp", "top_k"}:
+            value = max(value, 0)  # to llama.cpp, a negative value means the same
+        option: dict[str, Any] = {name: value if key == "top_k" else float(f"{value:.7g}")}  # stored as float32
+        try:
+            SamplingParams(**option)
+        except InvalidRequest as error:
+            raise InvalidRequest(settings.prefix + key, expected=error.expected, got=error.got) from None
+        defaults |= option
+    return defaults
 
 
-def gguf_eos_token_ids(metadata: Mapping[str, Any]) -> list[int]:
-    """Return all EOS token ids. Older files do not declare the end-of-turn token, so it is found by its text."""
-    eos_ids = {metadata[key] for name in _EOS_KEYS if (key := _TOKENIZER + name) in metadata}
-    if f"{_TOKENIZER}eot_token_id" not in metadata:
-        tokens, types = (metadata.get(_TOKENIZER + name) or () for name in ("tokens", "token_type"))
-        known = zip(tokens, types, strict=False)
-        eos_ids |= {
-            index for index, (token, kind) in enumerate(known) if kind == _CONTROL and token in _END_OF_TURN_TOKENS
-        }
-    return sorted(eos_ids)
+def read_chat_templates(metadata: Mapping[str, Any]) -> dict[str, str]:
+    templates = {}
+    for key, value in metadata.items():
+        if (match := _TEMPLATE_KEY.fullmatch(key)) and value != "":
+            if not isinstance(value, str):
+                raise InvalidRequest(key, expected="a string", got=value)
+            templates[match[1] or DEFAULT_TEMPLATE] = value
+    return templates
 
 
 def _llama(settings: Settings) -> dict[str, Any]:
@@ -136,21 +158,21 @@ def _experts(settings: Settings) -> dict[str, Any]:
 
 def _decoder(settings: Settings) -> dict[str, Any]:
     """Read the settings common to all architectures with rotary embeddings and RMSNorm."""
-    heads = settings.number("attention.head_count")
-    width = settings.number("embedding_length")
-    head_dim = settings.number("attention.key_length", settings.number("rope.dimension_count", width // heads))
+    heads = settings.size("attention.head_count")
+    width = settings.size("embedding_length")
+    head_dim = settings.size("attention.key_length", settings.number("rope.dimension_count", width // heads))
     for name in ("rope.dimension_count", "attention.value_length"):
         settings.expect(name, head_dim)
     settings.expect("attention.causal", value=True)
-    context = settings.number("context_length")
+    context = settings.size("context_length")
     return {
         "model_type": "llama",
         "max_position_embeddings": context,
-        "num_hidden_layers": settings.number("block_count"),
+        "num_hidden_layers": settings.size("block_count"),
         "hidden_size": width,
         "intermediate_size": settings.number("feed_forward_length"),
         "num_attention_heads": heads,
-        "num_key_value_heads": settings.number("attention.head_count_kv", heads),
+        "num_key_value_heads": settings.size("attention.head_count_kv", heads),
         "head_dim": head_dim,
         "rms_norm_eps": settings.number("attention.layer_norm_rms_epsilon"),
         "rope_parameters": _rope(settings, context),
@@ -167,8 +189,55 @@ def _rope(settings: Settings, context: int) -> dict[str, Any]:
     if kind == "linear":
         return {"rope_type": kind, "factor": factor, **theta}
     if kind == "yarn":
-        return {"rope_type": kind, "factor": factor, "original_max_position_embeddings": original, **theta}
+        scaling = {"factor": factor, "original_max_position_embeddings": original, **_yarn_options(settings)}
+        return {"rope_type": kind, **scaling, **theta}
     raise Unsupported(f"{settings.prefix}rope.scaling.type", got=kind, hint="supported: none, linear and yarn")
+
+
+def _yarn_options(settings: Settings) -> dict[str, Any]:
+    settings.expect("rope.scaling.yarn_truncate", value=True)
+    betas = {name: settings.number(f"rope.scaling.yarn_{name}", 0) for name in ("beta_fast", "beta_slow")}
+    return {name: value for name, value in betas.items() if value}
+
+
+def _mistral3(settings: Settings) -> dict[str, Any]:
+    """Mistral Small 3 is a Llama. Ministral 3 also scales its queries by their position."""
+    common = _llama(settings)
+    rope = common["rope_parameters"]
+    if (multiplier := settings.number("rope.scaling.yarn_log_multiplier", 0)) and rope["rope_type"] == "yarn":
+        rope |= {"mscale": 1.0, "mscale_all_dim": multiplier}
+    if not (beta := settings.number("attention.temperature_scale", 0)):
+        return common
+    original = settings.size("rope.scaling.original_context_length", common["max_position_embeddings"])
+    rope |= {"llama_4_scaling_beta": beta, "original_max_position_embeddings": original}
+    return {**common, "model_type": "ministral3"}
+
+
+def _smollm3(settings: Settings) -> dict[str, Any]:
+    """Without a pattern, every fourth layer lacks the rotary embedding, in llama.cpp and in transformers."""
+    common, pattern = _llama(settings), settings.get("attention.rope_pattern")
+    if pattern is None:
+        return {**common, "model_type": "smollm3"}
+    if not isinstance(pattern, list) or len(pattern) != common["num_hidden_layers"] or not set(pattern) <= {0, 1}:
+        raise InvalidRequest(f"{settings.prefix}attention.rope_pattern", expected="a flag for each layer", got=pattern)
+    return {**common, "model_type": "smollm3", "no_rope_layers": [int(flag) for flag in pattern]}
+
+
+def _granite(settings: Settings) -> dict[str, Any]:
+    common = _llama(settings)
+    settings.expect("rope.scaling.finetuned", value=True)  # Granite's switch for the rotary embedding
+    # Dense Granite 4 models carry the settings of the hybrid ones, but have no such layers.
+    settings.expect("expert_shared_feed_forward_length", common["intermediate_size"])
+    for name in ("conv_kernel", "state_size", "group_count", "inner_size", "time_step_rank"):
+        settings.get(f"ssm.{name}")
+    return {
+        **common,
+        "model_type": "granite",
+        "attention_multiplier": settings.number("attention.scale", 0) or common["head_dim"] ** -0.5,
+        "embedding_multiplier": settings.number("embedding_scale", 0) or 1.0,
+        "residual_multiplier": settings.number("residual_scale", 0) or 1.0,
+        "logits_scaling": settings.number("logit_scale"),
+    }
 
 
 def _qwen(kind: str) -> Callable[[Settings], dict[str, Any]]:
@@ -176,14 +245,15 @@ def _qwen(kind: str) -> Callable[[Settings], dict[str, Any]]:
 
 
 def _phi3(settings: Settings) -> dict[str, Any]:
-    return {**_llama(settings), "model_type": "phi3", "sliding_window": settings.get("attention.sliding_window")}
+    window = settings.number("attention.sliding_window", 0)  # the converter writes 0 for none
+    return {**_llama(settings), "model_type": "phi3", "sliding_window": window or None}
 
 
 def _gemma(settings: Settings, layers_of_27b: int) -> dict[str, Any]:
     common = _llama(settings)
     large = common["num_hidden_layers"] == layers_of_27b
     scaled = common["hidden_size"] // common["num_attention_heads"] if large else common["head_dim"]
-    return {**common, "query_pre_attn_scalar": scaled, "sliding_window": settings.number("attention.sliding_window")}
+    return {**common, "query_pre_attn_scalar": scaled, "sliding_window": settings.size("attention.sliding_window")}
 
 
 def _gemma2(settings: Settings) -> dict[str, Any]:
@@ -202,17 +272,20 @@ def _gemma3(settings: Settings) -> dict[str, Any]:
 def _gpt2(settings: Settings) -> dict[str, Any]:
     return {
         "model_type": "gpt2",
-        "n_positions": settings.number("context_length"),
-        "n_layer": settings.number("block_count"),
-        "n_embd": settings.number("embedding_length"),
+        "n_positions": settings.size("context_length"),
+        "n_layer": settings.size("block_count"),
+        "n_embd": settings.size("embedding_length"),
         "n_inner": settings.number("feed_forward_length"),
-        "n_head": settings.number("attention.head_count"),
+        "n_head": settings.size("attention.head_count"),
         "layer_norm_epsilon": settings.number("attention.layer_norm_epsilon"),
     }
 
 
 _ARCHITECTURES: dict[str, Callable[[Settings], dict[str, Any]]] = {
     "llama": _llama_or_mixtral,
+    "mistral3": _mistral3,
+    "smollm3": _smollm3,
+    "granite": _granite,
     "qwen2": _qwen("qwen2"),
     "qwen3": _qwen("qwen3"),
     "qwen3moe": _qwen3_moe,

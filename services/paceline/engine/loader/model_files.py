@@ -25,7 +25,10 @@ PICKLED_INDEX = "pytorch_model.bin.index.json"
 # Keys of config.json in a folder converted from a quantised GGUF file, whose uint8 tensors hold the file's blocks.
 BLOCK_FORMATS = "_block_formats"  # by tensor
 NUM_PARAMETERS = "_num_parameters"
-GGUF_ARCHITECTURES = ("llama", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2")
+FROM_GGUF = "_from_gguf"  # a key of tokenizer_config.json, which the conversions of releases up to 58cdeba lack
+GGUF_ARCHITECTURES = (
+    "llama", "mistral3", "smollm3", "granite", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2"
+)  # fmt: skip
 GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
 # Everything but the weights: configuration, tokenizer and chat templates.
 METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.engine.loader import hub
+from paceline.engine.loader import gguf_checks, hub
 from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
@@ -42,7 +42,8 @@ DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors
 
 _LAYERS = "@layers="
 _COUNT = re.compile(r"[1-9][0-9]{0,5}")
-_CONVERSION = "3"  # version of convert.py's output; changing it invalidates cached conversions
+# Versions of convert.py's outputs. Changing one invalidates the cached conversions of that kind.
+_CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-blocks": "4"}
 _EXIT_INVALID_MODEL = 3
 _LOCK_TIMEOUT_S = 1800.0
 _TOOL_TIMEOUT_S = 1800.0
@@ -161,6 +162,13 @@ def fetch(name: str, progress: Progress | None = None) -> Path:
     return resolve(name, progress).folder
 
 
+def check_local_gguf(name: str) -> None:
+    """Raise InvalidRequest if the name is that of a GGUF file whose header shows that it cannot be served."""
+    path = _path(parse(name).base)
+    if path.suffix == ".gguf" and os.path.isfile(path):
+        gguf_checks.check_header(gguf_shards(path))
+
+
 def check_architecture(model: LocalModel, progress: Progress) -> None:
     """Raise InvalidRequest if the configuration shows that the native engine cannot run a model."""
     progress(f"checking the architecture of {model.model_id}")
@@ -177,6 +185,7 @@ def _folder_of(base: str, progress: Progress) -> tuple[Path, hub.PendingWeights 
     if base == DEMO:
         return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress), None
     if base and os.path.isdir(path):  # an empty name must not mean the working directory
+        gguf_checks.check_earlier_conversion(path, progress)
         return _with_safetensors(path, progress), None
     hub_id = hub.HubId.parse(base)
     if hub_id is None:
@@ -306,8 +315,10 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
     """Convert to safetensors. The result is cached under a hash of ``files``, which must be all the inputs."""
 
     def hash_files() -> str:
+        if kind != "pickled":  # checked here, so that later starts skip it
+            gguf_checks.check_header(files)
         progress(f"hashing {source.name}")
-        digest = hashlib.sha256(_CONVERSION.encode())
+        digest = hashlib.sha256(_CONVERSIONS[kind].encode())
         for file in files:
             with file.open("rb") as stream:
                 digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())
@@ -318,7 +329,7 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
         convert(kind, source, staging / "model")
         return staging / "model"
 
-    digest = cached_digest(files, f"conversion {_CONVERSION} {[file.name for file in files]}", hash_files)
+    digest = cached_digest(files, f"conversion {_CONVERSIONS[kind]} {[file.name for file in files]}", hash_files)
     return ensure_built(cache_entry("models", f"{kind}-{digest[:32]}"), build, progress)
 
 

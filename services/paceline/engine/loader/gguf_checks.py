@@ -1,0 +1,78 @@
+"""Quick checks of GGUF models, which need neither their weights nor torch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from paceline.engine.loader.gguf_header import Header, read_header
+from paceline.engine.loader.gguf_settings import USE_SAFETENSORS, build_config, read_chat_templates, read_sampling
+from paceline.engine.loader.gguf_vocabulary import read_vocabulary
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF
+from paceline.text.tokenizer_config import CONFIG_FILE
+from paceline.types.errors import InvalidRequest, Unsupported
+
+_EMBEDDING = "token_embd.weight"
+_OUTSIDE_LAYERS = {"token_embd", "position_embd", "output_norm", "output", "rope_freqs"}
+_LAYER_TENSOR = re.compile(r"blk\.([0-9]{1,9})\.(.+)")
+_WITH_BIASES = {"qwen2", "gpt2"}
+_CACHE_FOLDER = re.compile(r"gguf(-blocks)?-[0-9a-f]{32}")
+# What transformers' conversion left in tokenizer.json where it went wrong: a pre-tokenizer that loses a leading space,
+# and control tokens whose full-width bar is spelt in bytes.
+_FAULTY_TOKENIZER = re.compile('"type": ?"Metaspace"|"<ï½ľ[^"]+ï½ľ>"'.encode())
+
+
+def check_header(files: Sequence[Path]) -> None:
+    """Raise InvalidRequest or Unsupported if the header of these shards shows that they cannot be served."""
+    header = read_header(files)
+    config = build_config(header.metadata, tied=False)
+    read_vocabulary(header.metadata)
+    read_sampling(header.metadata)
+    read_chat_templates(header.metadata)
+    _check_tensors(header, config["vocab_size"])
+
+
+def _check_tensors(header: Header, vocab_size: int) -> None:
+    """The conversion compares every name and shape with transformers' model. This finds the common faults sooner."""
+    embedding, architecture = header.tensors.get(_EMBEDDING), header.metadata["general.architecture"]
+    if embedding is None or embedding.shape[0] != vocab_size:
+        got = "no such tensor" if embedding is None else embedding.shape[0]
+        raise InvalidRequest(_EMBEDDING, expected=f"a row for each of {vocab_size} tokens", got=got)
+    layers: dict[int, set[str]] = {}
+    for name in header.tensors:
+        in_layer = _LAYER_TENSOR.fullmatch(name)
+        stem, _, suffix = name.rpartition(".")
+        known_suffix = suffix == "weight" or (suffix == "bias" and architecture in _WITH_BIASES)
+        if not known_suffix or not (in_layer or stem in _OUTSIDE_LAYERS):
+            raise Unsupported("model", got=f"the tensor {name}", hint=USE_SAFETENSORS)
+        if in_layer:
+            layers.setdefault(int(in_layer[1]), set()).add(in_layer[2])
+    key = f"{architecture}.block_count"
+    if header.metadata[key] != len(layers):
+        raise InvalidRequest(key, expected=f"the {len(layers)} layers that have tensors", got=header.metadata[key])
+    kinds = set[str]().union(*layers.values())
+    for index in range(len(layers)):
+        for kind in sorted(kinds - layers.get(index, set())):
+            raise InvalidRequest("model", expected="the same tensors in every layer", got=f"no blk.{index}.{kind}")
+
+
+def check_earlier_conversion(folder: Path, progress: Callable[[str], None]) -> None:
+    """Warn about a folder that an earlier release made from a GGUF file. Raise InvalidRequest if it tokenizes wrongly.
+
+    Such a folder cannot be repaired, because it lacks the file's token types.
+    """
+    converted = _CACHE_FOLDER.fullmatch(folder.resolve().name) or BLOCK_FORMATS.encode() in _content(folder / CONFIG)
+    if not converted or FROM_GGUF.encode() in _content(folder / CONFIG_FILE):
+        return
+    origin, remedy = "an earlier release converted it from a GGUF file", "pass that file instead"
+    if _FAULTY_TOKENIZER.search(_content(folder / "tokenizer.json")):
+        raise InvalidRequest("model", expected="a correct tokenizer", got=str(folder), hint=f"{origin}; {remedy}")
+    progress(f"warning: {folder} may lack stop tokens and sampling defaults: {origin}; {remedy}")
+
+
+def _content(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError:  # the loader reports it
+        return b""
