@@ -76,6 +76,7 @@ class Script:
     prompts: list[str] = field(default_factory=list)  # the conversations that the target saw
     pause_after: str = ""  # the target waits for ``proceed`` once its turn ends with this
     proceed: threading.Event = field(default_factory=threading.Event)
+    reasoning_end: str = "</think>"
 
 
 class ScriptedEngine(FakeEngine):
@@ -103,8 +104,8 @@ class ScriptedEngine(FakeEngine):
             if script.pause_after and said.endswith(script.pause_after):
                 assert script.proceed.wait(PATIENCE_S)
         text = script.say(conversation) if callable(script.say) else script.say
-        if not text.startswith(said) and "</think>" in said:  # the reasoning was cut short or skipped
-            text, said = (part.rpartition("</think>")[2].lstrip("\n") for part in (text, said))
+        if not text.startswith(said) and script.reasoning_end in said:  # the reasoning was cut short or skipped
+            text, said = (part.rpartition(script.reasoning_end)[2].lstrip("\n") for part in (text, said))
         logits = self._off_script.clone()
         if text.startswith(said) and text != said:
             wrong = self._is_draft and len(tokens) % 7 == 0

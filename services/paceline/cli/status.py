@@ -187,6 +187,18 @@ def audit_lines(counters: Any) -> list[str]:
     return []
 
 
+def chat_format_lines(counters: Any) -> Iterator[str]:
+    match counters:
+        case {"stats": {"chat_formats": dict(formats)}}:
+            for model, names in formats["models"].items():
+                tools, reasoning = names["tool_format"], names["reasoning_parser"]
+                yield printable(f"formats of {model}: tool calls {tools}, reasoning {reasoning}")
+            for warning in formats["warnings"]:
+                yield printable(f"warning: {warning}")
+            for model in formats["unserved_models"]:
+                yield printable(f"warning: a format is set for {model}, which no verifier serves")
+
+
 def route_and_budget_lines(counters: Any) -> Iterator[str]:
     match counters:
         case {"stats": {"routes": dict(routes)}}:
@@ -263,7 +275,8 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
     counters = status["router"]
-    for line in (*audit_lines(counters), *guardrail_lines(counters), *route_and_budget_lines(counters)):
+    sections = chat_format_lines, audit_lines, guardrail_lines, route_and_budget_lines
+    for line in (line for section in sections for line in section(counters)):
         click.echo(line)
     for key in ("health", "router"):
         if details and status[key] is not None:

@@ -11,6 +11,7 @@ from paceline.config.common import RedisRegistry, ServiceConfig, Tls
 from paceline.types.requests import ContentPolicy
 
 # The keys of the tables in ``text``, which this layer cannot import. Tests keep them equal.
+ToolFormatName = Literal["", "deepseek", "hermes", "json", "llama", "mistral"]
 ReasoningParserName = Literal[
     "", "apertus", "apriel", "cohere", "command_r", "gemma4", "gpt_oss", "hunyuan", "ifm", "inkling", "kimi", "kimi_k3",
     "minimax_m3", "mistral", "muse", "none", "seed", "solar", "think",
@@ -102,11 +103,15 @@ class RouterConfig(ServiceConfig):
     `default_draft_tokens` is set, that limits them too."""
     default_drafter: str = ""
     """The drafter for requests that name none. Empty uses the draft worker's default."""
-    tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
+    tool_format: ToolFormatName = ""
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
     reasoning_parser: ReasoningParserName = ""
     """Markers that enclose a model's reasoning; `think` is `<think>` and `</think>`. Empty detects them from the chat
     template and the tokenizer."""
+    model_tool_format: dict[str, ToolFormatName] = Field({})
+    """Overrides `tool_format` by model id, for a router that serves several models."""
+    model_reasoning_parser: dict[str, ReasoningParserName] = Field({})
+    """Overrides `reasoning_parser` by model id."""
     reasoning_format: Literal["separate", "raw"] = "separate"
     """Whether OpenAI-compatible responses have reasoning in its own field, or leave it in the text (`raw`). A request's
     `reasoning_format` overrides this."""

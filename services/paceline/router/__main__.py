@@ -67,6 +67,8 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
         router = RayRouter(config, grpc_port, http_port, environment)
         replicas = router.start()  # if this fails there is nothing to drain, and the reaper cleans up
         stack.callback(_stop_with_timeout, router.stop, config.drain_timeout_s + STOP_TIMEOUT_S)
+        for warning in replicas[0].warnings:
+            command.log_line("router", process.WARNING + warning)
         pids = [replica.pid for replica in replicas]
         process.announce(
             "router", grpc_port.address, uuid.uuid4().hex, replicas[0].model_id, http=http_port.address, pids=pids

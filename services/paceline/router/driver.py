@@ -15,12 +15,14 @@ from typing import Any
 from paceline.config.router import RouterConfig
 from paceline.discovery.links import Codecs, DraftAdapter, Info, Link, StepResults, Task, VerifierAdapter, WorkerAdapter
 from paceline.discovery.sources import members
+from paceline.router.chat.formats import chat_format_of, format_warnings
 from paceline.router.rounds.actions import Actions, Open
 from paceline.router.rounds.counters import WorkerState
 from paceline.router.rounds.membership import MembershipChange, WorkerKey
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.runtime.trust import Trust
+from paceline.text.chat_format import ChatFormat
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport
 from paceline.types.requests import Event
@@ -69,6 +71,7 @@ class Driver:
         self._rng = rng
         self._membership = rounds.workers.membership
         self._links: dict[WorkerKey, Link[Any]] = {}
+        self._logged_formats: set[str] = set()
         self._logged_unused: set[UnusedDrafter] = set()
         self._num_links_created = 0
         self._registry_task: asyncio.Task[None] | None = None
@@ -139,11 +142,21 @@ class Driver:
         self._membership.up((side, address))
         if isinstance(info, VerifierInfo):
             self._rounds.verifier_up(address, info, router_id, self._clock())
+            self._log_unknown_formats(info)
         else:
             self._rounds.draft_worker_up(address, info, router_id, self._clock())
         self._changed.set()
         self.flush()
         self._log_unused_drafters()
+
+    def chat_format(self, info: VerifierInfo) -> ChatFormat:
+        return chat_format_of(info.model_id, self.codecs.get(info.codec_fingerprint), self._config)
+
+    def _log_unknown_formats(self, info: VerifierInfo) -> None:
+        for warning in format_warnings(info.model_id, self.chat_format(info)):
+            if warning not in self._logged_formats:
+                self._logged_formats.add(warning)
+                log.warning("%s", warning)
 
     def _log_unused_drafters(self) -> None:
         """Warn once per cause, however many workers share it and however often they reconnect."""

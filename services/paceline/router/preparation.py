@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 from paceline.config.router import RouterConfig
 from paceline.router.affinity_index import AffinityIndex
+from paceline.router.chat.formats import chat_format_of
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.resolve import (
     check_prompt_options,
@@ -28,7 +29,6 @@ from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.tenants.admission import Work, estimate_max_work
 from paceline.router.tenants.metering import PromptSize
 from paceline.runtime.offload import offload
-from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
@@ -67,15 +67,6 @@ class CheckedPrompt:
     texts: RequestTexts
     max_work: Work
     audit_cache: dict[str, Any]  # see ``RequestFact.prompt_cache``
-
-
-def chat_format_of(codec: TextCodec | None, config: RouterConfig) -> ChatFormat:
-    """Return the detected format, with the configured overrides."""
-    if codec is None:
-        return ChatFormat()
-    overrides = {"tool_format": config.tool_format, "reasoning_parser": config.reasoning_parser}
-    given: dict[str, Any] = {name: value for name, value in overrides.items() if value}
-    return replace(codec.chat_format, **given) if given else codec.chat_format
 
 
 class Preparation:
@@ -164,7 +155,7 @@ class Preparation:
         if options := engine_options(request, model, codec, config):
             model = context.workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
         check_prompt_options(request, model, codec)
-        plan = partial(ChatTurn, request, chat_format_of(codec, config), config.reasoning_format)
+        plan = partial(ChatTurn, request, chat_format_of(model.model_id, codec, config), config.reasoning_format)
         turn = await offload(request.tenant, plan, num_bytes=_planned_bytes(request))
         texts = texts_to_encode(turn, codec)
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)

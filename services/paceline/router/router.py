@@ -16,11 +16,12 @@ from typing import Any
 from paceline.config.router import RouterConfig
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
+from paceline.router.chat.formats import format_status
 from paceline.router.driver import Driver
 from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
-from paceline.router.preparation import PreparationContext, chat_format_of
+from paceline.router.preparation import PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats
 from paceline.router.rounds.policy import RoundPolicy
@@ -266,7 +267,7 @@ class Router:
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def chat_format(self, model: str) -> ChatFormat:
-        return chat_format_of(self.codec(model)[0], self.config)
+        return self._driver.chat_format(self._workers.resolve(model))
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         if self._monitors.auditor is not None:
@@ -288,6 +289,9 @@ class Router:
         stats = asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
         if self._routes is not None:
             stats["routes"] = self._routes.status()
+        served = (self._workers.resolve(model.model_id) for model in self._workers.models() if model.verifiers)
+        formats = {info.model_id: self._driver.chat_format(info) for info in served}
+        stats["chat_formats"] = format_status(formats, self.config)
         return stats | self._storage.stats()
 
     def snapshot(self) -> RouterStats:

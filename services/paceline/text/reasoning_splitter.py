@@ -46,6 +46,11 @@ class ReasoningSplitter:
         self._channel = self._spell(pieces(markers.start)[0]).strip()
         self._reasoning_ends = (self._end, *filter(None, (self._answer_start, self._next_message)))
         self._content_markers = (*self._dropped, self._start) if markers.may_reopen else self._dropped
+        # A model may begin a header without ending its message.
+        self._stray_header = self._channel if self._header_end and self._channel in self._symbols.values() else ""
+        if self._stray_header:
+            self._reasoning_ends = (self._stray_header, *self._reasoning_ends)
+            self._content_markers = (self._stray_header, *self._content_markers)
         self._opened = block is Block.OPEN
         self._held = ""
         self._parts: list[Part] = []
@@ -104,7 +109,7 @@ class ReasoningSplitter:
         self._at_block_start &= not text
         if not marker:
             return False
-        self._take(Kind.FRAMING, index - len(text) + len(marker))
+        self._take(Kind.FRAMING, index - len(text) + (0 if marker == self._stray_header else len(marker)))
         return self._enter(self._content if marker == self._answer_start else self._after)
 
     def _after(self) -> bool:
@@ -116,6 +121,8 @@ class ReasoningSplitter:
         self._take(Kind.CONTENT, index)
         if not marker:
             return False
+        if marker == self._stray_header:
+            return self._enter(self._header)
         self._take(Kind.CALL_FRAMING if self._in_call and marker == self._end else Kind.FRAMING, len(marker))
         if marker == self._start:
             return self._enter(self._reasoning)
@@ -138,6 +145,8 @@ class ReasoningSplitter:
                 if not self._finished:
                     return False
                 self._take(Kind.FRAMING, len(window) if is_header or self.in_marker else 0)
+            elif self._stray_header and window.startswith(self._stray_header):
+                self._take(Kind.FRAMING, len(self._stray_header))
             return self._enter(self._content)  # the model wrote no header
         is_reasoning = self._start.removesuffix(self._header_end).strip() in header.replace(" ", "")
         recipient = _RECIPIENT.search(header)

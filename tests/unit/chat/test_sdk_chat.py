@@ -100,15 +100,18 @@ async def test_a_stream_resumes_on_another_router_within_a_call():
     assert response.message.reasoning == "Look it up."
 
 
-@pytest.mark.parametrize("files", TOKENIZERS.values(), ids=TOKENIZERS)
-async def test_resuming_after_any_token_continues_the_same_deltas(files):
-    request = build_chat_request(ASK, None, {"tools": [tool(strict=True)], "speculation": PLAIN, "temperature": 0})
+@pytest.mark.parametrize("tokenizer", [*TOKENIZERS, "added, with a budget"])
+async def test_resuming_after_any_token_continues_the_same_deltas(tokenizer):
+    name, _, has_budget = tokenizer.partition(", ")
+    files, answer = TOKENIZERS[name], "Ok" if has_budget else "Ok\n" + CALL
+    options = {"thinking_token_budget": 1} if has_budget else {"tools": [tool(strict=True)]}
+    request = build_chat_request(ASK, None, {**options, "speculation": PLAIN, "temperature": 0})
 
     def deltas(responses):
         return [delta for response in responses for delta in response.tokens.deltas]
 
     async with (
-        scripted_cluster(Script("<think>Hm</think>Ok\n" + CALL), files) as served,
+        scripted_cluster(Script("<think>Hm</think>" + answer), files) as served,
         grpc.aio.insecure_channel(served.address) as channel,
     ):
         generate = generation_pb2_grpc.GenerationServiceStub(channel).Generate

@@ -38,6 +38,7 @@ class ReplicaStatus:
     pid: int
     unready_reason: str  # empty once it has a verifier
     model_id: str
+    warnings: tuple[str, ...] = ()  # about the served models
 
 
 class Replica:
@@ -135,7 +136,8 @@ class Replica:
 
     def status(self) -> ReplicaStatus:
         models = self._backend.models()
-        return ReplicaStatus(os.getpid(), self._backend.unready_reason, models[0].model_id if models else "")
+        warnings = tuple(self._backend.stats().get("chat_formats", {}).get("warnings", ()))
+        return ReplicaStatus(os.getpid(), self._backend.unready_reason, models[0].model_id if models else "", warnings)
 
     async def stop(self) -> None:
         """Drain: stop listening, so that clients reach other replicas, and wait up to ``drain_timeout_s``.
