@@ -99,6 +99,8 @@ class MessageBuilder:
                     self._start_eager_call(delta)
             elif delta.index < self._num_eager_calls:
                 self._emit_for_block("delta", delta={"type": "input_json_delta", "partial_json": delta.text})
+        if not self._events:
+            self._emit("ping")  # shows progress during a call or omitted thinking
 
     def _start_eager_call(self, call: ParsedCall) -> None:
         self._close_block()
