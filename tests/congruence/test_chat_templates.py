@@ -21,6 +21,7 @@ Chat = list[dict[str, Any]]
 
 FAMILIES = sorted(Path(__file__).with_name("chat_templates").glob("*.jinja"))
 USER = {"role": "user", "content": " What's <b>new</b>,\nzoë? "}
+EMPTY = {"role": "user", "content": ""}  # for templates that print no message, which refuse any text
 CHATS: list[Chat] = [
     [USER],
     [{"role": "system", "content": "Be brief.\n"}, USER],
@@ -67,7 +68,10 @@ def write_model_folder(folder: Path, files: Mapping[str, Any]) -> Path:
 def test_popular_template_families_match_transformers(family: Path, tmp_path: Path) -> None:
     write_model_folder(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": family.read_text()})
     texts = [render_both(tmp_path, chat) for chat in CHATS]
-    assert [ours for _, ours in texts] == [theirs for theirs, _ in texts]
+    for theirs, ours in texts:
+        assert ours is not None
+        is_adapted = theirs is None or ("Be brief." in ours and "brief" not in theirs)  # rejected, or system text lost
+        assert ours == theirs or is_adapted
     assert texts[0][0]
 
 
@@ -127,7 +131,7 @@ def test_special_tokens_are_read_from_every_tokenizer_file(files: dict[str, Any]
             "pad_type_id": 0, "pad_token": "<|im_end|>",
         }  # fmt: skip
     write_model_folder(tmp_path, {"tokenizer.json": tokenizer, "chat_template.jinja": SPECIAL_TOKENS_TEMPLATE, **files})
-    theirs, ours = render_both(tmp_path, [USER])
+    theirs, ours = render_both(tmp_path, [EMPTY])
     assert ours == theirs
     assert theirs
 
@@ -155,7 +159,7 @@ def test_special_tokens_are_read_from_every_tokenizer_file(files: dict[str, Any]
 def test_templates_are_read_from_every_tokenizer_file(
     files: dict[str, Any], expected: str | None, tmp_path: Path
 ) -> None:
-    assert render_both(write_model_folder(tmp_path, files), [USER]) == (expected, expected)
+    assert render_both(write_model_folder(tmp_path, files), [EMPTY]) == (expected, expected)
 
 
 def test_an_invalid_template_fails_only_chat_requests(tmp_path: Path) -> None:
@@ -168,9 +172,9 @@ def test_an_invalid_template_fails_only_chat_requests(tmp_path: Path) -> None:
 def test_the_processor_template_is_the_fallback(tmp_path: Path) -> None:
     """Multimodal models keep their template in the processor's chat_template.json."""
     files = {"chat_template.json": {"chat_template": "processor"}}
-    assert render_both(write_model_folder(tmp_path, files), [USER]) == (None, "processor")
+    assert render_both(write_model_folder(tmp_path, files), [EMPTY]) == (None, "processor")
     files["tokenizer_config.json"] = {"chat_template": "config"}
-    assert render_both(write_model_folder(tmp_path, files), [USER]) == ("config", "config")
+    assert render_both(write_model_folder(tmp_path, files), [EMPTY]) == ("config", "config")
 
 
 @pytest.mark.parametrize(

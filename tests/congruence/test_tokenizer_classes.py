@@ -11,7 +11,7 @@ from transformers import AutoTokenizer
 from tests.unit.text.tokenizers_kit import byte_fallback, byte_level
 
 TEXTS = ["hello hi", " hi", "hi</s>hi 12", ""]
-TEMPLATE = "{{ bos_token }}|{{ eos_token }}|{{ unk_token }}"
+TEMPLATE = "{{ bos_token }}|{{ eos_token }}|{{ unk_token }}|{{ messages[0].content }}"
 
 
 def both(folder, tokenizer, **config):

@@ -1,30 +1,28 @@
-"""Chat template rendering that matches transformers character for character."""
+"""Chat template rendering. A conversation that the template renders whole gives exactly transformers' prompt."""
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, Sequence
-from functools import cached_property
+from collections.abc import Mapping
+from functools import lru_cache, partial
 from typing import Any
 
-from paceline.text.message_merging import MessageMerger
-from paceline.text.templates import CompiledTemplate
+from paceline.text.adaptation.adapter import Adapter, Unrenderable
+from paceline.text.messages import Conversation, Message, text_parts
+from paceline.text.templates import CompiledTemplate, LimitExceeded
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
-from paceline.text.tools.prompts import ToolPrompt
+from paceline.text.tools.prompts import Tools
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.requests import Content, MessageBody, Text, Toolbox, ToolResult
 
 log = logging.getLogger(__name__)
 
-Message = Mapping[str, Any]  # in transformers' format
-
 NO_KWARGS: Mapping[str, Any] = {}
 RESERVED_TEMPLATE_KWARGS = frozenset({"messages", "tools", "documents", "add_generation_prompt"})
 """Template variables that are always set, and that template kwargs may not override."""
-_PART_SEPARATOR = "\n"  # joins content parts for string-only templates, as in vLLM
-_PROBE_PARTS = ("one part", "another")
+_MAX_ADAPTERS = 32
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")  # synonymous keys
 
 
@@ -53,6 +51,7 @@ class ChatTemplate:
 
     def __init__(self, files: Mapping[str, bytes], special: Mapping[str, str]) -> None:
         self._special = dict(special)
+        self._adapter = lru_cache(_MAX_ADAPTERS)(self._make_adapter)
         self._template: CompiledTemplate | None = None
         self.source: str | None = None
         self._tool_template: CompiledTemplate | None = None  # differs only if the model has a separate tool template
@@ -72,58 +71,40 @@ class ChatTemplate:
             log.warning("%s; chat requests will be rejected", self._unusable_reason)
 
     def render(
-        self, messages: Sequence[Message], tools: Toolbox | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
+        self, messages: Conversation, tools: Toolbox | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
     ) -> str:
-        """Render a conversation, including the generation prompt.
+        """Render a conversation and the generation prompt. It is adapted if the template would reject or drop any text.
 
         Args:
             kwargs: Extra template variables such as ``enable_thinking``, excluding ``RESERVED_TEMPLATE_KWARGS``.
 
         Raises:
             Unsupported: The model has no usable chat template.
-            InvalidRequest: The template rejects the messages or exceeds a sandbox limit.
+            InvalidRequest: The template cannot render a message, or exceeds a sandbox limit.
         """
         if self._template is None:
             raise Unsupported("messages", got="a chat", hint=f"{self._unusable_reason}; send plain text")
         if not messages:
             raise InvalidRequest("messages", expected="at least one message", got=[])
+        functions = json.loads(tools.functions) if tools else []
+        tool_format = (tools.form if tools else "") or self.tool_format
         try:
-            if any(isinstance(message.get("content"), list) for message in messages) and not self._supports_parts:
-                messages = list(map(_join_parts, messages))
-            prepared, functions = (messages, None) if tools is None else self._tool_prompt.prepare(messages, tools)
-            return self._render(prepared, functions, kwargs)
-        except Exception as error:  # unexpected messages can make a template raise anything
-            raise InvalidRequest(
-                "messages", expected="input that the chat template accepts", got=short_message(error)
-            ) from error
+            adapter = self._adapter(tool_format, bool(functions), json.dumps(dict(kwargs)))
+            try:
+                return adapter.render(messages, functions)
+            except Unrenderable as error:
+                field = "messages" if error.index is None else f"messages.{error.index}"
+                if kwargs and not adapter.is_usable and self._adapter(tool_format, bool(functions), "{}").is_usable:
+                    field = "chat_template_kwargs"
+                raise _rejection(field, error) from error
+        except LimitExceeded as error:
+            raise _rejection("messages", error) from error
 
-    def merge_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Merge messages that the template would reject or drop. ``render`` itself does as transformers does."""
-        return self._merger.merge(messages)
+    def _make_adapter(self, tool_format: str, has_tools: bool, kwargs: str) -> Adapter:
+        """Tools and variables select a template's branches, so each combination is probed separately."""
+        return Adapter(partial(self._render, kwargs=json.loads(kwargs)), tool_format, has_tools=has_tools)
 
-    @cached_property
-    def _merger(self) -> MessageMerger:
-        return MessageMerger(self._try_render)
-
-    def _try_render(self, messages: Sequence[Message]) -> str:
-        try:
-            return self._render(messages)
-        except Exception:  # noqa: BLE001 - a probe can make an untrusted template raise anything
-            return ""
-
-    @cached_property
-    def _supports_parts(self) -> bool:
-        """Whether the template renders a list of content parts, rather than its repr or nothing."""
-        text = self._try_render([to_template_message("user", _PROBE_PARTS)])
-        return all(part in text and repr(part) not in text and json.dumps(part) not in text for part in _PROBE_PARTS)
-
-    @cached_property
-    def _tool_prompt(self) -> ToolPrompt:
-        return ToolPrompt(self._render)
-
-    def _render(
-        self, messages: Sequence[Message], tools: Sequence[Any] | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
-    ) -> str:
+    def _render(self, messages: Conversation, tools: Tools | None, kwargs: Mapping[str, Any]) -> str:
         template = self._template if tools is None else self._tool_template
         assert template is not None, "there is no template"
         chat = {
@@ -143,12 +124,9 @@ def _normalise(message: Message) -> dict[str, Any]:
     return prepared if reasoning is None else {"thinking": reasoning, **prepared, "reasoning_content": reasoning}
 
 
-def _join_parts(message: Message) -> Message:
-    content = message.get("content")
-    if not isinstance(content, list):
-        return message
-    return {**message, "content": _PART_SEPARATOR.join(part["text"] for part in content)}
+def _rejection(field: str, error: Exception) -> InvalidRequest:
+    return InvalidRequest(field, expected="input that the chat template accepts", got=short_message(error))
 
 
 def _template_content(text: Text) -> str | list[dict[str, str]]:
-    return text if isinstance(text, str) else [{"type": "text", "text": part} for part in text]
+    return text if isinstance(text, str) else text_parts(text)

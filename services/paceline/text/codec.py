@@ -14,9 +14,10 @@ from tokenizers import Tokenizer
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.added_tokens import add_configured_tokens
-from paceline.text.chat import NO_KWARGS, ChatTemplate, Message
+from paceline.text.chat import NO_KWARGS, ChatTemplate
 from paceline.text.chat_format import ChatFormat, detect_chat_format
 from paceline.text.generation_config import GENERATION_FILE, sampling_defaults
+from paceline.text.messages import Message
 from paceline.text.output_processor import Detokenizer, TokenBytes
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_classes import apply_prefix_space
@@ -102,9 +103,6 @@ class TextCodec:
         self, messages: Sequence[Message], tools: Toolbox | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
     ) -> str:
         return self._chat.render(messages, tools, kwargs)
-
-    def merge_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
-        return self._chat.merge_messages(messages)
 
     @cached_property
     def chat_format(self) -> ChatFormat:

@@ -67,7 +67,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
         special = texts.options.add_special_tokens is not False
         prompt = _encode_prompt(codec, texts.prompt, texts.options, context_length, "prompt", special=special)
     elif texts.messages is not None:
-        messages = codec.merge_messages([to_template_message(role, body) for role, body in texts.messages])
+        messages = [to_template_message(role, body) for role, body in texts.messages]
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
         if texts.close_reasoning is not None:
             text = texts.close_reasoning.close(text)

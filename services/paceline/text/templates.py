@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import wraps
-from itertools import count
 from typing import Any, NoReturn
 
 import jinja2
@@ -23,8 +22,9 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
 MAX_STEPS = 100_000  # loop iterations and macro or block calls per render
+MAX_EXTRA_STEPS = 2_000_000  # for long conversations: some templates scan all messages for each message
 # An internal variable and two internal filters. The spaces make the names unreachable from templates.
-_STEPS, _COUNTED, _BOUNDED = "steps so far", "counted step", "bounded value"
+_STEPS, _COUNTED, _BOUNDED = "steps left", "counted step", "bounded value"
 MAX_SIZE = 1 << 24  # characters in the output, or in any assigned or passed value including its contents
 MAX_RESULT_SIZE = 1 << 28  # characters or items that one call may produce
 MAX_BITS = 1 << 14  # integer size; Python refuses to print longer ones
@@ -39,6 +39,10 @@ _AMPLIFYING = frozenset({
     "replace", "rjust", "round", "slice", "to_bytes", "tojson", "translate", "urlize", "wordwrap", "zfill",
 })  # fmt: skip
 _FORMAT = re.compile(r"%(?:\([^)%]*\))?([-+ #\d.*]*)|{[^{}:]*:([^}]*)")  # width specs of % and str.format
+
+
+class LimitExceeded(TemplateError):
+    """A template took too many steps or built too large a value."""
 
 
 class CompiledTemplate:
@@ -60,7 +64,8 @@ class CompiledTemplate:
         self._template = environment.from_string(tree)
 
     def run(self, /, **values: Any) -> str:
-        return "".join(_limited(self._template.generate(values | {_STEPS: count(1)}), "the rendered text"))
+        steps = _steps(MAX_STEPS + min(len(values.get("messages", ())) ** 2, MAX_EXTRA_STEPS))
+        return "".join(_limited(self._template.generate(values | {_STEPS: steps}), "the rendered text"))
 
 
 def _filtered(node: nodes.Node | None, name: str) -> nodes.Filter:
@@ -143,8 +148,12 @@ def _checked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 
 @jinja2.pass_context
 def _count_step(context: Context, _: None) -> None:
-    if next(context.parent[_STEPS]) > MAX_STEPS:
-        _fail(f"the template takes more than {MAX_STEPS} steps")
+    next(context.parent[_STEPS])
+
+
+def _steps(max_steps: int) -> Iterator[int]:
+    yield from range(max_steps)
+    raise LimitExceeded(f"the template takes more than {max_steps} steps")
 
 
 def _strftime_now(pattern: str) -> str:
@@ -171,7 +180,7 @@ def _fail(message: str) -> NoReturn:
 
 def _check_size(size: int, label: str, max_size: int = MAX_SIZE) -> None:
     if size > max_size:
-        _fail(f"{label} is larger than {max_size}")
+        raise LimitExceeded(f"{label} is larger than {max_size}")
 
 
 def _limited(pieces: Iterable[str], label: str) -> Iterator[str]:

@@ -41,12 +41,13 @@ async def test_a_request_yields_started_committed_and_completed_with_the_targets
 
 async def test_each_models_chats_are_rendered_with_its_own_template() -> None:
     """The models share a tokenizer.json, and one has no chat template."""
+    text = b"{{ messages[0].content }}"
     scripts = [
         VerifierScript(model_id=name, files={**FILES, "chat_template.jinja": template})
-        for name, template in {"a": b"A{{ messages[0].content }}", "b": b"B", "none": b""}.items()
+        for name, template in {"a": b"A" + text, "b": b"B" + text, "none": b""}.items()
     ]
     async with cluster([ScriptedVerifier(script) for script in scripts]) as router:
-        for name, expected in (("a", b"Ahi"), ("b", b"B")):
+        for name, expected in (("a", b"Ahi"), ("b", b"Bhi")):
             started = (await collect(router, ask(1, model=name, tokens=None, messages=(("user", "hi"),))))[0]
             assert isinstance(started, Started)
             assert bytes(started.prompt_tokens) == expected

@@ -120,7 +120,7 @@ async def test_a_template_writes_todays_date() -> None:
     """A rendered chat is cached for the request's other choices, but not until the next day."""
     now = [0.0]
     pool = TextPool(clock=lambda: now[0])
-    codec = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: b"{{ strftime_now('%H%M%S%f') }}"})
+    codec = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: b"{{ strftime_now('%H%M%S%f') }}{{ messages }}"})
     chat = RequestTexts(messages=(("user", "hi"),))
     first = await pool.encode(codec, chat, MAX_TOKENS)
     assert await pool.encode(codec, chat, MAX_TOKENS) == first

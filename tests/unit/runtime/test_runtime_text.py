@@ -24,6 +24,7 @@ CONFIG = {"bos_token": "<s>", "eos_token": {"content": "</s>", "lstrip": False}}
 TWICE_ITSELF = """{% set n = namespace(left=60) %}{% block a %}{% if n.left %}
 {% set n.left = n.left - 1 %}{{ self.a() }}{{ self.a() }}{% set n.left = n.left + 1 %}
 {% endif %}{% endblock %}"""
+EMPTY = {"role": "user", "content": ""}  # a template may leave it out
 MESSAGES = [{"role": "user", "content": " Héllo "}, {"role": "assistant", "content": "Hi"}]
 
 
@@ -64,16 +65,16 @@ def test_templates_can_use_the_functions_that_hub_templates_use() -> None:
         "{% for m in messages %}{% if loop.index > 1 %}{% break %}{% endif %}{{ m | tojson }}{% endfor %}"
         "{{ strftime_now('%Y') | length }}{{ tools }}"
     )
-    rendered = chatty(template).render_chat(MESSAGES)
+    rendered = chatty(template).render_chat([MESSAGES[0], EMPTY])
     assert rendered == '{"role": "user", "content": " Héllo "}4None'
 
 
 def test_template_kwargs_reach_the_template() -> None:
     codec = chatty("{{ messages | length }}{% if enable_thinking is defined %}{{ enable_thinking }}{% endif %}")
-    assert codec.render_chat(MESSAGES) == "2"
-    assert codec.render_chat(MESSAGES, kwargs={"enable_thinking": False, "self": 1, "messages": []}) == "2False"
+    assert codec.render_chat([EMPTY] * 2) == "2"
+    assert codec.render_chat([EMPTY] * 2, kwargs={"enable_thinking": False, "self": 1, "messages": []}) == "2False"
     tools = Toolbox("[]", JSON)
-    assert codec.render_chat(MESSAGES, tools, {"enable_thinking": True}) == "2True"
+    assert codec.render_chat([EMPTY] * 2, tools, {"enable_thinking": True}) == "2True"
 
 
 def test_without_a_template_a_chat_is_unsupported() -> None:

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from paceline.drafters.translation.spelling import Spelling
-from paceline.text.chat import ChatTemplate, Message
+from paceline.text.chat import ChatTemplate
+from paceline.text.messages import Message
 from paceline.text.reasoning import MARKERS
 from paceline.types.errors import PacelineError
 
@@ -73,7 +74,7 @@ def without_empty_reasoning(answer: str) -> str:
 def render(template: ChatTemplate, messages: list[Message], **options: bool) -> str | None:
     """Return None if there is no template, or if it refuses the messages."""
     try:
-        return template.render(template.merge_messages(messages), None, options)
+        return template.render(messages, None, options)
     except PacelineError:
         return None
 

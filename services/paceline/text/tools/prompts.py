@@ -1,49 +1,23 @@
-"""Renders tools, tool calls and tool results through a model's chat template.
-
-Templates differ in whether they render tool definitions and calls, and in whether they expect arguments as an object or
-a string. Each template is probed once with a small conversation. Unsupported features fall back to plain text: a
-section describing the tools, calls in the model's format, and results as user messages.
-"""
+"""Puts tools, calls and results in the form that a chat template expects, or in plain text if it renders none."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
-from itertools import product
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import count, groupby
+from typing import Any, Literal
 
-from paceline.text.tools.formats import FORMATS, JSON, RawCall
-from paceline.types.requests import Toolbox
+from paceline.text.messages import Conversation, Message, calls_of, merged, message_text, paragraphs
+from paceline.text.tools.formats import FORMATS
 
-Message = Mapping[str, Any]  # in transformers' format
-Render = Callable[[Sequence[Message], Sequence[Any] | None], str]
-"""Renders messages and tools to text. Template exceptions propagate."""
+Tools = Sequence[Mapping[str, Any]]
+IdStyle = Literal["given", "short", "named"]
+"""Mistral's templates reject all but short ids. Kimi's write the id in place of the function's name."""
 
-_PROBE = {
-    "type": "function",
-    "function": {
-        "name": "probe_tool",
-        "description": "x",
-        "parameters": {
-            "type": "object",
-            "properties": {"probed": {"type": "string", "description": "x"}},
-            "required": ["probed"],
-        },
-    },
-}
-_PROBE_MESSAGE = {"role": "user", "content": "probe"}
-_PROBE_CALL = {
-    "id": "probe0123",
-    "type": "function",
-    "function": {"name": "probe_tool", "arguments": '{"probed": "worth"}'},
-}
-_PROBE_RESULT = {"role": "tool", "tool_call_id": "probe0123", "name": "probe_tool", "content": "outcome"}
-_PROBE_ARGUMENTS = re.compile(r"(?<![\\].)(?<!')worth")  # in any syntax, but neither encoded twice nor a Python repr
-_SHORT_ID = re.compile("[A-Za-z0-9]{9}")  # Mistral's templates reject other ids
-
+_SHORT_ID = re.compile("[A-Za-z0-9]{9}")
 _SECTION = """\
 You can call functions. These are on offer, each with a JSON schema of its arguments:
 {functions}
@@ -52,139 +26,113 @@ To call functions, answer with nothing but the calls, written like this:
 Their results follow in the next message. Where no function helps, answer in plain words."""
 
 
-class ToolPrompt:
-    """Adapts conversations with tools to the capabilities of one chat template."""
+@dataclass(frozen=True, slots=True)
+class CallStyle:
+    """How a template expects calls."""
 
-    def __init__(self, render: Render) -> None:
-        self._render = render
+    ids: IdStyle
+    arguments_as_text: bool
+    needs_content: bool
 
-    def prepare(self, messages: Sequence[Message], tools: Toolbox) -> tuple[Sequence[Message], Sequence[Any] | None]:
-        """Return the messages to render, and the tool definitions if the template should render them itself."""
-        functions = json.loads(tools.functions)
-        generic_format = tools.form == JSON
-        names = {call["id"]: call["function"]["name"] for item in messages for call in item.get("tool_calls", ())}
-        messages = [_with_tool_name(message, names) for message in messages]
-        if generic_format or self._style is None:
-            messages = _as_plain_text(messages, tools.form)
-        else:
-            short_ids = tools.form == "mistral"
-            messages = [
-                _call_as_plain_text(message, tools.form)
-                if len(message.get("tool_calls", ())) > 1 and not self._renders_parallel_calls
-                else _styled(message, *self._style, short_ids=short_ids)
-                for message in messages
-            ]
-        if functions and (generic_format or not self._renders_tools):
-            example = FORMATS[tools.form].write([("function_name", '{"argument": "value"}')])
-            listed = "\n".join(json.dumps(item["function"], ensure_ascii=False) for item in functions)
-            messages = self._with_section(messages, _SECTION.format(functions=listed, example=example))
-            functions = []
-        return messages, functions or None
+    def apply(self, messages: Conversation) -> Iterator[Message]:
+        ids: dict[str | None, str] = {}
+        positions = count()
+        for message in messages:
+            calls = []
+            for call in calls_of(message):
+                name, arguments = call["function"]["name"], arguments_text(call)
+                call_id = ids[call.get("id")] = self._id(call.get("id", ""), name, next(positions))
+                value = arguments if self.arguments_as_text else parse_arguments(call)
+                calls.append({"id": call_id, "type": "function", "function": {"name": name, "arguments": value}})
+            if calls:
+                content = message.get("content") or ("" if self.needs_content else None)
+                yield {**message, "content": content, "tool_calls": calls}
+            elif given := message.get("tool_call_id"):
+                yield {**message, "tool_call_id": ids.get(given) or self._id(given)}
+            else:
+                yield message
 
-    @cached_property
-    def _renders_tools(self) -> bool:
-        return "probe_tool" in self._try_render([_PROBE_MESSAGE], [_PROBE])
-
-    @cached_property
-    def _style(self) -> tuple[bool, bool] | None:
-        """The (arguments as a string, content required) pair the template accepts, or None if it renders no calls."""
-        return next(
-            (style for style in product((False, True), (False, True)) if self._renders_calls(style, [_PROBE_CALL])),
-            None,
-        )
-
-    @cached_property
-    def _renders_parallel_calls(self) -> bool:
-        return self._style is not None and self._renders_calls(
-            self._style, [{**_PROBE_CALL, "id": "probe4567"}, _PROBE_CALL]
-        )
-
-    def _renders_calls(self, style: tuple[bool, bool], calls: Sequence[Mapping[str, Any]]) -> bool:
-        calling = _styled({"role": "assistant", "content": None, "tool_calls": calls}, *style, short_ids=False)
-        text = self._try_render([_PROBE_MESSAGE, calling, _PROBE_RESULT], [_PROBE])
-        return "outcome" in text and len(_PROBE_ARGUMENTS.findall(text)) == len(calls)
-
-    @cached_property
-    def _renders_system(self) -> bool:
-        return "outcome" in self._try_render([{"role": "system", "content": "outcome"}, _PROBE_MESSAGE], None)
-
-    def _try_render(self, messages: Sequence[Message], tools: Sequence[Any] | None) -> str:
-        try:
-            return self._render(messages, tools)
-        except Exception:  # noqa: BLE001 - a probe can make an untrusted template raise anything
-            return ""
-
-    def _with_section(self, messages: Sequence[Message], section: str) -> Sequence[Message]:
-        first, *rest = messages
-        if first["role"] != "system" and self._renders_system:
-            return [{"role": "system", "content": section}, *messages]
-        order = (message_text(first), section) if first["role"] == "system" else (section, message_text(first))
-        return [{**first, "content": "\n\n".join(filter(None, order))}, *rest]
+    def _id(self, given: str, name: str = "", position: int = 0) -> str:
+        if self.ids == "short" and not _SHORT_ID.fullmatch(given):
+            return hashlib.sha256(given.encode()).hexdigest()[:9]
+        if self.ids == "named" and name and not given.startswith(f"functions.{name}:"):
+            return f"functions.{name}:{position}"
+        return given
 
 
-def _with_tool_name(message: Message, names: Mapping[str, str]) -> Message:
-    """Add the tool's name to a result message, since some templates render it."""
-    if message["role"] != "tool" or message.get("name"):
-        return message
-    return {**message, "name": names.get(message["tool_call_id"])}
+def arguments_text(call: Mapping[str, Any]) -> str:
+    arguments = call["function"].get("arguments") or "{}"
+    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
 
 
-def _styled(message: Message, as_text: bool, with_content: bool, *, short_ids: bool) -> Message:
-    styled = dict(message)
-    if short_ids and "tool_call_id" in message:
-        styled["tool_call_id"] = _short_id(message["tool_call_id"])
-    if "tool_calls" in message:
-        styled["content"] = message["content"] or ("" if with_content else None)
-        styled["tool_calls"] = [_call(call, as_text, short_ids) for call in message["tool_calls"]]
-    return styled
-
-
-def _call(call: Mapping[str, Any], as_text: bool, short_ids: bool) -> Mapping[str, Any]:
-    name, arguments = _raw_call(call)
-    value = arguments if as_text else _parse_arguments(arguments)
-    call_id = _short_id(call["id"]) if short_ids else call["id"]
-    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": value}}
-
-
-def _parse_arguments(arguments: str) -> Any:
+def parse_arguments(call: Mapping[str, Any]) -> Any:
+    """Return the arguments' value, or their text if it is not valid JSON."""
+    text = arguments_text(call)
     try:
-        return json.loads(arguments)
+        value = json.loads(text)
+        json.dumps(value, ensure_ascii=False).encode()  # an escape may hide a lone surrogate, which has no tokens
     except (ValueError, RecursionError):
-        return arguments
+        return text
+    return value
 
 
-def _short_id(call_id: str) -> str:
-    return call_id if _SHORT_ID.fullmatch(call_id) else hashlib.sha256(call_id.encode()).hexdigest()[:9]
-
-
-def _raw_call(call: Mapping[str, Any]) -> RawCall:
-    return call["function"]["name"], call["function"]["arguments"] or "{}"
-
-
-def _as_plain_text(messages: Sequence[Message], tool_format: str) -> Sequence[Message]:
-    """Rewrite calls and results as plain text. Results merge with the next user message, as roles must alternate."""
-    converted: list[Message] = []
-    after_result = False
+def with_result_names(messages: Conversation) -> Iterator[Message]:
+    """Add the tool's name to each result, since some templates render it. Clients may reuse ids in later turns."""
+    names: dict[str | None, str] = {}
     for message in messages:
-        result = message["role"] == "tool"
-        if "tool_calls" in message:
-            converted.append(_call_as_plain_text(message, tool_format))
-        elif result or (after_result and message["role"] == "user"):
-            returned = f"{message['name'] or 'The function'} returned:\n" if result else ""
-            before = f"{converted.pop()['content']}\n\n" if after_result else ""
-            converted.append({"role": "user", "content": before + returned + message_text(message)})
+        names.update((call.get("id"), call["function"]["name"]) for call in calls_of(message))
+        is_unnamed = message["role"] == "tool" and not message.get("name")
+        yield {**message, "name": names.get(message.get("tool_call_id"))} if is_unnamed else message
+
+
+def with_tool_section(messages: Conversation, tools: Tools, tool_format: str) -> Conversation:
+    """Describe the tools in the system message."""
+    example = FORMATS[tool_format].write([("function_name", '{"argument": "value"}')])
+    listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
+    section = _SECTION.format(functions=listed, example=example)
+    first, *rest = messages
+    if first["role"] != "system":
+        return [{"role": "system", "content": section}, *messages]
+    return [{**first, "content": paragraphs((message_text(first), section))}, *rest]
+
+
+def calls_as_text(message: Message, tool_format: str) -> Message:
+    if not calls_of(message):
+        return message
+    calls = FORMATS[tool_format].write([(call["function"]["name"], arguments_text(call)) for call in calls_of(message)])
+    return {**message, "content": "\n".join(filter(None, (message_text(message), calls))), "tool_calls": None}
+
+
+def result_as_text(message: Message) -> Message:
+    return {"role": "user", "content": f"{message.get('name') or 'The function'} returned:\n{message_text(message)}"}
+
+
+def results_as_text(messages: Conversation) -> Iterator[Message]:
+    """Turn results, and the user messages next to them, into one user message."""
+    for _, group in groupby(messages, key=lambda message: message["role"] in ("tool", "user")):
+        run = list(group)
+        if any(message["role"] == "tool" for message in run):
+            yield merged([result_as_text(message) if message["role"] == "tool" else message for message in run])
         else:
-            converted.append(message)
-        after_result = result or (after_result and message["role"] == "user")
-    return converted
+            yield from run
 
 
-def _call_as_plain_text(message: Message, tool_format: str) -> Message:
-    calls = FORMATS[tool_format].write([_raw_call(call) for call in message["tool_calls"]])
-    others = {name: value for name, value in message.items() if name != "tool_calls"}
-    return {**others, "content": "\n".join(filter(None, (message_text(message), calls)))}
+def with_optional_fields(tool: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Add the fields of a definition that are optional, but that some templates read unchecked."""
+    function = tool["function"]
+    parameters = _complete_schema({"type": "object", **function.get("parameters", {})})
+    return {**tool, "function": {**function, "description": function.get("description", ""), "parameters": parameters}}
 
 
-def message_text(message: Message) -> str:
-    content = message.get("content") or ""
-    return content if isinstance(content, str) else "\n".join(part["text"] for part in content)
+def _complete_schema(schema: Any) -> Any:
+    schema = {} if schema is True else schema
+    if not isinstance(schema, dict):
+        return schema
+    complete = {"description": "", **schema}
+    if schema.get("type") == "object":
+        complete = {"properties": {}, "required": [], **complete}
+    if isinstance(properties := schema.get("properties"), dict):
+        complete["properties"] = {name: _complete_schema(value) for name, value in properties.items()}
+    if schema.get("type") == "array":
+        complete["items"] = _complete_schema(schema.get("items", {}))
+    return complete
