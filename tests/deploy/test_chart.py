@@ -455,3 +455,9 @@ def test_an_offline_pool_reads_the_models_that_a_fetching_pool_prepared() -> Non
     fetching, offline = ({one["name"]: one.get("value") for one in pod["containers"][0]["env"]} for pod in pods)
     assert offline["PACELINE_PREPARED_HOME"] == fetching["PACELINE_HOME"]
     assert "PACELINE_HOME" not in offline
+
+
+def test_a_blank_condition_of_a_route_is_refused() -> None:
+    route = {"model": "big", "rules": [{"name": "free", "model": "small", "tenants": None}]}
+    with pytest.raises(ToolError, match=r"help.rules.0.tenants: expected a value"):
+        rendered({"router": {"routes": {"version": "1", "routes": {"help": route}}}})

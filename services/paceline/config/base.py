@@ -15,6 +15,8 @@ class StrictConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
 
     alias_scope: ClassVar[str] = ""  # selects this schema's deprecated keys in aliases.CONFIG_KEYS
+    # Optional conditions and limits. One that is left blank is refused, as it would otherwise be lifted unnoticed.
+    never_blank: ClassVar[tuple[str, ...]] = ()
 
 
 class VersionedConfig(StrictConfig):

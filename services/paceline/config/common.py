@@ -46,6 +46,8 @@ class Telemetry(StrictConfig):
 class EngineConfig(StrictConfig):
     """A model and its execution settings."""
 
+    never_blank = ("kv_max_bytes",)
+
     model: str = "demo"
     """A Hugging Face id, a folder, a GGUF file, `demo`, any of these with `@layers=N`, or `fake[:options]`."""
     model_id: str = ""

@@ -19,7 +19,7 @@ from pydantic_core import ErrorDetails
 
 from paceline.config.aliases import CONFIG_KEYS, rename_keys
 from paceline.config.base import StrictConfig
-from paceline.config.values import Override, overridden, to_values
+from paceline.config.values import Override, find_mistakes, overridden, to_values
 from paceline.files.strict_yaml import Node, YamlError, may_be_secret, parse_yaml, read_yaml
 from paceline.files.text import escaped, open_text
 from paceline.types.errors import InvalidRequest, quoted
@@ -64,6 +64,8 @@ def parse_override(override: str) -> Override:
     key, separator, text = override.partition("=")
     if not separator or not key or "://" in key:
         raise InvalidRequest("--set", expected="KEY=VALUE", got=_without_credentials(override))
+    if not text.strip():
+        return Override(key, Node(None, COMMAND_LINE, text=""))
     if re.fullmatch(r"\S+:", text):  # YAML would read `fake:` as a mapping
         return Override(key, Node(text, COMMAND_LINE))
     try:
@@ -93,13 +95,14 @@ def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "conf
 
 
 def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate) -> ConfigT:
+    values = rename_keys(kind.alias_scope, values)
+    for path, expected, got in find_mistakes(values, kind):
+        raise InvalidRequest(_known_field_name(kind, path), expected=expected, got=got, hint=f"in {locate(path)}")
     try:
-        return kind.model_validate(rename_keys(kind.alias_scope, values))
+        return kind.model_validate(values)
     except ValidationError as error:
-        first, *others = error.errors()
-        if first["type"] == "missing":  # a misspelt name is both missing and unknown, and the latter says more
-            first = next((other for other in others if other["type"] == "extra_forbidden"), first)
-        field = _field_name(first["loc"]) or source
+        first = _first_error(error)
+        field = _known_field_name(kind, first["loc"]) or source
         hint = f"in {locate(first['loc'])}"
         if first["type"] == "extra_forbidden":
             names = ", ".join(sorted(_parent_group(kind, first["loc"]).model_fields))
@@ -107,7 +110,22 @@ def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locat
         if first["type"] == "missing":
             raise InvalidRequest(field, expected="a value", got=None, hint=hint) from None
         got = _HIDDEN if first["input"] and _SECRET_FIELDS.search(field) else _without_credentials(first["input"])
-        raise InvalidRequest(field, expected=_expected(first), got=got, hint=hint) from None
+        raise InvalidRequest(field, expected=describe_expected(first), got=got, hint=hint) from None
+
+
+def _first_error(error: ValidationError) -> ErrorDetails:
+    first, *others = error.errors()
+    if first["type"] == "missing":  # a misspelt name is both missing and unknown, and the latter says more
+        return next((other for other in others if other["type"] == "extra_forbidden"), first)
+    return first
+
+
+def _known_field_name(kind: type[StrictConfig], path: _Path) -> str:
+    """Name a field of the schema even below a key that resembles a secret, as many model ids do."""
+    name = _field_name(path)
+    if name == _HIDDEN and path[-1] in _parent_group(kind, path).model_fields:
+        return ".".join("*" if may_be_secret(str(part)) else escaped(str(part)) for part in path)
+    return name
 
 
 def _field_name(path: _Path) -> str:
@@ -132,7 +150,7 @@ _BOUNDS = {"greater_than_equal": ("ge", "{} or more"), "greater_than": ("gt", "m
            "less_than_equal": ("le", "{} at most"), "less_than": ("lt", "less than {}")}  # fmt: skip
 
 
-def _expected(error: ErrorDetails) -> str:
+def describe_expected(error: ErrorDetails) -> str:
     """Describe the valid values of a field, in the wording of Paceline's other errors."""
     kind, context = error["type"], error.get("ctx", {})
     if kind in _BOUNDS:

@@ -17,6 +17,8 @@ _Amount = Annotated[Decimal, Field(ge=0, le=10**9)]
 class ModelPrice(StrictConfig):
     """Prices per million tokens."""
 
+    never_blank = ("cached_input",)
+
     input: _Amount
     output: _Amount
     cached_input: _Amount | None = None

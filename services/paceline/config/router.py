@@ -29,6 +29,8 @@ class RouterRegistry(RedisRegistry):
 class AuditConfig(StrictConfig):
     """The audit log, which records every token and failure regardless of trace sampling."""
 
+    never_blank = ("retention_bytes",)
+
     folder: str = ""
     """Folder of the audit log, which routers can share. Empty disables the log."""
     anchors: str = ""
@@ -53,6 +55,7 @@ class RouterConfig(ServiceConfig):
     """A router serves the HTTP and gRPC APIs and schedules rounds on the workers."""
 
     alias_scope = "router"
+    never_blank = ("tenant_max_sessions", "tenant_max_waiting", "max_tokens_limit")
 
     verifiers: tuple[str, ...] = ()
     """Addresses of verifiers, as host:port."""

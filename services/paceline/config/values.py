@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
@@ -11,6 +13,14 @@ from pydantic import BaseModel
 from paceline.files.strict_yaml import MAX_DEPTH, Node
 from paceline.files.text import escaped
 from paceline.types.errors import InvalidRequest
+
+_DOTTED_THOUSANDS = re.compile(r"\s*[-+]?0*[1-9]\d*\.000\s*")  # other digits after the point fail as a fraction
+
+
+class Mistake(NamedTuple):
+    path: tuple[str | int, ...]
+    expected: str
+    got: object
 
 
 class Override(NamedTuple):
@@ -55,10 +65,19 @@ def _group_for(node: Node, root: Node, path: Sequence[str]) -> dict[str, Node]:
 def to_values(node: Node, annotation: Any) -> Any:
     """Return Python values, with numbers as they were written where text is expected, and without empty sections."""
     if isinstance(node.value, dict):
-        fields = ((key, item, _child(annotation, key)) for key, item in node.value.items())
-        return {key: to_values(item, kind) for key, item, kind in fields if not _is_empty_section(item, kind)}
+        values, never_blank = {}, _never_blank(annotation)
+        for key, item in node.value.items():
+            if item.text == "" and key in never_blank:
+                values[key] = ""  # for ``find_mistakes``
+            elif not _is_empty_section(item, kind := _child(annotation, key)):
+                values[key] = to_values(item, kind)
+        return values
     if isinstance(node.value, list):
         return [to_values(item, _child(annotation, "")) for item in node.value]
+    return _scalar_value(node, annotation)
+
+
+def _scalar_value(node: Node, annotation: Any) -> Any:
     if node.text is None or node.value is None:
         return node.value
     for kind in _alternatives(annotation):
@@ -66,7 +85,34 @@ def to_values(node: Node, annotation: Any) -> Any:
             return node.text.lower()
         if kind is str and not isinstance(node.value, bool):  # `folder: off` is an error, not a folder of that name
             return node.text
+        if kind is int and _DOTTED_THOUSANDS.fullmatch(node.text):  # for ``find_mistakes``
+            return node.text
     return node.value
+
+
+def find_mistakes(value: Any, annotation: Any, path: tuple[str | int, ...] = ()) -> Iterator[Mistake]:
+    """Yield the values that validation would give a meaning that their author is unlikely to have intended."""
+    if isinstance(value, Mapping):
+        never_blank = _never_blank(annotation)
+        for key, item in value.items():
+            if item == "" and key in never_blank:
+                yield Mistake((*path, key), "a value, or the field left out", item)
+            yield from find_mistakes(item, _child(annotation, key), (*path, key))
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            yield from find_mistakes(item, _child(annotation, ""), (*path, index))
+    elif isinstance(value, bool):  # `off` would be a limit of 0
+        kinds = _alternatives(annotation)
+        if bool not in kinds and any(kind in (int, float, Decimal) for kind in kinds):
+            yield Mistake(path, "a whole number" if int in kinds else "a number", value)
+    elif isinstance(value, str) and _DOTTED_THOUSANDS.fullmatch(value):
+        kinds = _alternatives(annotation)
+        if int in kinds and float not in kinds:
+            yield Mistake(path, "a whole number without a point or thousands separators", value)
+
+
+def _never_blank(annotation: Any) -> list[str]:
+    return [name for kind in _alternatives(annotation) for name in getattr(kind, "never_blank", ())]
 
 
 def _split_key(schema: type[BaseModel], key: str) -> tuple[list[str], Any]:
@@ -85,7 +131,9 @@ def _split_key(schema: type[BaseModel], key: str) -> tuple[list[str], Any]:
 def _alternatives(annotation: Any) -> tuple[Any, ...]:
     if get_origin(annotation) is Annotated:
         return _alternatives(get_args(annotation)[0])
-    return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+    if get_origin(annotation) in (Union, UnionType):
+        return tuple(kind for member in get_args(annotation) for kind in _alternatives(member))
+    return (annotation,)
 
 
 def _is_model(kind: Any) -> bool:

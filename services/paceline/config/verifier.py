@@ -30,6 +30,8 @@ class CaptureConfig(StrictConfig):
 class CacheConfig(StrictConfig):
     """Prefix cache tiers outside the engine's KV cache: host memory, Redis and disk."""
 
+    never_blank = ("tenant_bytes", "ttl_s")
+
     memory_bytes: int = Field(1 << 30, ge=0)
     """Capacity of the host memory tier. 0 disables all tiers."""
     tenant_bytes: int | None = Field(None, ge=1)

@@ -1,7 +1,8 @@
 """The YAML reader. PyYAML parses the syntax, and this module builds the values.
 
 Unlike PyYAML's loaders, it bounds size, depth and alias expansion, refuses a repeated key, leaves dates as text, and
-records the line and the spelling of each value. Errors never quote a value, which may be a password.
+records the line and the spelling of each value. As in YAML 1.2, ``010`` is ten and ``1:30`` is text.
+Errors never quote a value, which may be a password.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ _MAX_NUMBER_CHARS = 100  # anything longer stays text, since converting it takes
 _TAG_PREFIX = "tag:yaml.org,2002:"
 _TYPED_TAGS = {_TAG_PREFIX + name for name in ("null", "bool", "int", "float")}
 _TAGS = {None, "!", *_TYPED_TAGS, *(_TAG_PREFIX + name for name in ("str", "timestamp", "seq", "map"))}
+_ZERO_PADDED = re.compile(r"[-+]?0[0-9_]+")
+_DIGITS = re.compile(r"[-+]?[0-9][0-9.,]{0,100}")
 _RESOLVER = yaml.resolver.Resolver()
 _CONSTRUCTOR = yaml.constructor.SafeConstructor()
 
@@ -137,6 +140,14 @@ def _describe(error: yaml.MarkedYAMLError, text: str, secret: bool) -> str:
     return position if secret else f"{position}: {problem}"
 
 
+def _join_number(node: Node, rest: str) -> bool:
+    """Undo YAML's split of ``{limit: 2,000}`` into 2 and the key 000, so that the error is about ``limit``."""
+    if not (_DIGITS.fullmatch(node.text or "") and _DIGITS.fullmatch(rest)):
+        return False
+    node.value = node.text = f"{node.text},{rest}"
+    return True
+
+
 class _Builder:
     """Builds nodes from the parser's events. An alias counts towards the limits as if it were written out."""
 
@@ -201,7 +212,9 @@ class _Builder:
         if len(text) > _MAX_NUMBER_CHARS:
             return text
         tag = event.tag or _RESOLVER.resolve(yaml.ScalarNode, text, event.implicit)  # type: ignore[no-untyped-call]
-        if tag in _TYPED_TAGS:
+        if tag == _TAG_PREFIX + "int" and _ZERO_PADDED.fullmatch(text):
+            return int(text.replace("_", ""))
+        if tag in _TYPED_TAGS and ":" not in text:
             with suppress(ValueError, LookupError):  # such as 0b_, which only resembles a number
                 return _CONSTRUCTOR.yaml_constructors[tag](_CONSTRUCTOR, yaml.ScalarNode(tag, text))
         return text
@@ -216,11 +229,18 @@ class _Builder:
     def _mapping(self, depth: int) -> dict[str, Node]:
         entries: dict[str, Node] = {}
         merged: dict[str, Node] = {}
+        in_braces = self._event.flow_style
+        previous, previous_end = Node(None, self._source), -1
         while not isinstance(event := self._next(), yaml.MappingEndEvent):
             self._check_length(len(entries))
             line = event.start_mark.line + 1
             key = self._key(event, depth)
             node = self._node(self._next(), depth)
+            follows_comma = in_braces and event.start_mark.index == previous_end + 1
+            if follows_comma and node.text == "" and _join_number(previous, key):
+                previous_end = event.end_mark.index
+                continue
+            previous, previous_end = node, self._event.end_mark.index
             node.line = line
             if key == "<<" and not getattr(event, "style", None):
                 merged |= self._merge(node)

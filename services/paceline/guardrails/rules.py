@@ -22,6 +22,8 @@ _NO_VERSION = "none"
 class Rule(StrictConfig):
     """Sends an alert and applies an action when a signal violates its limit, then re-checks after `reprobe_s`."""
 
+    never_blank = ("drafter", "tenant")
+
     name: str = Field(pattern=_NAME)
     signal: Literal["acceptance", "drift", "calibration", "latency", "error_rate", "spending"]
     limit: float = Field(gt=0)

@@ -64,7 +64,7 @@ def test_a_no_break_space_is_pointed_out() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "a: [1, -2.5, 0x1f, 010, 1_000, 1e3, 1.0e+3, .inf, 1:30, yes, Off, ~, '1', !!str 2, !!float 3, '']",
+        "a: [1, -2.5, 0x1f, 1_000, 1e3, 1.0e+3, .inf, yes, Off, ~, '1', !!str 2, !!float 3, '']",
         "a: &a {x: 1}\nb: &b {x: 2, y: 2}\nc: {z: 3, <<: [*a, *b]}\nd: {'<<': 1}",
         "---\na: |\n  one\n  two\nb: >-\n  three\n  four\nc: {url: redis://h:1/0, d: }\n...\n",
     ],

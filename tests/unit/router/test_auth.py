@@ -78,10 +78,10 @@ def test_loopback() -> None:
         (f"{SECRET}: a b", "entry 1: expected a tenant"),
         (f"{SECRET}: ", "entry 1: expected a tenant"),
         (f"{SECRET}: {{}}", "entry 1: expected a tenant"),
-        (f"{SECRET}: {{tenant: a, admin: maybe}}", "entry 1: expected a tenant"),
+        (f"{SECRET}: {{tenant: a, admin: maybe}}", "entry 1: expected admin to be true or false"),
         (f"{SECRET}: {{tenant: a, root: true}}", "entry 1: expected a tenant"),
-        (f"{SECRET}: {{tenant: a, weight: 0}}", "entry 1: expected a tenant.*weight: 1 to 1000"),
-        (f"{SECRET}: {{tenant: a, max_sessions: many}}", "entry 1: expected a tenant.*max_sessions: 1 or more"),
+        (f"{SECRET}: {{tenant: a, weight: 0}}", "entry 1: expected weight to be 1 or more"),
+        (f"{SECRET}: {{tenant: a, max_sessions: many}}", "entry 1: expected max_sessions to be a whole number"),
         (
             f"{SECRET}: {{tenant: a, weight: 2}}\nanother-key: a",
             "entry 2: expected the weight.*that its tenant has on line 1",
@@ -234,3 +234,25 @@ def test_unknown_host_names_are_refused_on_loopback(
     for host in refused:
         with pytest.raises(InvalidRequest, match="http_allowed_hosts"):
             allowed_hosts.check(host)
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        *(
+            (f"tokens_per_day: {value}", "tokens_per_day to be a whole number")
+            for value in ("200.000", "'200.000'", "${BUDGET}", "200,000", "200k", "2e5", "1:30", "", "off", SECRET)
+        ),
+        ("tokens_per_day: ${NO_SUCH_VARIABLE}", "set for tokens_per_day"),
+        ("token_per_day: 5", "resembles tokens_per_day"),
+        ("models: small", "models to be a list"),
+        ("models:", "models to be a list"),
+        (f"models: [{{{SECRET}: a}}]", "models to be a list"),
+        (f"{SECRET}: b", "an unknown field"),
+    ],
+)
+def test_an_error_names_the_field_and_its_line(tmp_path, monkeypatch, line, message):
+    monkeypatch.setenv("BUDGET", "200.000")
+    with pytest.raises(InvalidRequest, match=f"{message}.*line 3") as caught:
+        load_keys(config_of(tmp_path, f"{SECRET}:\n  tenant: a\n  {line}\n"))
+    assert SECRET not in str(caught.value)

@@ -107,6 +107,16 @@ containers:
 {{- if and .values.routes (not .values.routes.version) }}
 {{- fail "router.routes.version: expected a label for the routes, which responses and audit records will name" }}
 {{- end }}
+{{- /* Helm turns a blank into null, which the router would take for a deliberate "no condition". */}}
+{{- range $alias, $route := (.values.routes).routes }}
+{{- range $index, $rule := $route.rules }}
+{{- range $field, $value := $rule }}
+{{- if kindIs "invalid" $value }}
+{{- fail (printf "router.routes.routes.%s.rules.%d.%s: expected a value, or the field left out" $alias $index $field) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $_ := set . "metric" "paceline_requests_running" }}
 {{- $_ = set . "accessMode" (include "paceline.audit.accessMode" .) }}
 {{- if eq .accessMode "ReadWriteOncePod" }}

@@ -40,6 +40,8 @@ class ClassifierSource(StrictConfig):
 class RouteRule(StrictConfig):
     """Selects a model for the requests that meet all of its conditions."""
 
+    never_blank = ("tenants", "labels", "tools", "max_prompt_chars", "fallbacks")
+
     name: Name
     model: ModelId
     fallbacks: tuple[ModelId, ...] | None = Field(None, max_length=MAX_FALLBACKS)
@@ -67,6 +69,8 @@ class RouteRule(StrictConfig):
 
 class Route(StrictConfig):
     """The models behind one alias."""
+
+    never_blank = ("fallback_on", "first_token_timeout_s")
 
     model: ModelId
     """Serves the requests that match no rule."""

@@ -27,21 +27,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from pydantic import Field, ValidationError
-
-from paceline.config.base import StrictConfig
-from paceline.config.loading import expand_env, expand_variables
+from paceline.config.loading import expand_variables
 from paceline.config.router import RouterConfig
 from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
 from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
+from paceline.router.tenants.key_entry import ORDER_HINT, parse_entry
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.tenants.rate_limit import RateLimit, RateStore
 from paceline.runtime.ports import is_loopback
 from paceline.runtime.reloader import Reloader
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.types.requests import Budget, Quota
+from paceline.types.requests import Quota
 
 log = logging.getLogger(__name__)
 
@@ -49,11 +47,7 @@ DEFAULT_TENANT = "default"
 KEYS_FORMAT_VERSION = 1
 MAX_KEYS = 100_000
 KEYS_FILE_LIMITS = YamlLimits(max_bytes=32 << 20, max_values=1_000_000)
-MAX_WEIGHT = 1000
-MAX_RATE = 10**12
-MAX_BUDGET = 10**15  # exact as a Redis score
 RELOAD_INTERVAL_S = 2.0
-_ORDER_HINT = "write KEY: TENANT"
 _KEY = re.compile(r"[\x21-\x7e]{8,512}")  # valid in a header
 _HASHED = re.compile(r"sha256:([0-9a-f]{64})")
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/?#@\[\]]+)(?::[0-9]*)?")  # a Host header; the port is optional
@@ -205,91 +199,46 @@ def _read(path: str) -> tuple[dict[str, Node], int]:
     return entries, file.status.st_mode
 
 
-class _Entry(StrictConfig):
-    tenant: str = Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")
-    admin: bool = False
-    weight: int = Field(1, ge=1, le=MAX_WEIGHT)
-    max_sessions: int | None = Field(None, ge=1)
-    max_waiting: int | None = Field(None, ge=0)
-    requests_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
-    tokens_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
-    tokens_per_day: int | None = Field(None, ge=0, le=MAX_BUDGET)
-    tokens_per_month: int | None = Field(None, ge=0, le=MAX_BUDGET)
-    responses_per_day: int | None = Field(None, ge=0, le=MAX_BUDGET)
-    responses_per_month: int | None = Field(None, ge=0, le=MAX_BUDGET)
-    max_output_tokens: int | None = Field(None, ge=1, le=MAX_RATE)
-    models: frozenset[str] | None = None
-
-    def quota(self) -> Quota:
-        budgets = tuple(
-            Budget(unit, period, limit)
-            for unit in ("tokens", "responses")
-            for period in ("day", "month")
-            if (limit := getattr(self, f"{unit}_per_{period}")) is not None
-        )
-        return Quota(self.weight, self.max_sessions, self.max_waiting, self.models, self.max_output_tokens, budgets)
-
-
 def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Caller]:
-    """Return callers by digest. Errors give the entry's line but never its value, which may be a misplaced key."""
+    """Return callers by digest. Errors give the field and line but never the value, which may be a misplaced key."""
     if len(entries) > MAX_KEYS:
         hint = f"in {config.api_keys_file}"
         raise InvalidRequest("api_keys_file", expected=f"at most {MAX_KEYS} keys", got=len(entries), hint=hint)
     callers: dict[str, Caller] = {}
-    quotas: dict[str, tuple[Quota, int]] = {}  # by tenant, with the line of its first entry
+    tenants: dict[str, tuple[Quota, Node]] = {}  # from the first entry of each
+    defaults = {"max_sessions": config.tenant_max_sessions, "max_waiting": config.tenant_max_waiting}
     for number, (key, node) in enumerate(entries.items(), start=1):
         try:
-            digest, caller = _parse_entry(key, node, config)
-            if callers.setdefault(digest, caller) != caller:
+            entry = parse_entry(node, defaults)
+            rate = RateLimit(entry.requests_per_minute, entry.tokens_per_minute)
+            caller = Caller(entry.tenant, entry.admin, entry.quota(), rate)
+            if callers.setdefault(_key_digest(key, node, entry.tenant), caller) != caller:
                 raise InvalidRequest("key", expected="a key of one tenant", got="a duplicate key")
-            quota, line = quotas.setdefault(caller.tenant, (caller.quota, node.line))
+            quota, first = tenants.setdefault(entry.tenant, (caller.quota, node))
             if quota != caller.quota:
-                expected = f"the weight, limits, budgets and models that its tenant has on line {line}"
-                raise InvalidRequest("quota", expected=expected, got="other limits")
+                names = entry.quota_differences(parse_entry(first, defaults))
+                expected = f"the {' and '.join(names)} that its tenant has on line {first.line}"
+                raise InvalidRequest(names[0], expected=expected, got="other limits")
         except InvalidRequest as error:
-            hint = f"{error.hint} in {node.location}".lstrip()
+            hint = f"{error.hint} in {node.along([error.field])[-1].location}".lstrip()
             where = f"api_keys_file, entry {number}"
             raise InvalidRequest(where, expected=error.expected, got=error.got, hint=hint) from None
     return callers
 
 
-def _parse_entry(key: str, node: Node, config: RouterConfig) -> tuple[str, Caller]:
-    """Return the key's digest and its caller."""
-    value = node.plain(as_text=True)
+def _key_digest(key: str, node: Node, tenant: str) -> str:
     try:
         key = expand_variables(key)
-        fields = expand_env(value if isinstance(value, dict) else {"tenant": value})
-    except (KeyError, InvalidRequest):
+    except KeyError:
         raise InvalidRequest("key", expected="a variable that is set", got="an unset one") from None
-    caller = _parse_caller(fields, config)
-    if not isinstance(value, dict) and looks_reversed(key, caller.tenant):
+    if not isinstance(node.value, dict) and looks_reversed(key, tenant):
         hint = "if the order is right, write KEY: {tenant: TENANT}; otherwise swap them"
         raise InvalidRequest("key", expected="KEY: TENANT", got="what looks like TENANT: KEY", hint=hint)
-    return _parse_key(key), caller
-
-
-def _parse_caller(fields: Mapping[str, object], config: RouterConfig) -> Caller:
-    defaults = {"max_sessions": config.tenant_max_sessions, "max_waiting": config.tenant_max_waiting}
-    try:
-        entry = _Entry.model_validate({**defaults, **fields})
-    except ValidationError:
-        expected = (
-            "a tenant of at most 64 letters, digits and . _ -, or {tenant: …} with admin: true, "
-            f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
-            "requests_per_minute and tokens_per_minute: 1 or more, max_output_tokens: 1 or more, models: a list, "
-            "tokens_per_day, tokens_per_month, responses_per_day and responses_per_month: 0 or more"
-        )
-        raise InvalidRequest("tenant", expected=expected, got="an invalid value", hint=_ORDER_HINT) from None
-    rate = RateLimit(entry.requests_per_minute, entry.tokens_per_minute)
-    return Caller(entry.tenant, entry.admin, entry.quota(), rate)
-
-
-def _parse_key(key: str) -> str:
     if hashed := _HASHED.fullmatch(key):
         return hashed.group(1)
     if is_placeholder(key):
         raise InvalidRequest("key", expected="a key or ${NAME}", got="a placeholder that was not replaced")
     if not _KEY.fullmatch(key) or key.startswith("sha256:"):
         expected = "a key of 8 to 512 printable characters, or sha256: and 64 hexadecimal digits"
-        raise InvalidRequest("key", expected=expected, got="an invalid key", hint=_ORDER_HINT)
+        raise InvalidRequest("key", expected=expected, got="an invalid key", hint=ORDER_HINT)
     return _digest(key)
