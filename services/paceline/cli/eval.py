@@ -20,7 +20,7 @@ from paceline.cli.streaming import parse_speculation
 from paceline.evaluation.baseline import Report, check_drafters, load_baseline
 from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
 from paceline.evaluation.gate import Comparison, Tolerances, compare
-from paceline.evaluation.grading import Grader, Scores, load_answered_prompts
+from paceline.evaluation.grading import Grader, Scores, load_answered_prompts, uses_references
 from paceline.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
 from paceline.evaluation.report_file import check_destination, write_report
 from paceline.files.prompts import PromptFormat, load_prompts
@@ -96,6 +96,11 @@ def _tolerance_option(name: str, description: str) -> Callable[[Callable[..., No
     metavar="FILE",
     help="Reference answers, one for each prompt in order. [default: those in PROMPTS]",
 )
+@click.option(
+    "--answer-field",
+    metavar="NAME",
+    help="Field or column that holds the reference, in --answers or else in PROMPTS. [default: detected]",
+)
 @click.option("--schema", type=click.Path(path_type=Path), metavar="FILE", help="Schema for --scorer json-schema.")
 @click.option(
     "--baseline",
@@ -130,6 +135,7 @@ def command(
     plots: Path | None,
     scorer: str | None,
     answers: Path | None,
+    answer_field: str | None,
     schema: Path | None,
     baseline_file: Path | None,
     max_score_drop: float | None,
@@ -159,10 +165,11 @@ def command(
         speedup=max_speedup_drop,
         throughput=max_throughput_drop,
     )
-    if scorer is None and (answers is not None or schema is not None):
-        raise BadInput("--answers and --schema require --scorer")
+    if scorer is None and (answers is not None or answer_field or schema is not None):
+        raise BadInput("--answers, --answer-field and --schema require --scorer")
     if json_file is not None:
         check_destination(json_file, (prompts, answers, schema))
+    prompt_format = replace(prompt_format, answer_field=answer_field or "", scored=uses_references(scorer))
     evaluation.prompts = _load_cases(prompts, prompt_format, answers, limit)
     grader = None if scorer is None else Grader(scorer, schema, evaluation)
     baseline = None if baseline_file is None else load_baseline(baseline_file, evaluation, grader)

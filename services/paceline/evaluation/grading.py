@@ -25,11 +25,16 @@ _COMPARING = {"exact": exact, "numeric": numeric}  # these can score only the tu
 _SCHEMA = "json-schema"
 
 
+def uses_references(scorer: str | None) -> bool:
+    return scorer not in {None, _SCHEMA}
+
+
 def load_answered_prompts(path: Path, file_format: PromptFormat, answers_file: Path, *, limit: int) -> list[Prompt]:
     """Load prompts, with the answers of a separate file as the references of their last turns."""
     if path.is_dir():
         raise InvalidRequest("--answers", expected="PROMPTS to be a single file", got=str(path))
-    answers = read_answers(answers_file, "--answers")
+    answers = read_answers(answers_file, "--answers", file_format.answer_field)
+    file_format = replace(file_format, answer_field="", scored=False)
     prompts = load_prompts(path, file_format)  # all of them, since only the totals can show that a line is missing
     if len(answers) != len(prompts):
         expected = f"{len(prompts)} answers, one for each prompt of {display_name(path)}"
@@ -109,7 +114,7 @@ class Grader:
 
     def _check_references(self) -> None:
         if not any(map(any, self._references)):
-            hint = "add an `answer` field to the prompts or pass --answers; for later turns, raise --turns"
+            hint = "add an `answer` field, or pass --answer-field or --answers; for later turns, raise --turns"
             raise InvalidRequest(f"--scorer {self.name}", expected="reference answers", got="none", hint=hint)
         for number, references in enumerate(self._references, 1):
             for reference in filter(None, references):

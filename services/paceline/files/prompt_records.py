@@ -7,8 +7,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.files.record_fields import (
+    ANSWER_FIELDS,
+    ANSWER_HINT,
+    RecordError,
+    optional_text,
+    stated_answer,
+    unsent_fields,
+)
 from paceline.files.tables import normalise_name
-from paceline.files.text import invalid_unicode
+from paceline.files.text import escaped, invalid_unicode
 
 # Field names are in the form that ``normalise_name`` returns.
 CHAT_FIELDS = ("turns", "messages", "conversations", "conversation")
@@ -19,8 +27,7 @@ FIELD_HINT = "name the field or column that holds the prompt with --input-field"
 _REQUEST_FIELDS = ("body", "params")  # of OpenAI's and Anthropic's batch lines
 _SYSTEM_FIELDS = ("system", "systemprompt", "instructions")
 _CONTEXT_FIELDS = ("input", "context")
-_REFERENCE_FIELDS = ("reference", "references", "output", "answer", "response", "completion")
-_CANONICAL_FIELDS = frozenset({*PROMPT_FIELDS, *_SYSTEM_FIELDS, *_CONTEXT_FIELDS, *_REFERENCE_FIELDS, "category"})
+_CANONICAL_FIELDS = frozenset({*PROMPT_FIELDS, *_SYSTEM_FIELDS, *_CONTEXT_FIELDS, *ANSWER_FIELDS, "category"})
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
@@ -55,21 +62,14 @@ class Prompt:
         return [*messages, {"role": "user", "content": self.turns[len(replies)]}]
 
 
-class RecordError(Exception):
-    """An invalid record. The caller adds its location."""
-
-    def __init__(self, expected: str, got: object, hint: str = "") -> None:
-        self.expected = expected
-        self.got = got
-        self.hint = hint
-
-
 @dataclass(frozen=True, slots=True)
 class RecordParser:
     source: str
     field: str  # the field that the user chose, normalised; empty to detect it
     keep_empty: bool
     note: Callable[[str], None]  # is told what was left out of a record
+    answer_field: str = ""  # like ``field``
+    scored: bool = False  # whether an ambiguous reference is an error
 
     def parse(self, record: object) -> Prompt | None:
         """Return None for a chat in which the user says nothing. Raises RecordError."""
@@ -89,10 +89,52 @@ class RecordParser:
         for text in (system or "", *turns):
             if invalid := invalid_unicode(text):
                 raise RecordError("valid Unicode text", invalid[1], "repair the text, or save the file as UTF-8")
-        references = _with_stated_references(replies, fields, name)
-        category = _optional_text(fields.get("category"))
+        self._note_unsent(fields, name, system, turns)
+        references = self._references(record, fields, name, replies)
+        category = optional_text(fields.get("category"))
         category = unicodedata.normalize("NFC", category).strip() if category else ""
         return Prompt(tuple(turns), system, references, self.source, category)
+
+    def _references(
+        self, record: object, fields: Mapping[str, Any], prompt_field: str, replies: list[str | None]
+    ) -> tuple[str | None, ...]:
+        if not (self.answer_field or any(replies)) and fields.keys().isdisjoint(ANSWER_FIELDS):
+            return ()
+        # Unlike ``fields``, these keep every spelling of a name.
+        groups = (group for group in (record, *map(fields.get, _REQUEST_FIELDS)) if isinstance(group, dict))
+        members = (member for group in groups for member in group.items())
+        try:
+            others = ((name, value) for name, value in members if normalise_name(name) != prompt_field)
+            name, stated = stated_answer(others, self.answer_field)
+            if self.answer_field:
+                replies = [None] * len(replies)
+            if self.scored and isinstance(stated, str) and stated.startswith(("['", '["')):
+                self.note("took a reference that looks like a list as one text")
+            if stated is not None:
+                replies = _with_stated_answer(replies, escaped(name[:64]), stated)
+        except RecordError:
+            if self.scored:
+                raise
+            self.note("left out ambiguous reference answers")
+            return ()
+        return tuple(map(optional_text, replies)) if any(replies) else ()
+
+    def _note_unsent(self, fields: Mapping[str, Any], name: str, system: str | None, turns: list[str]) -> None:
+        """Adding such fields to the prompt would mean guessing a layout, and would invalidate baselines and caches."""
+        read = {name, self.answer_field, *ANSWER_FIELDS, "category", "tools", "system"}
+        if self._is_alpaca(name):
+            read |= {*_CONTEXT_FIELDS, "history"}
+        if fields.keys() <= read:
+            return
+        read |= {other for other in _SYSTEM_FIELDS if fields.get(other) == system}
+        if isinstance(text := fields.get("text"), str) and isinstance(fields[name], str) and fields[name] in text:
+            read.add("text")  # the whole example, formatted for training
+        is_request = any(isinstance(fields.get(key), dict) for key in _REQUEST_FIELDS) or name == "messages"
+        for unsent in unsent_fields(fields, read, "\n".join([system or "", *turns]), is_request=is_request):
+            self.note(f"left out `{unsent}`; if the model needs it, put it into the prompt")
+
+    def _is_alpaca(self, prompt_field: str) -> bool:
+        return prompt_field in TEXT_FIELDS and prompt_field != "prompt" and not self.field
 
     def _fields(self, record: object) -> dict[str, Any]:
         if isinstance(record, str):
@@ -125,7 +167,7 @@ class RecordParser:
         if not turns or not all(isinstance(turn, str) and (turn or may_be_empty) for turn in turns):
             raise RecordError(f"text that is not empty in `{name}`", value)
         history = []
-        if name in TEXT_FIELDS and name != "prompt" and not self.field:  # Alpaca and its relatives
+        if self._is_alpaca(name):
             contexts = filter(None, (_context(fields.get(context)) for context in _CONTEXT_FIELDS))
             turns[-1] = "\n\n".join([turns[-1], *contexts])
             history = _history(fields.get("history") or [])
@@ -201,7 +243,7 @@ def _prompt_field(fields: Mapping[str, Any]) -> str:
 def _context(value: object) -> str | None:
     if value and isinstance(value, list | dict):
         raise RecordError("an input or context that is text", value)
-    return value if isinstance(value, str) else _optional_text(value)
+    return value if isinstance(value, str) else optional_text(value)
 
 
 def _history(pairs: object) -> list[tuple[str, str]]:
@@ -211,25 +253,17 @@ def _history(pairs: object) -> list[tuple[str, str]]:
     raise RecordError("`history` to be a list of [prompt, reply] pairs", pairs)
 
 
-def _with_stated_references(
-    replies: list[str | None], fields: Mapping[str, Any], prompt_field: str
-) -> tuple[str | None, ...]:
+def _with_stated_answer(replies: list[str | None], name: str, stated: object) -> list[str | None]:
     """Add the answers of a separate field: a list with one for each turn, or a single one for the last turn."""
-    if fields.keys().isdisjoint(_REFERENCE_FIELDS) and not any(replies):
-        return ()
-    for name in _REFERENCE_FIELDS:
-        if name != prompt_field and (stated := fields.get(name)) not in (None, ""):
-            answers = stated if isinstance(stated, list) else [*[None] * (len(replies) - 1), stated]
-            for index, answer in enumerate(answers[: len(replies)]):
-                replies[index] = replies[index] or _optional_text(answer)
-            break
-    return tuple(map(_optional_text, replies)) if any(replies) else ()
-
-
-def _optional_text(value: object) -> str | None:
-    """Convert a field that only annotates the prompt, so that a value of another kind is not an error."""
-    if value is None:
-        return None
-    if isinstance(value, str):
-        return (value.encode(errors="replace").decode() if invalid_unicode(value) else value) or None
-    return str(value) if isinstance(value, (int, float)) and value == value else None  # noqa: PLR0124  # NaN is missing
+    answers = stated if isinstance(stated, list) else [*[None] * (len(replies) - 1), stated]
+    if len(answers) > len(replies) == 1 and all(answer == answers[0] for answer in answers):
+        answers = answers[:1]
+    if len(answers) != len(replies):
+        hint = "alternative answers are not supported; write null for a turn without one"
+        raise RecordError(f"`{name}` to have one answer per turn ({len(replies)})", stated, hint)
+    if any(answer and isinstance(answer, list | dict) for answer in answers):
+        raise RecordError(f"text or a number in `{name}`", stated)
+    pairs = list(zip(replies, map(optional_text, answers), strict=True))
+    if any(reply and answer and reply.strip() != answer.strip() for reply, answer in pairs):
+        raise RecordError(f"`{name}` to agree with the assistant's reply", stated, ANSWER_HINT)
+    return [reply or answer for reply, answer in pairs]

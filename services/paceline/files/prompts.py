@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files.json_records import json_records, looks_like_json
-from paceline.files.prompt_records import CHAT_FIELDS, FIELD_HINT, PROMPT_FIELDS, Prompt, RecordError, RecordParser
-from paceline.files.tables import first_rows, normalise_name, read_rows
+from paceline.files.prompt_records import CHAT_FIELDS, FIELD_HINT, PROMPT_FIELDS, Prompt, RecordParser
+from paceline.files.record_fields import RecordError
+from paceline.files.tables import NO_SEPARATOR, first_rows, normalise_name, read_rows
 from paceline.files.text import TextFile, display_name, open_text
 from paceline.types.errors import InvalidRequest
 
@@ -31,17 +32,19 @@ FORMATS = ("auto", "json", "csv", "lines")
 MAX_LOADED_PROMPTS = 100_000
 MAX_LOADED_CHARS = 128 << 20
 _SUFFIXES = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".csv": "csv", ".tsv": "csv", ".txt": "lines"}
-_NO_SEPARATOR = "\x1f"  # for a table of one column, whose commas are text
+_MAX_NOTES = 32  # kinds of warning per file
 
 _Records = Iterator[tuple[int, Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class PromptFormat:
-    """Settles what a file leaves ambiguous: the options ``--input-format`` and ``--input-field``."""
+    """Settles what a file leaves ambiguous: ``--input-format``, ``--input-field`` and ``--answer-field``."""
 
     name: str = "auto"
     field: str = ""
+    answer_field: str = ""
+    scored: bool = False  # the references will be used, so an ambiguous one is an error instead of being left out
 
 
 AUTO = PromptFormat()
@@ -116,11 +119,13 @@ def _read_file(path: Path, file_format: PromptFormat, keep_empty: bool) -> Itera
     line = num_prompts = 0
 
     def note(text: str) -> None:
-        notes[text] += 1
-        first_lines.setdefault(text, line)
+        if text in notes or len(notes) < _MAX_NOTES:
+            notes[text] += 1
+            first_lines.setdefault(text, line)
 
     field = normalise_name(file_format.field)
-    parser = RecordParser(path.stem, field, keep_empty, note)
+    answer_field = normalise_name(file_format.answer_field)
+    parser = RecordParser(path.stem, field, keep_empty, note, answer_field, file_format.scored)
     with open_text(path, "prompts", "a readable file or folder") as file:
         try:
             for line, record in _records(file, path.suffix.lower(), file_format.name, field):  # noqa: B007
@@ -150,8 +155,8 @@ def _records(file: TextFile, suffix: str, name: str, field: str) -> _Records:
 
 def _require_plain_lines(file: TextFile) -> None:
     """Any text can be read as plain lines, so a file that resembles another format is ambiguous."""
-    for index, (line, splits) in enumerate(first_rows(file, ",;\t|" + _NO_SEPARATOR)):
-        text = "".join(splits[_NO_SEPARATOR])
+    for index, (line, splits) in enumerate(first_rows(file, ",;\t|" + NO_SEPARATOR)):
+        text = "".join(splits[NO_SEPARATOR])
         if re.match(r"""\{\s*["']""", text):
             hint = "it looks like JSON; pass --input-format json or --input-format lines"
         elif any(_is_header(cells, PROMPT_FIELDS) and (index == 0 or len(cells) > 1) for cells in splits.values()):
@@ -185,7 +190,7 @@ def _find_header(file: TextFile, field: str) -> tuple[int, str, list[str]]:
             separator = max(headers, key=lambda key: len(headers[key]))
             if above:
                 log.warning("%s: skipped the text above the header on line %d", file.name, line)
-            return line, separator if len(headers[separator]) > 1 else _NO_SEPARATOR, headers[separator]
+            return line, separator if len(headers[separator]) > 1 else NO_SEPARATOR, headers[separator]
         above.append((line, max(splits.values(), key=len)))
     line, cells = above[0] if above else (1, [])
     expected = "a header with the column that --input-field names" if field else "a header with a column named prompt"
@@ -200,6 +205,7 @@ def _table_records(file: TextFile, field: str) -> _Records:
     names = [normalise_name(cell) for cell in header]
     if repeated := [name for name in ((field,) if field else PROMPT_FIELDS) if names.count(name) > 1]:
         raise file.error(header_line, expected=f"one column named {repeated[0]}", got=header, hint="rename the others")
+    names = _distinct(names)
     for row in read_rows(file, separator, header_line + 1, strict=True):
         cells = [cell if "\n" in cell else cell.strip() for cell in row.cells]  # indentation matters in code
         if any(cells[len(names) :]):
@@ -208,6 +214,12 @@ def _table_records(file: TextFile, field: str) -> _Records:
         if cells != header:  # concatenated files repeat it
             cells += [""] * (len(names) - len(cells))
             yield row.line, {name: _cell_value(name, cell) for name, cell in zip(names, cells, strict=False)}
+
+
+def _distinct(names: list[str]) -> list[str]:
+    """Give the earlier of two columns of one name another spelling, so that a conflict between them can be seen."""
+    last = {name: index for index, name in enumerate(names)}
+    return [name if last[name] == index else f"{name} " for index, name in enumerate(names)]
 
 
 def _cell_value(name: str, cell: str) -> object:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from paceline.files.text import MAX_RECORD_CHARS, TextFile
 
 SEPARATORS = ",;\t|"
+NO_SEPARATOR = "\x1f"  # for a table of one column, whose commas are text
 MAX_HEADER_ROW = 30  # counting only rows that are not empty
 MAX_ROW_LINES = 500_000
 _MAX_NAME_CHARS = 128

@@ -230,3 +230,13 @@ def test_a_failing_scorer_of_ones_own_keeps_the_results_and_cannot_pass(cluster,
     record = read("base.failed-1.json")
     assert (record["gate"]["passed"], record["scores"]["variants"]["plain"]["by_prompt"]) == (False, [0.5, 0.5, 0])
     cluster.refuses("--scorer mine.py:score --baseline base.failed-1.json", "had scorer errors")
+
+
+def test_an_ambiguous_reference_matters_only_to_a_scorer_and_can_be_settled(cluster):
+    Path("set.jsonl").write_text('{"question": "b", "output": "5", "answer": "2"}')
+    cluster.refuses("--scorer exact", "--answer-field")
+    assert cluster.run("").exit_code == 0
+    Path("gold.csv").write_text("id,gold\n1,2\n")
+    for options in ("--answer-field answer", "--answers gold.csv --answer-field gold"):
+        assert cluster.run(f"--scorer exact {options} --json out.json").exit_code == 0
+        assert read("out.json")["scores"]["variants"]["plain"]["score"] == 1
