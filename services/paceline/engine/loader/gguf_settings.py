@@ -104,7 +104,8 @@ def build_config(metadata: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
 
 def read_sampling(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return the sampling defaults by their names in generation_config.json. Raises InvalidRequest for a bad one."""
-    settings, defaults = Settings(metadata, "general.sampling."), {}
+    settings = Settings(metadata, "general.sampling.")
+    defaults: dict[str, Any] = {}
     for key, name in _SAMPLING.items():
         if settings.get(key) is None or (key == "penalty_repeat" and settings.get("penalty_last_n") == 0):
             continue
