@@ -73,6 +73,8 @@ GROUPS: dict[str, dict[str, Run]] = {
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),
         "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", "agent-loop"),
+        "tool_formats": Run("tests.acceptance.tool_formats", "Calls that real chat templates render parse back"),
+        "tool_scaling": Run("tests.acceptance.tool_scaling", "Parsing a call takes time linear in its length"),
         "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", "clients"),
         "traces": Run("tests.acceptance.traces", "Jaeger and Phoenix return per-token provenance", "traces"),
         "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),

@@ -1,8 +1,10 @@
 """Fuzzes the parser of chat output with mutated outputs of every tool-call format, with and without reasoning.
 
 The bar: no input raises or takes a second, and every grouping of an input's tokens into rounds gives the same result.
+Arguments that are converted to JSON are valid.
 """
 
+import json
 import random
 import sys
 import time
@@ -14,16 +16,17 @@ from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
+from paceline.text.tools.syntax import CallObject, Json
 from paceline.types.chat import ParsedCall
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.scripted_model import tokenizer_files
-from tests.unit.text.tool_outputs import NAMES, outputs
+from tests.unit.text.tool_outputs import NAMES, WRITERS, outputs
+from tests.unit.text.tool_samples import SAMPLES, TOOLS, WORDS, random_arguments
 
 MARKERS = tuple(sorted(KNOWN_MARKERS))
 FRAGMENTS = (
-    *MARKERS,
     *NAMES,
     *"{}[]()\"'\\:,;=\n <",
     "\n\n",
@@ -35,6 +38,7 @@ FRAGMENTS = (
     "<|im_start|>",
 )
 PREFIXES = ("", "<think>", "<think>\nhm\n</think>\n\n", "\n<think></think>", "hm</think>", "<think><tool_call>")
+SCHEMAS = TOOLS | {name: {} for name in NAMES}
 MAX_SECONDS = 1.0
 
 
@@ -46,7 +50,11 @@ def codecs():
 
 @cache
 def examples(family):
-    return [output.text for output in outputs(family)]
+    rng, entry = random.Random(family), FORMATS[family]
+    words = (*WORDS, *entry.markers, SAMPLES[family])
+    calls = [(rng.choice(sorted(SCHEMAS)), json.dumps(random_arguments(rng, words))) for _ in range(50)]
+    written = [rng.choice(entry.layouts).write(rng.sample(calls, rng.choice((1, 1, 2)))) for _ in calls]
+    return written + [output.text for output in (outputs(family) if family in WRITERS else ())]
 
 
 def make_case(rng):
@@ -54,14 +62,15 @@ def make_case(rng):
     text = rng.choice(PREFIXES) + rng.choice(examples(family))
     for _ in range(rng.randrange(4)):
         start = rng.randrange(len(text) + 1)
-        text = text[:start] + rng.choice(FRAGMENTS) * rng.randrange(2) + text[start + rng.choice((0, 0, 1, 8, 999)) :]
+        fragment = rng.choice(rng.choice((FRAGMENTS, FRAGMENTS, MARKERS, FORMATS[family].markers or MARKERS)))
+        text = text[:start] + fragment * rng.randrange(2) + text[start + rng.choice((0, 0, 1, 8, 999)) :]
     tokens = codec.encode(text)
     if rng.random() < 0.2:  # any token, which may also be an invalid byte
         tokens.insert(rng.randrange(len(tokens) + 1), rng.randrange(codec.vocab_size))
     spec = OutputSpec(
         reasoning=ChatFormat(family, rng.choice(("think", "think", "none")), codec.chat_format.token_ids).reasoning,
         reasoning_format=rng.choice(("separate", "separate", "raw", "hidden")),
-        tool_names=rng.choice((NAMES, NAMES, ())),
+        tools=rng.choice((SCHEMAS, SCHEMAS, SCHEMAS, {})),
         tool_format=family,
         max_calls=rng.choice((1, 16)),
         stop=rng.choice(((), (), ("key1",), ("\n\n!", ">>"))),
@@ -91,6 +100,8 @@ def check(seed):
     cuts = [0, *sorted(rng.sample(range(len(tokens) + 1), rng.randrange(min(len(tokens), 40) + 1))), len(tokens)]
     whole = parse(codec, spec, opened, [tokens])
     assert parse(codec, spec, opened, [tokens[start:end] for start, end in pairwise(cuts)]) == whole
+    if not any(isinstance(layout.arguments, Json | CallObject) for layout in FORMATS[spec.tool_format].layouts):
+        assert all(isinstance(json.loads(call.arguments, parse_int=str), dict) for call in whole[1])
     return whole
 
 

@@ -11,7 +11,37 @@ from paceline.config.common import RedisRegistry, ServiceConfig, Tls
 from paceline.types.requests import ContentPolicy
 
 # The keys of the tables in ``text``, which this layer cannot import. Tests keep them equal.
-ToolFormatName = Literal["", "deepseek", "hermes", "json", "llama", "mistral"]
+ToolFormatName = Literal[
+    "",
+    "apertus",
+    "apriel",
+    "cohere",
+    "deepseek",
+    "deepseek_v32",
+    "deepseek_v4",
+    "functionary",
+    "gemma4",
+    "gigachat",
+    "glm",
+    "gpt_oss",
+    "granite",
+    "hermes",
+    "hunyuan_v3",
+    "json",
+    "k2_horizon",
+    "kimi_k2",
+    "kimi_k3",
+    "lfm2",
+    "llama",
+    "minimax_m1",
+    "minimax_m2",
+    "minimax_m3",
+    "mistral",
+    "nemotron",
+    "qwen3_coder",
+    "seed_oss",
+    "solar",
+]
 ReasoningParserName = Literal[
     "", "apertus", "apriel", "cohere", "command_r", "gemma4", "gpt_oss", "hunyuan", "ifm", "inkling", "kimi", "kimi_k3",
     "minimax_m3", "mistral", "muse", "none", "seed", "solar", "think",

@@ -7,15 +7,17 @@ therefore restores its state after a failover, even within a call's arguments.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
 from paceline.text.output_processor import TokenReader, make_stop_matcher
 from paceline.text.reasoning import Block, ReasoningMarkers
 from paceline.text.reasoning_grammar import Budget
 from paceline.text.reasoning_splitter import Kind, Part, ReasoningSplitter
-from paceline.text.tools.formats import FORMATS, JSON, ToolCallParser
+from paceline.text.tools.formats import FORMATS, JSON
+from paceline.text.tools.parser import ToolCallParser
 from paceline.text.unclosed_calls import UnclosedCalls
 from paceline.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
 from paceline.types.requests import ToolCall
@@ -29,7 +31,7 @@ class OutputSpec:
 
     reasoning: ReasoningMarkers | None = None
     reasoning_format: ReasoningFormat = "separate"
-    tool_names: Collection[str] = ()
+    tools: Mapping[str, Any] = field(default_factory=dict)  # the schema of each, by name
     tool_format: str = JSON
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
@@ -60,10 +62,10 @@ class ChatOutputParser:
         self._tags = {token: tag for tag, token in spec.reasoning.token_ids.items()} if spec.reasoning else {}
         self._budget_used = 0
         self._closing = False  # the budget is ending the reasoning
-        make_tool_parser = partial(ToolCallParser, spec.tool_format, spec.tool_names)
-        self._tools = make_tool_parser() if spec.tool_names else None
+        make_tool_parser = partial(ToolCallParser, spec.tool_format, spec.tools)
+        self._tools = make_tool_parser() if spec.tools else None
         self._tool_markers = FORMATS[spec.tool_format].markers if self._tools else ()
-        self._unclosed = UnclosedCalls(self._tool_markers[:1], make_tool_parser)
+        self._unclosed = UnclosedCalls(FORMATS[spec.tool_format].openers if self._tools else (), make_tool_parser)
         self._calls: list[tuple[ParsedCall, list[str]]] = []  # each with the fragments of its arguments
         self._dropping_calls = False
         self._finished = False

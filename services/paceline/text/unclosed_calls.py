@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from paceline.text.tools.formats import ToolCallParser
+from paceline.text.tools.parser import ToolCallParser
 from paceline.types.chat import ParsedCall, ParsedText, ToolDelta
 
 

@@ -10,9 +10,10 @@ import pytest
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import make_grammars
 from paceline.router.chat.tool_plan import plan_tools
-from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
+from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
-from paceline.text.tools.formats import FORMATS, ToolCallParser
+from paceline.text.tools.formats import FORMATS
+from paceline.text.tools.parser import ToolCallParser
 from paceline.types.chat import ParsedArguments, ParsedCall, ToolOptions
 from paceline.types.params import Grammar, GrammarKind
 
@@ -62,7 +63,7 @@ def test_calls_fit_the_schemas_of_their_tools(fits: Any) -> None:
 
 def test_text_is_allowed_but_a_call_once_begun_must_be_valid(fits: Any) -> None:
     source = grammar()
-    texts = ["", "hello\nthere", "[1, 2]", '[{"nam', "{}", f"I said {STOP}"]
+    texts = ["", "hello\nthere", "[1, 2]", '[{"nam', "{}", f"I said {STOP}", 'So [{"name": "Ada"}], [{"name": "stop"}]']
     assert [fits(source, text) for text in [*CALLS, *texts]] == [True] * (len(CALLS) + len(texts))
     assert not any(fits(source, text) for text in NO_CALLS)
 
@@ -95,10 +96,10 @@ EVASIONS = [  # the parsers take these for calls
 ]
 
 
-@pytest.mark.parametrize("family", FORMATS)
+@pytest.mark.parametrize("family", [name for name, entry in FORMATS.items() if not entry.framing])
 @pytest.mark.parametrize(("markers", "special"), [(True, True), (True, False), (False, False)])
 def test_no_call_in_a_native_format_escapes_a_strict_schema(family, markers, special):
-    files = tokenizer_files("", tuple(sorted(KNOWN_MARKERS)) if markers else (), special)
+    files = tokenizer_files("", FORMATS[family].markers if markers else (), special)
     codec = TextCodec(files)
     source = grammar(ChatFormat(family, token_ids=codec.chat_format.token_ids), strict=frozenset(SCHEMAS))
     state = make_grammars(files, eos=[IM_END], vocab_size=codec.vocab_size).state(Grammar(GrammarKind.LARK, source))
@@ -115,7 +116,8 @@ def test_no_call_in_a_native_format_escapes_a_strict_schema(family, markers, spe
     calls = [write([rome]), write([rome, ("stop", "{}")]), *OTHER_FORMS.get(family, ())]
     for text in calls:
         assert allowed(text), text
-        assert parsed(text)[-1] in (ParsedArguments(0, rome[1]), ParsedArguments(1, "{}"))
+        arguments = "".join(delta.text for delta in parsed(text) if isinstance(delta, ParsedArguments))
+        assert arguments in (rome[1], rome[1] + "{}")
     assert all(map(allowed, ["", "Hello\n<b>", "[1, 2]", '{"sum": 5}', "I can call weather(city)."]))
     for text in [*(call.replace("Rome", "Paris") for call in calls), *EVASIONS]:
         if any(isinstance(delta, ParsedCall) for delta in parsed(text)):

@@ -8,16 +8,19 @@ from typing import get_args
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.text.tools.formats import FORMATS, ToolCallParser, detect_format
+from paceline.text.tools.formats import FORMATS, detect_format
+from paceline.text.tools.parser import ToolCallParser
 from paceline.text.tools.scanner import MAX_TEXT_CHARS
 from paceline.types.chat import Delta, ParsedArguments, ParsedCall, ParsedText
 
-from tests.unit.text.tool_outputs import COUNT, NAMES, Output, outputs
+from tests.unit.text.tool_outputs import COUNT, NAMES, WRITERS, Output, outputs
+
+TOOLS = {name: {} for name in NAMES}
 
 
 def read(family: str, pieces: Iterable[str]) -> tuple[str, list[tuple[str, str]]]:
     """Parse a chunked output into its text and calls."""
-    reader = ToolCallParser(family, NAMES)
+    reader = ToolCallParser(family, TOOLS)
     deltas: list[Delta] = [delta for piece in pieces for delta in reader.feed(piece)] + reader.finish()
     parsed_text, calls = "", list[tuple[str, str]]()
     for delta in deltas:
@@ -39,7 +42,7 @@ def meant(calls: Sequence[tuple[str, str]], output: Output) -> list[tuple[str, o
     return [(name, text if left else json.loads(text)) for (name, text), left in zip(calls, cut, strict=True)]
 
 
-@pytest.mark.parametrize("family", FORMATS)
+@pytest.mark.parametrize("family", WRITERS)
 def test_every_output_parses_under_every_chunking(family: str) -> None:
     texts = set()
     for output in outputs(family):
@@ -55,7 +58,7 @@ def test_every_output_parses_under_every_chunking(family: str) -> None:
 
 
 def test_arguments_are_streamed() -> None:
-    reader = ToolCallParser("hermes", NAMES)
+    reader = ToolCallParser("hermes", TOOLS)
     assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [ParsedText("Hm.")]
     assert reader.feed('"arguments": {"ci') == [ParsedCall(0, "get_weather"), ParsedArguments(0, '{"ci')]
     assert reader.feed('ty": "Os') == [ParsedArguments(0, 'ty": "Os')]
@@ -74,8 +77,13 @@ def test_common_model_mistakes_are_tolerated() -> None:
         assert read("hermes", [f"<tool_call>{written}</tool_call>"]) == ("", [("get_weather", arguments)])
 
 
+def test_json_that_cannot_be_repaired_is_passed_on_and_later_calls_survive() -> None:
+    calls = [("get_weather", '{"a": [1 2], "b": "}"}'), ("get_weather", "{}")]
+    assert read("hermes", FORMATS["hermes"].write(calls)) == ("", calls)
+
+
 def test_buffering_is_bounded() -> None:
-    reader = ToolCallParser("llama", NAMES)
+    reader = ToolCallParser("llama", TOOLS)
     text = '{"story": "' + "x" * (2 * MAX_TEXT_CHARS)
     parsed_text = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
     assert parsed_text == text
@@ -87,7 +95,7 @@ def test_buffering_is_bounded() -> None:
     ("template", "family"),
     [
         ("{{ '<tool_call>' }}{{ call.arguments | tojson }}", "hermes"),
-        ("{{ '<tool_call>' }}<function=f><parameter=x>{{ arguments }}", "json"),
+        ("{{ '<tool_call>' }}<function=f><parameter=x>{{ arguments }}", "qwen3_coder"),
         ("{{ '<|python_tag|>' }}", "llama"),
         ('Environment: ipython {"name": function name, "parameters": dictionary}', "llama"),
         ("{{ '[TOOL_CALLS] ' }}", "mistral"),

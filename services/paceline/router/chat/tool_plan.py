@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from paceline.text.chat_format import ChatFormat
+from paceline.text.tools.argument_grammar import Inexpressible
 from paceline.text.tools.formats import JSON
-from paceline.text.tools.grammar import MAX_CALLS, CallGrammars
+from paceline.text.tools.grammar import MAX_CALLS, CallGrammar
 from paceline.text.tools.schemas import ToolSchema
 from paceline.types.chat import ToolOptions
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
 
-_MAX_SOURCE_CHARS = MAX_GRAMMAR_CHARS - 512  # leaves room for the rules of reasoning
+_MAX_SOURCE_CHARS = MAX_GRAMMAR_CHARS - 4096  # leaves room for the rules of reasoning
+
+_Schemas = Mapping[str, ToolSchema]
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +28,12 @@ class ToolPlan:
     prompt_format: str  # the format that the prompt shows
     output_format: str
     grammar: Grammar | None  # of the whole answer
-    names: frozenset[str] = frozenset()
+    tools: Mapping[str, Any] = field(default_factory=dict)  # the schema of each, by name
     max_calls: int = MAX_CALLS
 
 
 def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, grammar: Grammar | None) -> ToolPlan:
-    """Plan a request's tool calls.
+    """Plan a request's tool calls. They use the generic format if their schemas cannot be enforced in the model's own.
 
     Args:
         functions: The tools, as in ``Toolbox``.
@@ -40,34 +45,42 @@ def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, gr
     native = chat_format.tool_format
     schemas = {}
     for index, tool in enumerate(json.loads(functions), options.first_index):
-        name, field = tool["function"]["name"], f"tools.{index}.function.parameters"
-        schemas[name] = ToolSchema(tool["function"]["parameters"], field, name in options.strict)
+        name, path = tool["function"]["name"], f"tools.{index}.function.parameters"
+        schemas[name] = ToolSchema(tool["function"]["parameters"], path, name in options.strict)
     if not schemas:
         return ToolPlan(native, native, grammar)
-    grammars = CallGrammars(schemas, MAX_CALLS if options.parallel else 1, chat_format.token_ids)
-    plan = partial(ToolPlan, names=frozenset(schemas), max_calls=grammars.max_calls)
+    max_calls = MAX_CALLS if options.parallel else 1
+    plan = partial(ToolPlan, tools={name: tool.schema for name, tool in schemas.items()}, max_calls=max_calls)
+
+    def constrain(form: str, build: Callable[[CallGrammar], str], tools: _Schemas = schemas) -> Grammar:
+        return _fitting(tools, lambda shortened: build(CallGrammar(form, shortened, max_calls, chat_format.token_ids)))
+
     if options.required:  # the output has no other text to which ``grammar`` could apply
-        return plan(native, JSON, _fitting(grammars, CallGrammars.calls))
+        with suppress(InvalidRequest):
+            return plan(native, native, constrain(native, CallGrammar.calls))
+        return plan(native, JSON, constrain(JSON, CallGrammar.calls))
     if grammar is not None:
         if grammar.kind is not GrammarKind.JSON_SCHEMA:
             hint = 'use a JSON schema, or set tool_choice to "none"'
             raise Unsupported("tools", got=f"tools combined with a {grammar.kind.value} grammar", hint=hint)
-        return plan(JSON, JSON, _fitting(grammars, partial(CallGrammars.calls_or_value, value=grammar)))
+        return plan(JSON, JSON, constrain(JSON, partial(CallGrammar.calls_or_value, value=grammar)))
     if native != JSON:  # the model knows this format, so only strict tools need a constraint
-        if not options.strict:
-            return plan(native, native, None)
-        grammars = grammars.with_schemas(ToolSchema.unconstrained_unless_strict)
-    return plan(native, native, _fitting(grammars, partial(CallGrammars.calls_or_text, tool_format=native)))
+        relaxed = {name: tool.unconstrained_unless_strict() for name, tool in schemas.items()}
+        with suppress(InvalidRequest):
+            return plan(
+                native, native, constrain(native, CallGrammar.calls_or_text, relaxed) if options.strict else None
+            )
+    return plan(JSON, JSON, constrain(JSON, CallGrammar.calls_or_text))
 
 
-def _fitting(grammars: CallGrammars, build: Callable[[CallGrammars], str]) -> Grammar:
-    """Build a grammar, shortening the schemas until it is small enough."""
-    source = build(grammars)
-    for shorten in (ToolSchema.without_documentation, ToolSchema.unconstrained_unless_strict):
-        if len(source) > _MAX_SOURCE_CHARS:
-            grammars = grammars.with_schemas(shorten)
-            source = build(grammars)
-    if len(source) > _MAX_SOURCE_CHARS:
-        expected = f"strict schemas that fit in a grammar of {_MAX_SOURCE_CHARS} characters"
-        raise InvalidRequest("tools", expected=expected, got=f"{len(source)} characters", hint="make fewer strict")
-    return Grammar(GrammarKind.LARK, source)
+def _fitting(schemas: _Schemas, build: Callable[[_Schemas], str]) -> Grammar:
+    """Build a grammar, shortening the schemas until it can be built and is small enough. Raises InvalidRequest."""
+    source = ""
+    for shorten in (None, ToolSchema.without_documentation, ToolSchema.unconstrained_unless_strict):
+        if shorten:
+            schemas = {name: shorten(tool) for name, tool in schemas.items()}
+        with suppress(Inexpressible):
+            if len(source := build(schemas)) <= _MAX_SOURCE_CHARS:
+                return Grammar(GrammarKind.LARK, source)
+    expected = f"strict schemas that fit in a grammar of {_MAX_SOURCE_CHARS} characters"
+    raise InvalidRequest("tools", expected=expected, got=f"{len(source)} characters", hint="make fewer strict")

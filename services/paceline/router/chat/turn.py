@@ -71,9 +71,7 @@ class ChatTurn:
             self._grammar_field = "tools"
         tools = Toolbox(functions, plan.prompt_format)
         self.request = replace(self.request, tools=tools, sampling=replace(sampling, grammar=plan.grammar))
-        self._spec = replace(
-            self._spec, tool_names=plan.names, tool_format=plan.output_format, max_calls=plan.max_calls
-        )
+        self._spec = replace(self._spec, tools=plan.tools, tool_format=plan.output_format, max_calls=plan.max_calls)
 
     def read_prompt(self, session: SessionSpec, codec: TextCodec, eos: Sequence[int]) -> SamplingParams:
         """Find whether the output begins with reasoning. Return the options, with room for that in the grammar."""
@@ -87,13 +85,13 @@ class ChatTurn:
             Budget.of(self._budget, markers, codec) if self._budget and self._budget < sampling.max_tokens else None
         )
         self._spec = replace(self._spec, reasoning=markers, budget=budget)
-        tool_format = self._spec.tool_format if self._spec.tool_names else None
+        tool_format = self._spec.tool_format if self._spec.tools else None
         grammar = OutputGrammar(markers, self._block, sampling.grammar, budget, eos, tool_format).build()
         return replace(sampling, grammar=grammar)
 
     async def for_choice(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> ChatTurn:
         """Return a turn that is ready to parse the session's new output."""
-        if self._spec.reasoning is None and not self._spec.tool_names:
+        if self._spec.reasoning is None and not self._spec.tools:
             return self
         parser = ChatOutputParser(
             self._spec, make_reader(session.prompt), block=self._block, session_id=session.session_id
@@ -124,7 +122,7 @@ class ChatTurn:
                 verdict.tokens[:-1] if has_stop_token and not self._spec.include_stop else verdict.tokens
             )
             deltas += parser.finish(ended_turn=has_stop_token) if finish is not None else ()
-            if self._spec.reasoning_format == "raw" and not self._spec.tool_names:
+            if self._spec.reasoning_format == "raw" and not self._spec.tools:
                 deltas = [ParsedText(verdict.text)] if verdict.text else []  # omits markers that are special tokens
             return replace(event, parsed=tuple(deltas))
         if isinstance(event, Completed):

@@ -1,138 +1,162 @@
 """Grammars that constrain tool calls to the tools' JSON schemas, in llguidance's Lark dialect.
 
-Each schema is embedded whole, so its internal references resolve. Where text is allowed, it excludes whatever the
-format's parser would take for a call, so that no call escapes its schema.
+Where text is allowed, it excludes whatever the format's parser would take for a call, so that no call escapes its
+schema.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
 
 from paceline.text.lark import ANYTHING, FIXED_SPACING, embed, escape, literal
-from paceline.text.tools.formats import FORMATS, JSON
+from paceline.text.tools.argument_grammar import ArgumentGrammar
+from paceline.text.tools.formats import FORMATS
+from paceline.text.tools.rules import GAP, Rules, not_starting_with, repeated, through
 from paceline.text.tools.schemas import ToolSchema
+from paceline.text.tools.syntax import CallObject, Framing, Json, Layout, Tags
 from paceline.types.params import Grammar
 
 MAX_CALLS = 16  # per constrained output; a small model might otherwise never stop
-_SPACE = r"/[ \n]{1,2}/?"
-_ARRAY_START = literal('[{"name": ')
-_OBJECT_START = literal('{"name": ')
+_TYPE_MEMBER = '("type": "function", )?'
+_PROSE = rf"\s*[^\s\[{{]{ANYTHING}"
+_BEFORE_NAME, _AFTER_NAME = r'\[\s*\{\s*"name"\s*:\s*"', r'"\s*,\s*"arguments"\s*:'  # in a generic call
 
 
-@dataclass(frozen=True, slots=True)
-class CallGrammars:
-    """Builds the grammars of one request.
+class CallGrammar:
+    """Builds one grammar for a request. The public methods raise ``argument_grammar.Inexpressible``.
 
     Args:
         schemas: By tool name.
-        token_ids: The id of each marker that is a single token, which a string literal would not match.
+        token_ids: The id of each marker that is a single token.
     """
 
-    schemas: Mapping[str, ToolSchema]
-    max_calls: int
-    token_ids: Mapping[str, int]
-
-    def with_schemas(self, change: Callable[[ToolSchema], ToolSchema]) -> CallGrammars:
-        return replace(self, schemas={name: change(schema) for name, schema in self.schemas.items()})
+    def __init__(
+        self, tool_format: str, schemas: Mapping[str, ToolSchema], max_calls: int, token_ids: Mapping[str, int]
+    ) -> None:
+        self._format = FORMATS[tool_format]
+        self._layouts = [layout for layout in self._format.layouts if not layout.parse_only]
+        self._schemas = schemas
+        self._names = f"({'|'.join(map(escape, schemas))})"
+        self._max_calls = max_calls
+        self._rules = Rules(self._format.markers, token_ids)
 
     def calls(self) -> str:
-        """Return a grammar for one or more calls in the generic format."""
-        return self._grammar("calls", *self._generic_rules(_ARRAY_START))
+        """Return a grammar for one or more calls."""
+        if self._format.framing:
+            return self._rules.source(self._framed(self._format.framing, with_text=False))
+        gap = "" if self._layouts[0].leading else GAP
+        return self._rules.source(f"{gap} {self._any_calls()} {gap}")
 
     def calls_or_value(self, value: Grammar) -> str:
-        value_rule = f"value: {embed(value, FIXED_SPACING)}"
-        return self._grammar("value | calls", value_rule, *self._generic_rules(_ARRAY_START))
+        return self._rules.source(f"{self._rules.rule(embed(value, FIXED_SPACING))} | {self._any_calls()}")
 
-    def calls_or_text(self, tool_format: str) -> str:
-        """Return a grammar for text or calls in a format of ``formats.FORMATS``."""
-        builders: dict[str, Callable[..., str]] = {
-            "deepseek": self._deepseek,
-            "hermes": self._hermes,
-            "llama": self._llama,
-            "mistral": self._mistral,
-            JSON: self._generic,
-        }
-        return builders[tool_format](*FORMATS[tool_format].markers)
+    def calls_or_text(self) -> str:
+        """Return a grammar for text, calls, or text and then calls."""
+        if self._format.framing:
+            return self._rules.source(self._framed(self._format.framing, with_text=True))
+        text = self._text()
+        alternatives = [f"{text}?", *(self._text_and_calls(text, layout) for layout in self._layouts)]
+        return self._rules.source(self._rules.either(alternatives))
 
-    def _generic(self) -> str:
-        # The start of a call is a single lexeme, so that it wins the longest match against text.
-        start = r'/\s{0,8}\[\s{0,8}\{\s{0,8}"name": /'
-        text = _text_except(rf'\s*\[\s*\{{(\s*"name"|{self._naming_a_tool}){ANYTHING}')
-        return self._grammar("TEXT? | calls", text, *self._generic_rules(start))
+    def _framed(self, framing: Framing, *, with_text: bool) -> str:
+        rules = self._rules
 
-    def _hermes(self, opening: str, closing: str) -> str:
-        call = f"{_SPACE} {_OBJECT_START} call {_SPACE} {self._marker(closing)}"
-        return self._text_and_calls(opening, call, self.max_calls, self._object_rule("arguments"))
+        def message(header: str, end: str) -> str:
+            start = rules.pattern(header) + ("?" if framing.prompt_may_open else "")
+            if not with_text:
+                return f"{start} {rules.pattern(end)}"
+            return f"{start} {rules.ending_with(f'{self._text(framing.preamble[1])}?', end)}"
 
-    def _mistral(self, opening: str, call_id: str, arguments: str) -> str:
-        array_rules = self._generic_rules(_ARRAY_START)
-        separator = f"({self._marker(call_id)} /[A-Za-z0-9]{{1,64}}/)? {self._marker(arguments)}"
-        named = self._any_call(lambda name, body: f"{literal(name)} {separator} {body}")
-        return self._text_and_calls(opening, f"{_SPACE} (calls | {named})", self.max_calls, *array_rules)
+        calls = self._any_calls()
+        if with_text or framing.prompt_may_open:
+            calls = f"({message(*framing.preamble)})? {calls}"
+        body = rules.either([calls, message(*framing.answer)]) if with_text else calls
+        return f"{body} {rules.pattern(framing.end)}?" if framing.end else body
 
-    def _deepseek(self, opening: str, *others: str) -> str:
-        closing, call_start, separator, call_end = map(self._marker, others)
-        fence, fence_end = literal("\n```json\n"), literal("\n```")
-        call = self._any_call(
-            lambda name, body: (
-                f"{literal(name)} {separator} {body} | "
-                f'"function" {separator} {literal(name)} {fence} {body} {fence_end}'
-            )
+    # Text
+
+    def _text(self, *excluded: str) -> str:
+        return self._text_except(*map(through, excluded), *self._call_starts())
+
+    def _text_except(self, *starts: str) -> str:
+        return self._rules.terminal(f"/(?s:.+)/ & {not_starting_with(*starts)}")
+
+    def _call_starts(self) -> Iterator[str]:
+        """Yield regexes for the beginnings of outputs in which the parser might find a call."""
+        for layout in self._format.layouts:
+            begin = rf"\s*{escape(layout.begin)}\s*"
+            if layout.after_prose:
+                yield _PROSE + _BEFORE_NAME
+            elif not layout.leading:
+                yield through(layout.trigger)
+            elif isinstance(layout.arguments, CallObject):
+                yield rf'{begin}\{{(\s*{_TYPE_MEMBER}"name"|{ANYTHING}"name"\s*:\s*"{self._names}")'
+            else:
+                yield rf"{begin}{self._names}(\.call)?\("
+
+    def _text_and_calls(self, text: str, layout: Layout) -> str:
+        rules = self._rules
+        if layout.after_prose:
+            return self._prose_and_calls(text, layout)
+        if layout.leading:  # the start of a call is a single lexeme, so that it wins the longest match against text
+            begin = rf"{escape(layout.begin)}\s{{0,8}}" if layout.begin else ""
+            start = rf'/\s{{0,8}}{begin}\{{\s{{0,8}}{_TYPE_MEMBER}"name": "/'
+            return f"{start} {self._from_name(layout)} {self._further_calls(layout)}"
+        rest = rules.pattern((layout.begin + _before_name(layout)).removeprefix(layout.trigger))
+        first = f"{rules.ending_with(f'{text}?', layout.trigger)} {rest} {self._from_name(layout)}"
+        if isinstance(layout.arguments, Tags) or (layout.begin and not layout.end):
+            return f"{first} {self._further_calls(layout)} {GAP}"  # further text could be read as part of the calls
+        if layout.begin:
+            return f"{first} {self._further_calls(layout)} {text}?"
+        return f"{repeated(first, 1, self._max_calls)} {text}?"
+
+    def _prose_and_calls(self, text: str, layout: Layout) -> str:
+        """Only a tool's name tells a generic call from other JSON, so a lexeme ends wherever a name may follow."""
+        rules = self._rules
+        prose = rules.terminal(f"({text} & /{_PROSE}/) /{_BEFORE_NAME}/")
+        other = self._text_except(self._names + _AFTER_NAME, ANYTHING + _BEFORE_NAME)
+        more = rules.terminal(f"{other}? /{_BEFORE_NAME}/")
+        after = rules.terminal(f"/{_AFTER_NAME}/")
+        call = rules.either(
+            f'{rules.terminal(f"{literal(name)} {after}")} " " {self._arguments(layout, tool)}'
+            for name, tool in self._schemas.items()
         )
-        calls = f"({call_start} call {call_end} {_SPACE}){{1,{self.max_calls}}} {closing}"
-        return self._text_and_calls(opening, calls, 1, f"call: {call}")
+        return f'{prose} {more}* ({other} | {call} "}}" {self._further_calls(layout)})?'
 
-    def _llama(self, tag: str) -> str:
-        start = r'/\s{0,8}\{("type": "function", )?"name": /'
-        calls = f'{start} call ("; " {_OBJECT_START} call){{0,{self.max_calls - 1}}}'
-        calls = calls if self.max_calls > 1 else f"{start} call"
-        leading_call = rf'\s*(\{{(("type": "function", )?"name"|{self._naming_a_tool})|\[\s*{self._names}(\.call)?\()'
-        text = _text_except(f"({leading_call}|{ANYTHING}{escape(tag)}){ANYTHING}")
-        # The lexer never backtracks, so text before the tag must not begin like a call either.
-        head = self._head_rule(tag) + ("" if tag in self.token_ids else f" & ~/{leading_call}{ANYTHING}/")
-        rules = text, head, f"calls: {calls}", self._object_rule("parameters")
-        return self._grammar("TEXT? | head? calls", *rules)
+    # Calls
 
-    def _text_and_calls(self, opening: str, body: str, max_repeats: int, *rules: str) -> str:
-        """Return a grammar for text in which each ``opening`` marker is followed by ``body``."""
-        text = _text_except(f"{ANYTHING}{escape(opening)}{ANYTHING}")
-        return self._grammar(f"(head {body}){{0,{max_repeats}}} TEXT?", text, self._head_rule(opening), *rules)
+    def _any_calls(self) -> str:
+        return self._rules.either(
+            f"{self._rules.pattern(layout.begin)} {self._call(layout)} {self._further_calls(layout)}"
+            for layout in self._layouts
+        )
 
-    def _head_rule(self, marker: str) -> str:
-        """Return a rule for any text up to and including a marker."""
-        if marker in self.token_ids:
-            return f"head: TEXT? {self._marker(marker)}"
-        return f"head[lazy]: /{ANYTHING}{escape(marker)}/"
+    def _further_calls(self, first: Layout) -> str:
+        rules = self._rules
+        call = rules.either(self._call(layout) for layout in self._layouts if layout.begin == first.begin)
+        more = repeated(f"{rules.pattern(first.separator)} {call}", 0, self._max_calls - 1)
+        return rules.rule(f"{more} {rules.pattern(first.end)}".strip())
 
-    def _marker(self, marker: str) -> str:
-        return f"<[{self.token_ids[marker]}]>" if marker in self.token_ids else literal(marker)
+    def _call(self, layout: Layout) -> str:
+        return f"{self._rules.pattern(_before_name(layout))} {self._from_name(layout)}"
 
-    def _generic_rules(self, start: str) -> tuple[str, str]:
-        more = f""" ({literal(', {"name": ')} call){{0,{self.max_calls - 1}}}""" if self.max_calls > 1 else ""
-        return f'calls: {start} call{more} "]"', self._object_rule("arguments")
+    def _from_name(self, layout: Layout) -> str:
+        """Return a rule for a call from its name on. Layouts that differ only just after the name share it."""
+        rules = self._rules
+        middle = rules.either(
+            rules.pattern(other.around_arguments[0].partition("$name")[2])
+            for other in self._layouts
+            if _before_name(other) == _before_name(layout)
+        )
+        calls = (f"{literal(name)} {middle} {self._arguments(layout, tool)}" for name, tool in self._schemas.items())
+        named = rules.recursive(f"{middle} {layout.arguments}", lambda: " | ".join(calls))
+        return f"{named} {rules.pattern(layout.around_arguments[1])}"
 
-    def _object_rule(self, key: str) -> str:
-        """Return a rule for the rest of a call's JSON object, from the value of its name."""
-        return "call: " + self._any_call(lambda name, body: literal(f'"{name}", "{key}": ') + f' {body} "}}"')
-
-    def _any_call(self, call: Callable[[str, str], str]) -> str:
-        """Return the alternatives that ``call`` builds from each tool's name and the rule of its arguments."""
-        return " | ".join(call(name, f"arguments{index}") for index, name in enumerate(self.schemas))
-
-    @property
-    def _names(self) -> str:
-        return f"({'|'.join(map(escape, self.schemas))})"
-
-    @property
-    def _naming_a_tool(self) -> str:
-        """A regex for the inside of a JSON object, up to a ``name`` that is a tool's."""
-        return rf'{ANYTHING}"name"\s*:\s*"{self._names}"'
-
-    def _grammar(self, start: str, *rules: str) -> str:
-        arguments = (f"arguments{index}: {tool.rule()}" for index, tool in enumerate(self.schemas.values()))
-        return "\n".join([f"start: {start}", *rules, *arguments])
+    def _arguments(self, layout: Layout, tool: ToolSchema) -> str:
+        if isinstance(layout.arguments, Json | CallObject):
+            return self._rules.rule(tool.rule())
+        return ArgumentGrammar(self._rules, tool, layout.arguments).build()
 
 
-def _text_except(regex: str) -> str:
-    return f"TEXT: /(?s:.+)/ & ~/{regex}/"
+def _before_name(layout: Layout) -> str:
+    return layout.around_arguments[0].partition("$name")[0]

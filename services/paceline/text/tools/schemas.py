@@ -14,10 +14,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from paceline.text.lark import FIXED_SPACING, dump_schema
+from paceline.text.tools.value_types import resolve
 from paceline.types.errors import InvalidRequest, Preformatted
 
 _ANNOTATION = "x-paceline"
-_ANNOTATED = re.compile(rf'(?<=: )%json (\{{"{_ANNOTATION}": .*)$', re.MULTILINE)
+_VALUE_ANNOTATION = "x-paceline-value"  # a verifier that knows only the other would relax a value to an object
+_ANNOTATED = re.compile(rf'(?<=: )%json (\{{"(?:{_ANNOTATION}|{_VALUE_ANNOTATION})": .*)$', re.MULTILINE)
 _LENIENT = {"lenient": True, "coerce_one_of": True}  # ignore unknown keywords and formats; read oneOf as anyOf
 _DOCUMENTATION = frozenset({"$comment", "default", "description", "examples", "title"})
 _SCHEMA_MAPS = frozenset({"$defs", "definitions", "properties"})
@@ -36,14 +38,38 @@ class ToolSchema:
     schema: Mapping[str, Any]
     field: str
     strict: bool
+    is_value: bool = False  # it describes one value within the arguments
 
     def rule(self) -> str:
-        """Return the body of a Lark rule for the arguments."""
-        schema = {name: value for name, value in self.schema.items() if name != _ANNOTATION}
-        # JSON Schema allows undeclared properties by default, but a function cannot use them.
-        closed = {"additionalProperties": False} if "properties" in schema and "allOf" not in schema else {}
-        annotation = {_ANNOTATION: {"field": self.field, "strict": self.strict}}
-        return "%json " + dump_schema({**annotation, "x-guidance": FIXED_SPACING, **closed, **schema, "type": "object"})
+        """Return the body of a Lark rule for the JSON."""
+        schema = {name: value for name, value in self.schema.items() if name not in (_ANNOTATION, _VALUE_ANNOTATION)}
+        if not self.is_value:
+            # JSON Schema allows undeclared properties by default, but a function cannot use them.
+            closed = {"additionalProperties": False} if "properties" in schema and "allOf" not in schema else {}
+            schema = {**closed, **schema, "type": "object"}
+        annotation = {_VALUE_ANNOTATION if self.is_value else _ANNOTATION: {"field": self.field, "strict": self.strict}}
+        return "%json " + dump_schema({**annotation, "x-guidance": FIXED_SPACING, **schema})
+
+    def of_value(self, subschema: Any) -> ToolSchema:
+        """Return a subschema that stands alone, with a copy of everything that it refers to."""
+        names: dict[str, str] = {}
+        definitions = {}
+
+        def relink(node: Any) -> Any:
+            if isinstance(node, list):
+                return list(map(relink, node))
+            if not isinstance(node, Mapping):
+                return node
+            linked = {name: relink(child) for name, child in node.items() if name != "$defs"}
+            if (target := resolve(node.get("$ref"), self.schema)) is not None:
+                if node["$ref"] not in names:
+                    name = names[node["$ref"]] = str(len(names))
+                    definitions[name] = relink(target)
+                linked["$ref"] = f"#/$defs/{names[node['$ref']]}"
+            return linked
+
+        schema = relink(subschema if isinstance(subschema, Mapping) else {"allOf": [subschema]})
+        return replace(self, schema=schema | ({"$defs": definitions} if definitions else {}), is_value=True)
 
     def without_documentation(self) -> ToolSchema:
         return replace(self, schema=_keep_keywords(self.schema, lambda keyword: keyword not in _DOCUMENTATION))
@@ -67,7 +93,9 @@ def _replace_schemas(source: str, change: Callable[[ToolSchema], ToolSchema]) ->
     def rewrite(match: re.Match[str]) -> str:
         try:
             schema = json.loads(match[1])
-            return change(ToolSchema(schema, str(schema[_ANNOTATION]["field"]), schema[_ANNOTATION]["strict"])).rule()
+            is_value = _VALUE_ANNOTATION in schema
+            annotation = schema[_VALUE_ANNOTATION if is_value else _ANNOTATION]
+            return change(ToolSchema(schema, str(annotation["field"]), annotation["strict"], is_value)).rule()
         except (ValueError, LookupError, TypeError, RecursionError):  # a client's own grammar may imitate the form
             return match[0]
 

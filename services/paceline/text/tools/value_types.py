@@ -1,0 +1,144 @@
+"""Reads which values a JSON schema allows. Schemas come from clients, so any part may be malformed or cyclic."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property
+from itertools import islice, product
+from typing import Any
+from urllib.parse import unquote
+
+KINDS = ("string", "integer", "number", "boolean", "null", "array", "object")
+_KIND_OF_CLASS = dict(zip((str, int, float, bool, type(None), list, dict), KINDS, strict=True))
+_ALIASES = {cls.__name__: kind for cls, kind in _KIND_OF_CLASS.items()}  # schemas made from Python signatures have them
+_COMBINATORS = frozenset({"$ref", "allOf", "anyOf", "oneOf"})
+_ANNOTATIONS = frozenset(
+    {"$comment", "$defs", "$id", "$schema", "default", "definitions", "deprecated", "description", "discriminator"}
+    | {"examples", "readOnly", "title", "writeOnly"}
+)
+_MAX_DEPTH = 16  # of references and combinators
+_MAX_STEPS = 512  # subschemas visited for one value, and alternatives kept
+
+Branch = dict[str, Any]
+"""One alternative of a schema: it has a single ``type``, no combinators or annotations, and ``const`` as ``enum``."""
+
+
+def kind_of(value: object) -> str:
+    return _KIND_OF_CLASS[type(value)]
+
+
+def keyword(schema: Mapping[str, Any], name: str, default: Any) -> Any:
+    """Return a keyword's value if it has the class of ``default``."""
+    return schema[name] if type(schema.get(name)) is type(default) else default
+
+
+def resolve(reference: object, root: Any) -> Any:
+    """Return the target of a local reference, or None."""
+    if isinstance(reference, str) and (reference == "#" or reference.startswith("#/")):
+        with suppress(LookupError, TypeError, ValueError):
+            for step in unquote(reference).split("/")[1:]:
+                root = root[int(step) if isinstance(root, list) else step.replace("~1", "/").replace("~0", "~")]
+            return root
+    return None
+
+
+class ValueType:
+    """The alternatives of a schema within ``root``. One that allows nothing is read as allowing anything."""
+
+    def __init__(self, schema: Any, root: Any) -> None:
+        self._root = root
+        self._steps = 0
+        self._children: dict[str | int | None, ValueType] = {}
+        self.exact = True
+        """Whether every value that fits a branch fits the schema."""
+        branches = [branch for flat in self._flatten(schema) for branch in self._by_kind(flat)]
+        self.exact &= bool(branches)
+        self.branches: list[Branch] = branches or self._by_kind({})
+        self.kinds = frozenset(branch["type"] for branch in self.branches)
+
+    @cached_property
+    def keys(self) -> frozenset[str]:
+        return frozenset(key for branch in self.branches for key in keyword(branch, "properties", {}))
+
+    def admits(self, value: object) -> bool:
+        """Return whether a value has an allowed type, and is listed if there is a list."""
+        kinds = ("integer", "number") if kind_of(value) == "integer" else (kind_of(value),)
+        return any(branch["type"] in kinds and value in branch.get("enum", [value]) for branch in self.branches)
+
+    def lists(self, text: str) -> bool:
+        return any(text in branch.get("enum", ()) for branch in self.branches)
+
+    def member(self, key: str) -> ValueType:
+        objects = [branch for branch in self.branches if branch["type"] == "object"]
+        if key in self.keys:
+            return self._child(key, [keyword(branch, "properties", {}).get(key, False) for branch in objects])
+        return self._child(None, [branch.get("additionalProperties", True) for branch in objects])
+
+    def element(self, index: int) -> ValueType:
+        arrays = [
+            [*keyword(branch, "prefixItems", keyword(branch, "items", [])), keyword(branch, "items", {})]
+            for branch in self.branches
+            if branch["type"] == "array"
+        ]
+        index = min(index, max(map(len, arrays), default=0))
+        return self._child(index, [schemas[min(index, len(schemas) - 1)] for schemas in arrays])
+
+    def _child(self, place: str | int | None, schemas: list[Any]) -> ValueType:
+        if place not in self._children:
+            self._children[place] = ValueType({"anyOf": schemas}, self._root)
+        return self._children[place]
+
+    def _flatten(self, schema: Any, depth: int = 0) -> list[Branch]:
+        self._steps += 1
+        if isinstance(schema, bool):
+            return [{}] if schema else []
+        if not isinstance(schema, Mapping) or depth > _MAX_DEPTH:
+            self.exact = False
+            return [{}]
+        ignored = _COMBINATORS | _ANNOTATIONS | {"const", "nullable"}
+        own = {name: value for name, value in schema.items() if name not in ignored and not name.startswith("x-")}
+        flat = [self._merge(own, {"enum": [schema["const"]]}) if "const" in schema else own]
+        factors = [[part] for part in keyword(schema, "allOf", [])]
+        factors += [keyword(schema, name, []) for name in ("anyOf", "oneOf") if name in schema]
+        factors += [[resolve(schema["$ref"], self._root)]] if "$ref" in schema else []
+        for factor in factors:
+            options: list[Branch] = []
+            for part in factor:
+                options += self._flatten(part, depth + 1)
+                if self._steps > _MAX_STEPS:
+                    self.exact = False
+                    return [own]
+            if factor is schema.get("oneOf"):
+                self.exact &= self._are_disjoint(options)
+            flat = [self._merge(left, right) for left, right in islice(product(flat, options), _MAX_STEPS)]
+            self._steps += len(flat) - len(options) if flat else 0
+        return [*flat, {"type": "null"}] if schema.get("nullable") is True else flat
+
+    def _are_disjoint(self, options: list[Branch]) -> bool:
+        kinds = [branch["type"].replace("integer", "number") for flat in options for branch in self._by_kind(flat)]
+        return len(kinds) == len(set(kinds))
+
+    def _merge(self, left: Branch, right: Branch) -> Branch:
+        self.exact &= all(left[name] == right[name] for name in left.keys() & right.keys())
+        for one, other in ((left, right), (right, left)):
+            self.exact &= not ("additionalProperties" in one and "properties" in other)
+        merged = left | right
+        if "properties" in merged:
+            merged["properties"] = keyword(left, "properties", {}) | keyword(right, "properties", {})
+        if "required" in left and "required" in right:
+            names = keyword(left, "required", []) + keyword(right, "required", [])
+            merged["required"] = list(dict.fromkeys(map(str, names)))
+        return merged
+
+    @staticmethod
+    def _by_kind(flat: Branch) -> list[Branch]:
+        implied = "object" if "properties" in flat else "array" if "items" in flat else list(KINDS)
+        declared = flat.get("type", implied)
+        names = {str(name).lower() for name in (declared if isinstance(declared, list) else [declared])}
+        names = {_ALIASES.get(name, name) for name in names}
+        if "enum" not in flat:
+            return [flat | {"type": kind} for kind in KINDS if kind in names]
+        names |= {"integer"} if "number" in names else set()
+        listed = {kind: [value for value in keyword(flat, "enum", []) if kind_of(value) == kind] for kind in KINDS}
+        return [flat | {"type": kind, "enum": values} for kind, values in listed.items() if values and kind in names]
