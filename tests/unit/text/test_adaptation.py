@@ -148,6 +148,15 @@ def test_a_schema_that_the_template_cannot_render_is_described_in_text():
     assert prompt.endswith(LOOP_TEXT)
 
 
+@pytest.mark.parametrize(
+    ("condition", "ending"),
+    [("m.role in ('user', 'assistant', 'tool')", "[tool R]"), ("true", "[user f returned:\nR]")],
+)
+def test_results_keep_their_role_only_if_the_template_knows_it(condition, ending):
+    text = "{% for m in messages if " + condition + " %}[{{ m.role }} {{ m.content }}]{% endfor %}"
+    assert render(ChatTemplate({"chat_template.jinja": text.encode()}, {}), [U, *LOOP]).endswith(ending)
+
+
 def test_each_turn_extends_the_previous_prompt():
     chat_template = template(*map(HABITS.get, ("alternates", "one system", "no text beside calls", "one call")))
     turns = [[S, S, A, U], [call("fg", "A"), result("f"), result("g")], [*LOOP, U], [A, S, U], [*LOOP, S], [A, A, U]]

@@ -93,7 +93,8 @@ def detect_dialect(render: Render, tool_format: str, *, has_tools: bool) -> Dial
     with_tools = first((replace(dialect, renders_tools=True, needs_system=needs) for needs in _EITHER), "user")
     dialect = with_tools if has_tools and with_tools else dialect
     styles: list[CallStyle | None] = [CallStyle(*style) for style in product(get_args(IdStyle), _EITHER, _EITHER)]
-    if with_tools:  # any other template may only be echoing a role that its model has never seen
+    # A template that echoes any role would render results in one that its model has never seen.
+    if with_tools or not dialect.renders_whole("user assistant stranger"):
         styles.append(None)
     native = (replace(dialect, renders_results=True, call_style=style) for style in styles)
     return first(native, "user call tool") or dialect
