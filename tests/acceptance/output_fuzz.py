@@ -14,6 +14,7 @@ from itertools import pairwise
 from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
+from paceline.text.reasoning import MARKERS as REASONING
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.syntax import CallObject, Json
@@ -59,7 +60,10 @@ def examples(family):
 
 def make_case(rng):
     family, codec = rng.choice(sorted(FORMATS)), rng.choice(codecs())
-    text = rng.choice(PREFIXES) + rng.choice(examples(family))
+    parser = rng.choice(("think", "none", family if family in REASONING else "think", rng.choice(sorted(REASONING))))
+    entry = REASONING.get(parser, REASONING["think"])
+    prefix = rng.choice(PREFIXES).replace("<think>", entry.start).replace("</think>", entry.end + entry.next_message)
+    text = prefix + rng.choice(examples(family))
     for _ in range(rng.randrange(4)):
         start = rng.randrange(len(text) + 1)
         fragment = rng.choice(rng.choice((FRAGMENTS, FRAGMENTS, MARKERS, FORMATS[family].markers or MARKERS)))
@@ -68,7 +72,7 @@ def make_case(rng):
     if rng.random() < 0.2:  # any token, which may also be an invalid byte
         tokens.insert(rng.randrange(len(tokens) + 1), rng.randrange(codec.vocab_size))
     spec = OutputSpec(
-        reasoning=ChatFormat(family, rng.choice(("think", "think", "none")), codec.chat_format.token_ids).reasoning,
+        reasoning=ChatFormat(family, parser, codec.chat_format.token_ids).reasoning,
         reasoning_format=rng.choice(("separate", "separate", "raw", "hidden")),
         tools=rng.choice((SCHEMAS, SCHEMAS, SCHEMAS, {})),
         tool_format=family,

@@ -1,7 +1,7 @@
 """Renders random tool calls with each chat template in a folder, and parses them in the format detected for it.
 
 The bar: every call parses back to itself, and a template that renders calls has a known format or is reported as having
-an unknown one. llama.cpp's models/templates is such a folder.
+an unknown one. Whole turns with reasoning parse back too. llama.cpp's models/templates is such a folder.
 """
 
 import json
@@ -17,6 +17,7 @@ from paceline.text.tools.formats import FORMATS, JSON, detect_format, has_unknow
 
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
+from tests.acceptance.reasoning_turns import check_turns
 from tests.unit.text.tool_samples import TYPED, WORDS, canonical, parse, random_arguments
 
 TOOLS = {"edit_file": TYPED, "look-up": TYPED}
@@ -76,17 +77,24 @@ def main():
         paths = sorted(arguments.folder.glob("*.jinja"))
         if not paths:
             options.error(f"{arguments.folder} has no .jinja files")
-        outcomes, total = Counter(), 0
-        print(f"{'template':52} {'format':13} calls  outcome")
+        outcomes, total, total_turns = Counter(), 0, 0
+        print(f"{'template':52} {'format':13} calls  {'reasoning':10} turns  outcome")
         for path in paths:
             source = path.read_text(encoding="utf-8")
             try:
                 outcome, num_calls, example = check(source, arguments.turns)
+                reasoning, num_turns, failed_turn = check_turns(source)
             except TemplateError:
                 outcome, num_calls, example = "does not compile", 0, ""
+                reasoning, num_turns, failed_turn = "", 0, ""
+            if failed_turn:
+                outcome, example = "FAILED", failed_turn
             outcomes[outcome] += 1
             total += num_calls
-            print(f"{path.stem:52} {detect_format(source):13} {num_calls:5}  {outcome} {example}".rstrip())
+            total_turns += num_turns
+            counts = f"{detect_format(source):13} {num_calls:5}  {reasoning:10} {num_turns:5}"
+            print(f"{path.stem:52} {counts}  {outcome} {example}".rstrip())
+        print(f"{total_turns:,} turns with reasoning parsed back")
         print(
             f"{total:,} calls parsed back; templates:", ", ".join(f"{n} {name}" for name, n in outcomes.most_common())
         )

@@ -112,7 +112,7 @@ class TextCodec:
     def tokens_ending_with(self, token: int) -> Sequence[int]:
         """Return the tokens whose text ends with this one's. The first call for a token reads the whole vocabulary."""
         if token not in self._tokens_by_suffix:
-            suffix, vocabulary = self._tokenizer.id_to_token(token), self._tokenizer.get_vocab()
+            suffix, vocabulary = self._tokenizer.id_to_token(token) or "", self._tokenizer.get_vocab()
             self._tokens_by_suffix[token] = sorted(other for text, other in vocabulary.items() if text.endswith(suffix))
         return self._tokens_by_suffix[token]
 

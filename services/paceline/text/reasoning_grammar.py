@@ -14,6 +14,7 @@ from typing import Protocol
 
 from paceline.text.lark import ANYTHING, embed, escape, literal
 from paceline.text.reasoning import Block, ReasoningMarkers, pieces
+from paceline.text.tools.formats import JSON
 from paceline.types.params import Grammar, GrammarKind
 
 CLOSING_SENTENCE = "\n\nI have thought enough, so I will respond now."
@@ -94,6 +95,8 @@ class OutputGrammar:
         if self._frames_answer:
             opening = "" if self.block is Block.ANSWERING else self._spell(markers.answer_start)
             closing = f"({self._spell(markers.answer_end)})?" if self._begins_with_token(markers.answer_end) else ""
+            if opening and self.tool_format not in (None, JSON):  # a family's own calls stand outside the frame
+                opening = f"({opening})?"
             framed = f"{opening} answer {closing}"
         yield f"framed: {framed}"
         if self.block in (Block.CLOSED, Block.ANSWERING):

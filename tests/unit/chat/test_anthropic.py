@@ -5,6 +5,7 @@ import json
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.router.tenants.auth import load_keys
+from paceline.text.reasoning_grammar import CLOSING_SENTENCE
 
 from tests.scripted_model import CONTEXT_LENGTH, TEMPLATE, Script, scripted_cluster, tokenizer_files
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, TIDE, events
@@ -69,7 +70,7 @@ async def test_a_tool_loop_with_thinking():
 async def test_thinking_tool_choice_and_output_format():
     async with scripted_cluster(Script(THOUGHT + "Noon.")) as served:
         limited = await create(served, thinking={"type": "enabled", "budget_tokens": 5})
-        assert limited["content"][0]["thinking"] == "Look"
+        assert limited["content"][0]["thinking"] == "Look" + CLOSING_SENTENCE
         assert limited["usage"]["output_tokens_details"] == {"thinking_tokens": 5}
         assert (await create(served, thinking={"type": "disabled"}))["content"] == [{"type": "text", "text": "Noon."}]
         forced = await create(served, tools=TOOLS, tool_choice={"type": "tool", "name": "tide"})

@@ -113,6 +113,13 @@ def test_an_end_marker_in_plain_text_may_share_tokens_with_its_neighbours():
         assert output.parsed() == (thought, "Noon." * 4)
 
 
+@pytest.mark.parametrize("name", ["cohere", "solar"])
+def test_only_a_familys_own_calls_may_omit_the_start_of_the_answer(name):
+    for tool_format in (name, "json", None):
+        output = Output(name, True, Block.OPEN, None, NOON, tool_format=tool_format)
+        assert output.say(f"Hm.{output.closing}Noon.") == (tool_format == name)
+
+
 def test_a_long_budget_stays_within_the_limits_of_a_grammar():
     output = Output("think", True, Block.OPEN, 8192)
     output.state.commit([ord("a")] * 8192)
