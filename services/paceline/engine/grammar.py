@@ -68,6 +68,7 @@ class GrammarLimits:
 
 
 LIMITS = GrammarLimits()
+_TOKEN_ID_MARKER = b"\xff"  # begins llguidance's spelling of a token id
 # Given unrestricted whitespace, small models generate nothing else. llguidance 1.7, which vLLM pins, cannot bound it.
 BOUNDS_WHITESPACE = not version("llguidance").startswith("1.7.")
 _SPACING: Any = {"whitespace_pattern": JSON_SPACE} if BOUNDS_WHITESPACE else FLEXIBLE_SPACING
@@ -107,11 +108,21 @@ class MatcherState:
     Args:
         make_matcher: Returns a matcher at the start of the grammar.
         tokenizer_size: Number of tokens in the tokenizer; ``vocab_size``, the width of the logits, may be larger.
+        is_special: Given if the grammar names tokens by id. Once it has forced an ordinary token that way, llguidance
+            miscounts the token's bytes and silently rolls back to a wrong position, so the matcher is rebuilt instead.
     """
 
     def __init__(
-        self, make_matcher: Callable[[], LLMatcher], *, eos: Sequence[int], tokenizer_size: int, vocab_size: int
+        self,
+        make_matcher: Callable[[], LLMatcher],
+        *,
+        eos: Sequence[int],
+        tokenizer_size: int,
+        vocab_size: int,
+        is_special: Callable[[int], bool] | None = None,
     ) -> None:
+        self._is_special = is_special
+        self._rollback_floor = 0  # the number of tokens, committed or not, that the matcher cannot give back
         self._make_matcher = make_matcher
         self._eos = frozenset(eos)
         self._tokenizer_size = tokenizer_size
@@ -189,16 +200,31 @@ class MatcherState:
         rest = list(following[common:])
         if rest and (self._ended or len(self._text(rest)) < len(rest)):
             return False
-        taken: int = self._matcher.try_consume_tokens(rest)
-        self._lookahead += rest[:taken]
-        return taken == len(rest)
+        if self._is_special is None:
+            return self._consume(rest)
+        for token in rest:
+            forced_by_id = not self._is_special(token) and _TOKEN_ID_MARKER in self._matcher.compute_ff_bytes()[:1]
+            if not self._consume([token]):
+                return False
+            if forced_by_id:
+                self._rollback_floor = len(self._committed) + len(self._lookahead)
+        return True
+
+    def _consume(self, tokens: list[int]) -> bool:
+        taken: int = self._matcher.try_consume_tokens(tokens)
+        self._lookahead += tokens[:taken]
+        return taken == len(tokens)
 
     def _text(self, tokens: Sequence[int]) -> list[int]:
         """Return the tokens before the first EOS or vocabulary padding token."""
         return list(takewhile(lambda token: token < self._tokenizer_size and token not in self._eos, tokens))
 
     def _rewind(self, length: int) -> None:
-        if len(self._lookahead) > length:
+        if len(self._committed) + length < self._rollback_floor:
+            kept = self._lookahead[:length]
+            self._rebuild()
+            self._seek(kept)
+        elif len(self._lookahead) > length:
             self._matcher.rollback(len(self._lookahead) - length)
             del self._lookahead[length:]
 
@@ -210,6 +236,7 @@ class MatcherState:
         """Rebuild the matcher, which cannot recover from an error."""
         self._matcher = self._make_matcher()
         self._lookahead = []
+        self._rollback_floor = 0
         self._matcher.consume_tokens(self._committed)
 
     def _mask(self) -> Tensor:
@@ -285,6 +312,7 @@ class Grammars:
             eos=self._eos,
             tokenizer_size=tokenizer.vocab_size,
             vocab_size=self._vocab_size,
+            is_special=tokenizer.is_special_token if "<[" in source else None,
         )
 
     def _lark_error(self, source: str) -> str:

@@ -281,3 +281,14 @@ def test_models_that_cannot_have_grammars() -> None:
     for source in (words, bytes_.to_str().encode()):
         with pytest.raises(Unsupported, match="tokenizer cannot be used with grammars"):
             Grammars(source, eos=[1], vocab_size=4).state(regex("a"))
+
+
+@pytest.mark.parametrize("lookahead", [1, 3, 7])
+def test_rejected_drafts_leave_no_trace_where_tokens_are_forced_by_id(lookahead: int) -> None:
+    grammar = Grammar(GrammarKind.LARK, "start: <[97-99]>{12} <[100]> <[101]> <[102]> <[103,104]>{4}")
+    text, state = list(b"abcabcabcabcdefghgh"), byte_grammars().state(grammar)
+    for position, token in enumerate(text):
+        for length in (*range(lookahead + 1), lookahead // 2, 0):
+            expected = byte_grammars().state(grammar, text[: position + length]).allowed(())
+            assert state.allowed(text[position : position + length]).equal(expected), (position, length)
+        state.commit([token])
