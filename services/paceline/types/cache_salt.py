@@ -21,3 +21,7 @@ def digest_cache_salt(salt: str | None) -> str:
 def cache_scope(tenant: str, cache_salt: str) -> str:
     """Name the sessions that may share cached data. No salt can lead into another tenant's scope."""
     return f"{tenant}\0{cache_salt}" if cache_salt else tenant
+
+
+def tenant_of(scope: str) -> str:
+    return scope.partition("\0")[0]

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from paceline.engine.kv_cache.prefix import PrefixIndex, hash_page
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.types.cache_salt import tenant_of
 from paceline.types.errors import InvalidRequest
 
 
@@ -44,6 +45,10 @@ class KvRequest:
 
     def __post_init__(self) -> None:
         assert 0 < len(self.tokens) <= self.max_len, (len(self.tokens), self.max_len)
+
+    @property
+    def tenant(self) -> str:
+        return tenant_of(self.cache_scope)
 
 
 class _Slice(Protocol):
