@@ -41,7 +41,8 @@ FAMILIES = {
         "<|close|>think<|sep|>",
         "<|open|>response<|sep|>%s<|close|>response<|sep|><|close|>message<|sep|>",
         (
-            '<|open|>response<|sep|><|close|>response<|sep|><|open|>tools<|sep|><|open|>call tool="tide" index="1"<|sep|>'
+            "<|open|>response<|sep|><|close|>response<|sep|><|open|>tools<|sep|>"
+            '<|open|>call tool="tide" index="1"<|sep|>'
             '<|open|>argument key="port" type="string"<|sep|>Vigo<|close|>argument<|sep|><|close|>call<|sep|>'
             "<|close|>tools<|sep|><|close|>message<|sep|>"
         ),
