@@ -122,13 +122,15 @@ class Frontend:
 
 
 @asynccontextmanager
-async def scripted_workers(script, files=None):
+async def scripted_workers(script, files=None, *, old_verifier=False):
     """Yield the settings that connect a router to a scripted verifier and draft worker. Scripts must be ASCII."""
     files = files or tokenizer_files()
     codec = TextCodec(files)
     loaded = LoadedEngine(ScriptedEngine(script, codec), files)
     verifier = verifier_assembly.build_verifier(VerifierConfig(engine=TargetEngineConfig(model="fake:")), loaded, "v-1")
     description = verifier_assembly.describe(verifier, loaded)
+    if old_verifier:
+        description.capabilities.ClearField("declared_options")
     compiler = verifier_assembly.build_grammar_compiler(loaded)
     verifying = verifier_service.VerifierService(verifier, loaded.engine, description, files, compiler=compiler)
     # This drafter has no grammar compiler, so its drafts can also break the grammar.

@@ -32,6 +32,7 @@ from paceline.runtime.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
+from paceline.types.capabilities import FORCED_IDS
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.messages import Finish
 from paceline.types.requests import Model, Quota, Request
@@ -172,7 +173,8 @@ class Preparation:
                 turn.request, encoded, model, codec, config=context.config, workers=context.workers, rng=context.rng
             )
             if codec is not None:
-                spec = replace(spec, sampling=turn.read_prompt(spec, codec, model.eos_token_ids))
+                bare_end = not context.workers.all_support(model.model_id, FORCED_IDS)
+                spec = replace(spec, sampling=turn.read_prompt(spec, codec, model.eos_token_ids, bare_end=bare_end))
         except InvalidRequest as error:
             raise turn.name_field(error) from None
         if context.affinity is not None and len(context.workers.verifiers) > 1:

@@ -39,7 +39,10 @@ class Budget:
     spaces: Sequence[int]  # may precede the start marker
 
     @classmethod
-    def of(cls, num_tokens: int, markers: ReasoningMarkers, vocabulary: Vocabulary) -> Budget:
+    def of(
+        cls, num_tokens: int, markers: ReasoningMarkers, vocabulary: Vocabulary, *, bare_end: bool = False
+    ) -> Budget:
+        """``bare_end`` forces only the end marker, for verifiers that are too old for the closing sentence."""
         newline = vocabulary.encode("\n", special=False)
 
         def encode(text: str) -> list[int]:
@@ -48,7 +51,8 @@ class Budget:
             is_separate = tokens[: len(newline)] == newline
             return tokens[len(newline) :] if is_separate else vocabulary.encode(text, special=False)
 
-        closing = encode(CLOSING_SENTENCE + markers.before_end + markers.end + markers.after_end + markers.next_message)
+        ending = markers.end if bare_end else CLOSING_SENTENCE + markers.before_end + markers.end + markers.after_end
+        closing = encode(ending + markers.next_message)
         start, end = encode(markers.start), encode(markers.end)
         openers = end[:1] if end[0] in markers.token_ids.values() else vocabulary.tokens_ending_with(end[0])
         spaces = {token for space in ("\n", "\n\n", " ") for token in encode(space)}

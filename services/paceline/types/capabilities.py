@@ -20,7 +20,8 @@ CACHE_SALT = "cache_salt"
 INCLUDE_STOP = "include_stop_str_in_output"
 SKIP_SPECIAL_TOKENS = "skip_special_tokens"
 SPECIAL_STOPS = "stop.special_tokens"
-DECLARED_OPTIONS = frozenset({CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS})
+FORCED_IDS = "grammar.forced_token_ids"  # drafts are rolled back correctly over them
+DECLARED_OPTIONS = frozenset({FORCED_IDS, CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS})
 
 UP_TO_ROUNDING = "lossless up to rounding"  # the claim of a verifier without ``identical_text``
 

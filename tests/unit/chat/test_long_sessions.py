@@ -13,8 +13,8 @@ from paceline.types.errors import Overloaded
 from paceline.v1 import generation_pb2 as pb
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
-from tests.scripted_model import Script, scripted_cluster
-from tests.unit.chat.kit import ASK
+from tests.scripted_model import Script, frontend, scripted_cluster, scripted_workers
+from tests.unit.chat.kit import ASK, THOUGHT, chat
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import bounded, until
 
@@ -128,3 +128,13 @@ async def test_a_changing_billing_line_leaves_the_prompt_unchanged():
             system = [{"type": "text", "text": text} for text in (line, "Be brief.")]
             assert (await served.http.post("/v1/messages", json=BODIES["/v1/messages"] | {"system": system})).is_success
     assert len(script.prompts) == 1
+
+
+@pytest.mark.parametrize("old_verifier", [False, True])
+async def test_a_budget_works_during_an_upgrade_without_the_closing_sentence(old_verifier):
+    async with (
+        scripted_workers(Script(THOUGHT + "Noon."), old_verifier=old_verifier) as workers,
+        frontend(workers) as served,
+    ):
+        result = await chat(served, thinking_token_budget=5)
+    assert (result["reasoning"] == "Look", result["content"]) == (old_verifier, "Noon.")

@@ -73,7 +73,9 @@ class ChatTurn:
         self.request = replace(self.request, tools=tools, sampling=replace(sampling, grammar=plan.grammar))
         self._spec = replace(self._spec, tools=plan.tools, tool_format=plan.output_format, max_calls=plan.max_calls)
 
-    def read_prompt(self, session: SessionSpec, codec: TextCodec, eos: Sequence[int]) -> SamplingParams:
+    def read_prompt(
+        self, session: SessionSpec, codec: TextCodec, eos: Sequence[int], *, bare_end: bool = False
+    ) -> SamplingParams:
         """Find whether the output begins with reasoning. Return the options, with room for that in the grammar."""
         sampling, markers = session.sampling, self._spec.reasoning
         if markers is None:
@@ -82,7 +84,9 @@ class ChatTurn:
         markers = markers.variant_after(tail)
         self._block = markers.block_after(tail)
         budget = (
-            Budget.of(self._budget, markers, codec) if self._budget and self._budget < sampling.max_tokens else None
+            Budget.of(self._budget, markers, codec, bare_end=bare_end)
+            if self._budget and self._budget < sampling.max_tokens
+            else None
         )
         self._spec = replace(self._spec, reasoning=markers, budget=budget)
         tool_format = self._spec.tool_format if self._spec.tools else None

@@ -218,6 +218,10 @@ class Workers:
         """Return whether any verifier of the model that supports the options is up and not draining."""
         return bool(self._serving(model_id, options=options))
 
+    def all_support(self, model_id: str, option: str) -> bool:
+        """Return whether every verifier to which a session of the model could move supports the option."""
+        return all(verifier.info.capabilities.supports([option]) for verifier in self._serving(model_id))
+
     def _serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
         verifiers = self._known(model_id, options)
         return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
