@@ -38,7 +38,7 @@ def seconds(family, text, repeats):
 
 def main():
     options = base_parser(__doc__)
-    options.add_argument("--chars", type=int, default=SampleSize(10_000, 2_000), help="shorter length (%(default)s)")
+    options.add_argument("--chars", type=int, default=SampleSize(5_000, 2_000), help="shorter length (%(default)s)")
     with benchmark_run(options) as arguments:
         sizes, worst = (arguments.chars, 10 * arguments.chars), 0.0
         print(f"CPU time for {sizes[1]:,} characters, and its ratio to that for {sizes[0]:,} (medians of 5)")

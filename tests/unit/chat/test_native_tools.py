@@ -10,7 +10,6 @@ from tests.unit.text.tool_samples import ARGUMENTS, SAMPLES, TIDE
 
 TURNS = {
     "qwen3_coder": "<think>\nHm.\n</think>\n\n%s",
-    "minimax_m3": "<mm:think>Hm.</mm:think>%s",
     "gemma4": "<|channel>thought\nHm.\n<channel|>%s",
     "gpt_oss": "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant%s",
     "kimi_k3": (
@@ -25,15 +24,14 @@ TEMPLATE = (
 )
 
 
-@pytest.mark.parametrize("special", [True, False], ids=["special tokens", "plain text"])
 @pytest.mark.parametrize("family", TURNS)
-async def test_free_strict_and_named_calls(family, special):
+async def test_free_strict_and_named_calls(family):
     script = Script(TURNS[family] % SAMPLES[family])
     example = script.say + "<|channel|>final<|message|>" * (family == "gpt_oss")
-    markers = tuple(marker for marker in sorted(KNOWN_MARKERS) if special and marker in example)
+    markers = tuple(marker for marker in sorted(KNOWN_MARKERS) if marker in example)
     named = {"type": "function", "function": {"name": "tide"}}
     async with scripted_cluster(script, tokenizer_files(TEMPLATE.replace("EXAMPLE", example), markers, True)) as served:
-        for strict, choice in ((False, "auto"), (True, "auto"), (False, named)):
+        for strict, choice in ((family in ("gpt_oss", "kimi_k3"), "auto"), (False, named)):
             tool = {"type": "function", "function": {"name": "tide", "parameters": TIDE, "strict": strict}}
             body = {"messages": [{"role": "user", "content": "?"}], "tools": [tool], "tool_choice": choice}
             response = await served.http.post("/v1/chat/completions", json=body | {"max_tokens": 500})

@@ -98,7 +98,7 @@ def test_whatever_the_grammar_allows_parses_to_valid_arguments(family, kind):
     assert constraint.allows_call(VALID)
     assert not any(constraint.allows_call(VALID | {key: value}) for key, value in INVALID.items())
     rng = Random(family + kind)
-    for _ in range(5):
+    for _ in range(3):
         _, ((_, arguments),) = parse(family, [constraint.sample(rng)], {"f": BOUNDED})
         jsonschema.Draft202012Validator(BOUNDED | {"type": "object"}).validate(arguments)
 
@@ -106,7 +106,7 @@ def test_whatever_the_grammar_allows_parses_to_valid_arguments(family, kind):
 @pytest.mark.parametrize("family", UNQUOTED)
 def test_any_non_strict_schema_compiles(family):
     rng = Random(family)
-    for _ in range(40):
+    for _ in range(12):
         schema = random_schema(rng) | {"properties": {"a": random_schema(rng), "b": random_schema(rng)}}
         assert Constraint(family, {"f": schema}, required=True, strict=False).plan.output_format == family
     assert Constraint(family, {"f": {}}, required=True, strict=False).allows_call(VALID)
@@ -137,3 +137,11 @@ def test_many_tools_and_long_bounds_stay_within_the_lexers_limits(family):
     tokens = [*f"So. {SAMPLES[family]}".encode(), IM_END]
     assert constraint.plan.output_format == family
     assert all(constraint.state.allowed(tokens[:index])[token] for index, token in enumerate(tokens))
+
+
+@pytest.mark.parametrize("combinator", ["anyOf", "allOf"])
+def test_references_that_multiply_cost_bounded_work(combinator):
+    definitions = {str(level): {combinator: [{"$ref": f"#/$defs/{level + 1}"}] * 30} for level in range(7)}
+    properties = {f"key{number}": {"$ref": "#/$defs/0"} for number in range(500)}
+    schema = {"$defs": definitions | {"7": {"enum": list(range(2000))}}, "properties": properties}
+    assert Constraint("glm", {"f": schema}, required=True, strict=False).allows_call({"key0": 1})

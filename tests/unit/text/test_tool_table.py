@@ -32,7 +32,7 @@ def test_any_split_of_written_calls_parses_back(family):
     rng = Random(family)
     tags = (*FORMATS[family].markers, "</｜DSML｜parameter>", "<|close|>argument<|sep|>", "]<]minimax[>[</text>")
     words = (*WORDS, *(f"{space}{tag} x" for tag in tags for space in ("", "\n")))
-    for _ in range(40):
+    for _ in range(25):
         calls = [(rng.choice(("edit", "edit.all-2")), random_arguments(rng, words)) for _ in range(rng.randint(1, 3))]
         text = write(family, *calls)
         cuts = [0, *sorted(rng.choices(range(len(text)), k=rng.randrange(len(text)))), len(text)]

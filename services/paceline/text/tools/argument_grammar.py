@@ -36,7 +36,8 @@ _KEYWORDS = {
 _KNOWN_KEYWORDS = {"type", "enum"}.union(*_KEYWORDS.values())
 _CONTAINERS = ("array", "object")
 _MAX_COUNT = 100_000  # of characters or items; larger bounds are costly to compile
-_MAX_WORK_CHARS = 4 * MAX_GRAMMAR_CHARS
+_MAX_WORK_CHARS = 32 * MAX_GRAMMAR_CHARS
+_CHARS_PER_STEP = 64
 
 
 class Inexpressible(Exception):
@@ -68,8 +69,14 @@ class ArgumentGrammar:
             raise Inexpressible
         return expressible
 
+    def _charge(self, steps: int) -> None:
+        self._rules.work += _CHARS_PER_STEP * steps
+        if self._rules.work > _MAX_WORK_CHARS:
+            raise Inexpressible
+
     def _branches(self, schema: Any) -> list[Branch]:
         value_type = ValueType(schema, self._tool.schema)
+        self._charge(value_type.steps)
         self._require(value_type.exact)
         return value_type.branches
 
@@ -103,8 +110,6 @@ class ArgumentGrammar:
 
     def _member(self, key: str, schema: Any) -> str:
         rules, syntax = self._rules, self._syntax
-        if rules.num_chars > _MAX_WORK_CHARS:
-            raise Inexpressible
 
         def build() -> str:
             if isinstance(syntax, Keywords):
@@ -155,6 +160,7 @@ class ArgumentGrammar:
         rules = self._rules
         by_label: dict[str, list[Branch]] = {}
         value_type = ValueType(schema, self._tool.schema)
+        self._charge(value_type.steps)
         if not value_type.exact and not tags.item and value_type.kinds in ({"array"}, {"object"}):
             (kind,) = value_type.kinds  # it is written as JSON, whose compiler knows more combinations
             branches = [{"type": kind, "allOf": [schema]}]
@@ -221,6 +227,7 @@ class ArgumentGrammar:
         return self._rules.terminal(" & ".join(terms))
 
     def _json(self, schema: Any) -> str:
+        self._charge(1)
         return self._rules.rule(self._tool.of_value(schema).rule())
 
 

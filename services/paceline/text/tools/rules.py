@@ -29,7 +29,7 @@ class Rules:
         self._markers = _any_of(markers)
         self._names: dict[tuple[str, str], str] = {}
         self._lines: list[str] = []
-        self.num_chars = 0  # of the rules and their keys, which bounds the work done
+        self.work = 0  # in characters handled, so that callers can bound it
 
     def source(self, start: str) -> str:
         return "\n".join([f"start: {start}", *self._lines])
@@ -74,9 +74,9 @@ class Rules:
         return self.rule(" ".join(symbols)) if symbols else ""
 
     def _define(self, prefix: str, key: str, build: Callable[[], str]) -> str:
+        self.work += len(key)
         if (prefix, key) not in self._names:
             name = self._names[prefix, key] = f"{prefix}{len(self._names)}"
-            self.num_chars += len(key)
             self._lines.append(f"{name}: {build() or literal('')}")
         return self._names[prefix, key]
 

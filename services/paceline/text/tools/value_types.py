@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
-from itertools import islice, product
+from itertools import product
 from typing import Any
 from urllib.parse import unquote
 
@@ -18,7 +18,8 @@ _ANNOTATIONS = frozenset(
     | {"examples", "readOnly", "title", "writeOnly"}
 )
 _MAX_DEPTH = 16  # of references and combinators
-_MAX_STEPS = 512  # subschemas visited for one value, and alternatives kept
+_MAX_STEPS = 1024  # subschemas visited or combined for one value; references can multiply them
+_ENTRIES_PER_STEP = 128
 
 Branch = dict[str, Any]
 """One alternative of a schema: it has a single ``type``, no combinators or annotations, and ``const`` as ``enum``."""
@@ -43,12 +44,17 @@ def resolve(reference: object, root: Any) -> Any:
     return None
 
 
+def _cost(schema: Mapping[str, Any]) -> int:
+    entries = sum(len(value) if isinstance(value, list | dict) else 1 for value in schema.values())
+    return 1 + entries // _ENTRIES_PER_STEP
+
+
 class ValueType:
     """The alternatives of a schema within ``root``. One that allows nothing is read as allowing anything."""
 
     def __init__(self, schema: Any, root: Any) -> None:
         self._root = root
-        self._steps = 0
+        self.steps = 0
         self._children: dict[str | int | None, ValueType] = {}
         self.exact = True
         """Whether every value that fits a branch fits the schema."""
@@ -90,7 +96,7 @@ class ValueType:
         return self._children[place]
 
     def _flatten(self, schema: Any, depth: int = 0) -> list[Branch]:
-        self._steps += 1
+        self.steps += _cost(schema) if isinstance(schema, Mapping) else 1
         if isinstance(schema, bool):
             return [{}] if schema else []
         if not isinstance(schema, Mapping) or depth > _MAX_DEPTH:
@@ -106,13 +112,16 @@ class ValueType:
             options: list[Branch] = []
             for part in factor:
                 options += self._flatten(part, depth + 1)
-                if self._steps > _MAX_STEPS:
+                if self.steps > _MAX_STEPS:
                     self.exact = False
                     return [own]
             if factor is schema.get("oneOf"):
                 self.exact &= self._are_disjoint(options)
-            flat = [self._merge(left, right) for left, right in islice(product(flat, options), _MAX_STEPS)]
-            self._steps += len(flat) - len(options) if flat else 0
+            self.steps += max(len(options) * sum(map(_cost, flat)), (len(flat) - 1) * sum(map(_cost, options)))
+            if self.steps > 2 * _MAX_STEPS:
+                self.exact = False
+                return [own]
+            flat = [self._merge(left, right) for left, right in product(flat, options)]
         return [*flat, {"type": "null"}] if schema.get("nullable") is True else flat
 
     def _are_disjoint(self, options: list[Branch]) -> bool:
