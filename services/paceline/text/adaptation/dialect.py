@@ -86,7 +86,10 @@ def detect_dialect(render: Render, tool_format: str, *, has_tools: bool) -> Dial
     def first(candidates: Iterable[Dialect], outline: str) -> Dialect | None:
         return next((candidate for candidate in candidates if candidate.renders_whole(outline)), None)
 
-    basic = [Dialect(render, tool_format, *needs) for needs in product(_EITHER, repeat=3)]
+    basic = [
+        Dialect(render, tool_format, parts, reasoning, tool_list)
+        for parts, reasoning, tool_list in product(_EITHER, repeat=3)
+    ]
     dialect = first(basic, "user assistant user") or first(basic, "user") or basic[0]
     if tool_format == JSON:  # the template's own syntax would contradict the format that is enforced
         return dialect

@@ -133,8 +133,8 @@ FORMATS: Mapping[str, Format] = {  # detection takes the first that matches
     ),
     "k2_horizon": Format(
         *(
-            Layout(*call, begin="<ifm|tool_calls>\n", separator="\n", end="\n</ifm|tool_calls>")
-            for call in (
+            Layout(call, arguments, call_end, begin="<ifm|tool_calls>\n", separator="\n", end="\n</ifm|tool_calls>")
+            for call, arguments, call_end in (
                 ("<ifm|tool_call>~$name\n", _key_value_tags("ifm|{}"), ""),
                 ("<ifm|tool_call>~", CallObject(), "</ifm|tool_call>"),
             )

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import unquote
 
 KINDS = ("string", "integer", "number", "boolean", "null", "array", "object")
-_KIND_OF_CLASS = dict(zip((str, int, float, bool, type(None), list, dict), KINDS, strict=True))
+_KIND_OF_CLASS: dict[type, str] = dict(zip((str, int, float, bool, type(None), list, dict), KINDS, strict=True))
 _ALIASES = {cls.__name__: kind for cls, kind in _KIND_OF_CLASS.items()}  # schemas made from Python signatures have them
 _COMBINATORS = frozenset({"$ref", "allOf", "anyOf", "oneOf"})
 _ANNOTATIONS = frozenset(
