@@ -9,6 +9,7 @@ from paceline_client import Client, Message, Tool
 NAME, DESCRIPTION = "high_tide", "Returns the time of today's high tide in a port."
 SCHEMA = {"type": "object", "properties": {"port": {"type": "string"}}, "required": ["port"]}
 MAX_ANSWER_TOKENS = 128
+SALT = {"cache_salt": uuid.uuid4().hex}  # so that no prefix of an earlier run counts as cached
 
 
 class Turn(NamedTuple):
@@ -32,7 +33,7 @@ class OpenAiConversation:
             tools=[{"type": "function", "function": {"name": NAME, "description": DESCRIPTION, "parameters": SCHEMA}}],
             temperature=0,
             max_tokens=self._budget + MAX_ANSWER_TOKENS,
-            extra_body={"thinking_token_budget": self._budget},
+            extra_body={"thinking_token_budget": self._budget, **SALT},
         ) as stream:
             message = stream.until_done().current_completion_snapshot.choices[0].message
         calls = {call.id: json.loads(call.function.arguments) for call in message.tool_calls or ()}
@@ -61,7 +62,7 @@ class AnthropicConversation:
             tools=[{"name": NAME, "description": DESCRIPTION, "input_schema": SCHEMA, "eager_input_streaming": True}],
             max_tokens=self._budget + MAX_ANSWER_TOKENS,
             thinking={"type": "enabled", "budget_tokens": self._budget},
-            extra_body={"temperature": 0},
+            extra_body={"temperature": 0, **SALT},
         ) as stream:
             blocks = stream.get_final_message().content
         calls = [block for block in blocks if block.type == "tool_use"]
@@ -77,7 +78,12 @@ class AnthropicConversation:
 class SdkConversation:
     def __init__(self, addresses, system, budget):
         self._address = addresses["grpc"]
-        self._options = {"temperature": 0, "max_tokens": budget + MAX_ANSWER_TOKENS, "thinking_token_budget": budget}
+        self._options = {
+            "temperature": 0,
+            "max_tokens": budget + MAX_ANSWER_TOKENS,
+            "thinking_token_budget": budget,
+            **SALT,
+        }
         self.history = [Message("system", system)]
 
     def take_turn(self, run_tool):

@@ -157,6 +157,13 @@ def test_results_keep_their_role_only_if_the_template_knows_it(condition, ending
     assert render(ChatTemplate({"chat_template.jinja": text.encode()}, {}), [U, *LOOP]).endswith(ending)
 
 
+def test_results_that_would_look_like_a_users_message_are_labelled():
+    text = "{% for m in messages if m.role != 'stranger' %}"
+    text += "[{{ m.role | replace('tool', 'user') }} {{ m.content }}]{% endfor %}"
+    prompt = render(ChatTemplate({"chat_template.jinja": text.encode()}, {}), [U, *LOOP])
+    assert prompt.endswith("[user f returned:\nR]")
+
+
 def test_each_turn_extends_the_previous_prompt():
     chat_template = template(*map(HABITS.get, ("alternates", "one system", "no text beside calls", "one call")))
     turns = [[S, S, A, U], [call("fg", "A"), result("f"), result("g")], [*LOOP, U], [A, S, U], [*LOOP, S], [A, A, U]]

@@ -74,6 +74,14 @@ class Dialect:
             return False
         return probe.is_whole(prompt) and (not tools or TOOL_NAME in prompt)
 
+    def marks_results(self) -> bool:
+        """Return whether a result differs from a user's message. If not, the model overlooks it and calls again."""
+        try:
+            prompts = {self.render(self.prepare(sample(f"user call {role}"), []), []) for role in ("tool", "user")}
+        except Rejected:
+            return True
+        return len(prompts) > 1
+
     def _complete(self, message: Message) -> Message:
         if self.needs_parts and isinstance(message["content"], str):
             message = {**message, "content": text_parts([message["content"]])}
@@ -100,4 +108,5 @@ def detect_dialect(render: Render, tool_format: str, *, has_tools: bool) -> Dial
     if with_tools or not dialect.renders_whole("user assistant stranger"):
         styles.append(None)
     native = (replace(dialect, renders_results=True, call_style=style) for style in styles)
-    return first(native, "user call tool") or dialect
+    found = first(native, "user call tool")
+    return dialect if found is None or (found.call_style is None and not found.marks_results()) else found
