@@ -121,7 +121,7 @@ async def record() -> dict[str, KeyTree]:
     for name, (path, body, status) in CASES.items():
         router = kit.ScriptedRouter(fail=RuntimeError("scripted failure") if name.startswith("failed") else None)
         if name.endswith("tools") and hasattr(kit, "FixedTextRouter"):  # the router parses calls; frontends used to
-            router = kit.FixedTextRouter(output=TOOL_CALL)
+            router = kit.FixedTextRouter(output=TOOL_CALL, tools_as="json")
         elif name.endswith("tools"):
             router.rounds = (kit.Round(TOOL_CALL),)
         response = await _send(router, path, body, require_key=status == 401)

@@ -206,6 +206,9 @@ class FixedTextRouter(ScriptedRouter):
 
 
 class _Characters:
+    def special_tokens_in(self, texts):
+        return {token: name for name, token in SPECIAL.items() if any(name in text for text in texts)}
+
     def is_text(self, token):
         return token not in SPECIAL.values()
 
