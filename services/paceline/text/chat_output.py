@@ -112,14 +112,17 @@ class ChatOutputParser:
         return self._take_deltas()
 
     def _decode(self, token: int, is_marker: bool) -> str:
-        """Return a token's text, within the stop strings. Skipped special tokens have none unless they are markers."""
+        """Return a token's text, within the stop strings. Skipped special tokens have none, except markers and in calls."""
         text = self._reader.feed(token)
         if self._reader.is_text(token):
             return self._before_stop(text, flush=is_marker)
         matcher = self._stop_matcher
         if matcher.stopped_by is not None or not text:
             return ""
-        is_marker = is_marker or any(text in marker for marker in self._tool_markers)
+        in_arguments = (
+            self._tools is not None and self._tools.in_arguments
+        )  # a file that is written may spell any token
+        is_marker = is_marker or in_arguments or any(text in marker for marker in self._tool_markers)
         if not self._spec.skip_special_tokens:
             return self._before_stop(text, flush=is_marker)
         preceding = self._before_stop(matcher.placeholder(text), flush=is_marker)

@@ -13,8 +13,16 @@ from paceline.types.errors import Overloaded
 from paceline.v1 import generation_pb2 as pb
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
-from tests.scripted_model import Script, frontend, scripted_cluster, scripted_workers
-from tests.unit.chat.kit import ASK, THOUGHT, chat
+from tests.scripted_model import (
+    MARKERS,
+    TEMPLATE,
+    Script,
+    frontend,
+    scripted_cluster,
+    scripted_workers,
+    tokenizer_files,
+)
+from tests.unit.chat.kit import ASK, CALL, THOUGHT, chat, tool
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import bounded, until
 
@@ -138,3 +146,10 @@ async def test_a_budget_works_during_an_upgrade_without_the_closing_sentence(old
     ):
         result = await chat(served, thinking_token_budget=5)
     assert (result["reasoning"] == "Look", result["content"]) == (old_verifier, "Noon.")
+
+
+async def test_a_special_token_is_skipped_in_text_but_kept_in_an_argument():
+    files = tokenizer_files(TEMPLATE, (*MARKERS, "<|pad|>"), True)
+    async with scripted_cluster(Script("On<|pad|> it." + CALL.replace("Cork", "a<|pad|>b")), files) as served:
+        result = await chat(served, tools=[tool()])
+    assert (result["content"], result["calls"]) == ("On it.", [("tide", '{"port": "a<|pad|>b"}')])
