@@ -112,7 +112,7 @@ class ChatOutputParser:
         return self._take_deltas()
 
     def _decode(self, token: int, is_marker: bool) -> str:
-        """Return a token's text, within the stop strings. Skipped special tokens have none, except markers and in calls."""
+        """Return a token's text, within the stop strings. Special tokens may be skipped outside markers and calls."""
         text = self._reader.feed(token)
         if self._reader.is_text(token):
             return self._before_stop(text, flush=is_marker)
