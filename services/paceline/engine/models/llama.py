@@ -115,7 +115,7 @@ class RMSNorm(nn.Module):
         self.variance_epsilon = eps
 
     def forward(self, rows: Tensor) -> Tensor:
-        return _rms_norm(self, rows)
+        return rms_norm(self, rows)
 
 
 class Rotary(nn.Module):
@@ -148,7 +148,7 @@ def _llama3_frequencies(frequencies: Tensor, rope: dict[str, float]) -> Tensor:
 
 
 class Attention(nn.Module):
-    """Holds the attention weights; ``layer_output`` applies them."""
+    """Holds the attention weights; ``Layer`` applies them."""
 
     is_causal = True
 
@@ -180,30 +180,22 @@ class Layer(nn.Module):
         self.post_attention_layernorm = RMSNorm(config.hidden_size, config.rms_norm_eps)
 
     def forward(self, rows: Tensor, *, position_embeddings: tuple[Tensor, Tensor]) -> Tensor:
-        return layer_output(self, rows, position_embeddings, scaling=position_embeddings[0].shape[-1] ** -0.5)
+        attention, mlp = self.self_attn, self.mlp
+        normed = rms_norm(self.input_layernorm, rows)
+        cos, sin = (part.unsqueeze(1) for part in position_embeddings)
+        query, key, value = (
+            project(normed).view(*rows.shape[:-1], -1, cos.shape[-1]).transpose(1, 2)
+            for project in (attention.q_proj, attention.k_proj, attention.v_proj)
+        )
+        query, key = apply_rope(query, cos, sin), apply_rope(key, cos, sin)
+        attended, _ = attention_function(attention, query, key, value, None, scaling=cos.shape[-1] ** -0.5)
+        rows = rows + attention.o_proj(attended.reshape(*rows.shape[:-1], -1).contiguous())
+        normed = rms_norm(self.post_attention_layernorm, rows)
+        out: Tensor = rows + mlp.down_proj(mlp.act_fn(mlp.gate_proj(normed)) * mlp.up_proj(normed))
+        return out
 
 
-def layer_output(layer: Any, rows: Tensor, position_embeddings: tuple[Tensor, Tensor], **options: Any) -> Tensor:
-    """Apply Llama's layer formula to rows [1, N, H], using the modules of any layer that has Llama's names.
-
-    ``options`` are passed to attention.
-    """
-    attention, mlp = layer.self_attn, layer.mlp
-    normed = _rms_norm(layer.input_layernorm, rows)
-    cos, sin = (part.unsqueeze(1) for part in position_embeddings)
-    query, key, value = (
-        project(normed).view(*rows.shape[:-1], -1, cos.shape[-1]).transpose(1, 2)
-        for project in (attention.q_proj, attention.k_proj, attention.v_proj)
-    )
-    query, key = _apply_rope(query, cos, sin), _apply_rope(key, cos, sin)
-    attended, _ = attention_function(attention, query, key, value, None, **options)
-    rows = rows + attention.o_proj(attended.reshape(*rows.shape[:-1], -1).contiguous())
-    normed = _rms_norm(layer.post_attention_layernorm, rows)
-    out: Tensor = rows + mlp.down_proj(mlp.act_fn(mlp.gate_proj(normed)) * mlp.up_proj(normed))
-    return out
-
-
-def _rms_norm(norm: Any, rows: Tensor) -> Tensor:
+def rms_norm(norm: Any, rows: Tensor) -> Tensor:
     wide = rows.to(torch.float32)
     wide = wide * torch.rsqrt(wide.pow(2).mean(-1, keepdim=True) + norm.variance_epsilon)
     out: Tensor = norm.weight * wide.to(rows.dtype)
@@ -315,7 +307,7 @@ def _positive(*values: object, kinds: tuple[type, ...] = (int,)) -> bool:
     return all(type(value) in kinds and value > 0 for value in values)  # type: ignore[operator]
 
 
-def _apply_rope(heads: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+def apply_rope(heads: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """heads: [1, heads, N, dim]; cos, sin: [1, 1, N, dim] → as heads."""
     half = heads.shape[-1] // 2
     rotated = torch.cat((-heads[..., half:], heads[..., :half]), dim=-1)

@@ -57,6 +57,7 @@ class NativeBlockModel:
             vocab=head.out_features,
             frequencies=self._address(weights.frequencies),
             scaling=1.0,
+            num_frequencies=len(weights.frequencies),
         )
         self._heads = native.BlockHeadsArguments(
             weights.draft_tokens, self._address(weights.target_ids.long()), len(embedding)

@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv
+from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv, layer_arguments
+from paceline.engine.backends.cpu.layer_parts import LayerParts
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments
 from paceline.engine.kv_cache.store import KVStore
@@ -23,30 +24,34 @@ from paceline.engine.models.taps import LayerStack
 
 
 class FusedLayer(nn.Module):
-    """Copies the weights of a Llama-shaped ``layer`` into linear layers created by ``make``."""
+    """Copies a layer's weights into linear layers created by ``make``. ``options`` are those of its attention."""
 
-    def __init__(self, layer: Any, arguments: LayerArguments, kernels: Kernels, make: MakeLinear) -> None:
+    def __init__(self, parts: LayerParts, options: dict[str, Any], kernels: Kernels, make: MakeLinear) -> None:
         super().__init__()
-        attention, mlp = layer.self_attn, layer.mlp
-        self.index = int(attention.layer_idx)  # in the KV cache
-        self.norm_type = type(layer.input_layernorm)
-        self._arguments = arguments
+        self.index = int(parts.attention.layer_idx)  # in the KV cache
+        self.norm_type = type(parts.norms[0])
         self._kernels = kernels
-        self._input_norm = _weight_and_eps(layer.input_layernorm)
-        self._mlp_norm = _weight_and_eps(layer.post_attention_layernorm)
+        self._input_norm, self._mlp_norm = map(_weight_and_eps, parts.norms)
+        self._head_norms = [norm.weight.detach() for norm in parts.head_norms]  # the arguments point into them
+        arguments = self._arguments = layer_arguments(parts.shape, parts.heads, options)
+        arguments.unrotated_dims = parts.shape.key_dim - parts.rotary_dim
+        if parts.head_norms:
+            arguments.query_norm, arguments.key_norm = (weight.data_ptr() for weight in self._head_norms)
+            arguments.eps = parts.head_norms[0].variance_epsilon
         name = f"layer {self.index}"
-        self._qkv_proj = merge_linears(make, f"{name} qkv", attention.q_proj, attention.k_proj, attention.v_proj)
-        self._o_proj = merge_linears(make, f"{name} output", attention.o_proj)
-        self._gate_up_proj = merge_linears(make, f"{name} gate_up", mlp.gate_proj, mlp.up_proj)
-        self._down_proj = merge_linears(make, f"{name} down", mlp.down_proj)
+        self._qkv_proj = merge_linears(make, f"{name} qkv", *parts.qkv)
+        self._o_proj = merge_linears(make, f"{name} output", parts.output)
+        self._gate_up_proj = merge_linears(make, f"{name} gate_up", *parts.gate_up)
+        self._down_proj = merge_linears(make, f"{name} down", parts.down)
 
     def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
-        """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, head_dim]."""
+        """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, rotary_dim]."""
         attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         rows = hidden_states[0]
+        cos, sin = (part.contiguous() for part in position_embeddings)
         qkv = self._qkv_proj(self._kernels.norm(rows, *self._input_norm))
-        attended = attention.attend_with_rope(self.index, self._arguments, qkv, *position_embeddings)
+        attended = attention.attend_with_rope(self.index, self._arguments, qkv, cos, sin)
         rows = self._o_proj.forward_add(attended, rows)
         gate_up = self._gate_up_proj(self._kernels.norm(rows, *self._mlp_norm))
         return self._down_proj.forward_add(self._kernels.gate(gate_up), rows)[None]
@@ -73,7 +78,7 @@ class FusedNorm(nn.Module):
 
 
 class FusedRotary(nn.Module):
-    """A rotary embedding with fixed frequencies [head_dim / 2]. ``scaling`` multiplies its cosines and sines."""
+    """A rotary embedding with fixed frequencies [rotary_dim / 2]. ``scaling`` multiplies its cosines and sines."""
 
     def __init__(self, frequencies: Tensor, scaling: float, kernels: Kernels) -> None:
         super().__init__()
@@ -82,7 +87,8 @@ class FusedRotary(nn.Module):
         self._kernels = kernels
 
     def forward(self, _states: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
-        cos, sin = self._kernels.rotary(position_ids[0].contiguous(), self.frequencies, self.scaling)
+        positions = position_ids.flatten(0, -2)[0]  # a multimodal model has several axes, which are equal for text
+        cos, sin = self._kernels.rotary(positions.contiguous(), self.frequencies, self.scaling)
         return cos[None], sin[None]
 
 
@@ -102,7 +108,7 @@ class FusedStack(LayerStack):
         assert isinstance(attention, NativeAttention), attention
         self.bind(attention.store)
         rows = hidden_states[0].clone()
-        cos, sin = position_embeddings
+        cos, sin = (part.contiguous() for part in position_embeddings)
         workspace = rows.new_empty(len(rows), self._workspace_width)
         # The native call is split after every layer whose output is recorded.
         ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()

@@ -1,8 +1,8 @@
 """Replaces the parts of a model that match Llama's by their fused versions.
 
-A layer counts as Llama-shaped if it has Llama's modules, and Llama's formula over them reproduces its output bitwise at
-positions across the whole context. Other layers stay as transformers runs them, because their differences may be small
-or appear only late in the context.
+A layer counts as Llama-shaped if it has the modules of ``layer_parts``, and their formula reproduces its output bitwise
+at positions across the whole context. Other layers stay as transformers runs them, because their differences may be
+small or appear only late in the context.
 """
 
 from __future__ import annotations
@@ -18,23 +18,21 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine import probe
-from paceline.engine.backends.cpu.attention import NativeAttention, layer_arguments
+from paceline.engine.backends.cpu.attention import NativeAttention
 from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
 from paceline.engine.backends.cpu.fused import FusedLayer, FusedNorm, FusedRotary, FusedStack
+from paceline.engine.backends.cpu.layer_parts import LayerParts, find_parts
 from paceline.engine.backends.cpu.native import Kernels, ModelArguments
 from paceline.engine.batch import Layout
 from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import use_attention
-from paceline.engine.layers.linear import Linears, MakeLinear, is_silu
+from paceline.engine.layers.linear import Linears, MakeLinear
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.models import llama
 from paceline.engine.models.taps import decoder_layers
 
 T = TypeVar("T")
-_NORMS = {"input_layernorm", "post_attention_layernorm"}
-_ATTENTION = {"q_proj", "k_proj", "v_proj", "o_proj"}
-_MLP = {"gate_proj", "up_proj", "down_proj"}
 
 
 class NativeModel:
@@ -83,6 +81,7 @@ class NativeModel:
             vocab=self._head.out_features,
             frequencies=self._rotary.frequencies.data_ptr(),
             scaling=self._rotary.scaling,
+            num_frequencies=len(self._rotary.frequencies),
         )
         return NativeDraftStepper(model, self._stack, self._kernels, table, store, max_rows=max_rows)
 
@@ -102,14 +101,16 @@ def _fuse_layer(
     kernels: Kernels, layer: Any, index: int, trace: probe.ModelTrace, *, linears: Linears, layout: Layout
 ) -> FusedLayer | None:
     shape, options, recorded = trace.shapes[index], trace.attention_options[index], trace.layers.get(index)
+    parts = find_parts(layer, shape)
+    if parts is None:
+        return None
 
     @cache
     def fuse(make: MakeLinear) -> FusedLayer:
-        arguments = layer_arguments(shape, layer.self_attn.q_proj.out_features // shape.key_dim, options)
-        return FusedLayer(layer, arguments, kernels, make)
+        return FusedLayer(parts, options, kernels, make)
 
     def reproduces_the_layer() -> bool:
-        if recorded is None or not _is_llama(layer, shape, options, recorded):
+        if recorded is None or not _follows_formula(layer, parts, options, recorded):
             return False
         attention, num_rows = _scratch_attention(kernels, trace, layout)
         inputs, cos, sin = (
@@ -128,7 +129,7 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
     """Stack the layers if all are fused with native matmuls, then try to fuse the operations around them."""
     layers = [layer for layer in decoder_layers(model) if isinstance(layer, FusedLayer)]
     decoders = [arguments for layer in layers if (arguments := layer.decoder_arguments()) is not None]
-    if len(decoders) != len(trace.shapes):
+    if len(decoders) != len(trace.shapes) or not trace.verify("one rotation", lambda: _share_rotation(trace)):
         return None
     decoder = model.get_decoder()
     decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
@@ -151,6 +152,12 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
     return fused if trace.verify("model", reproduces_the_model) else None
 
 
+def _share_rotation(trace: probe.ModelTrace) -> bool:
+    """A stack passes its first layer's cosines and sines to all."""
+    first = trace.layers[0].position_embeddings
+    return all(all(map(torch.equal, first, layer.position_embeddings)) for layer in trace.layers.values())
+
+
 def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout) -> tuple[NativeAttention, int]:
     """Create attention for one sequence as long as the trace. Also returns the padded row count."""
     length = probe.TRACE_ROWS
@@ -161,36 +168,13 @@ def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout
     return NativeAttention(kernels, batch, scratch.store), batch.input_ids.shape[1]
 
 
-def _is_llama(layer: Any, shape: LayerShape, options: dict[str, Any], recorded: probe.LayerTrace) -> bool:
-    """Whether a layer is Llama's, allowing for biases and a sliding window."""
-    rotary_dim = recorded.position_embeddings[0].shape[-1]
-    if not _has_llama_modules(layer) or options.get("softcap") is not None:
-        return False
-    if not shape.key_dim == shape.value_dim == rotary_dim:
+def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], recorded: probe.LayerTrace) -> bool:
+    if options.get("softcap") is not None or parts.rotary_dim not in (0, recorded.position_embeddings[0].shape[-1]):
         return False
     if type(layer) is llama.Layer:  # its forward method is the formula
         return True
     with use_attention(probe.ShapeProbe()):  # the attention that the trace was recorded with
-        output = llama.layer_output(layer, recorded.inputs, recorded.position_embeddings, **options)
-    return torch.equal(output, recorded.output)
-
-
-def _has_llama_modules(layer: Any) -> bool:
-    def children(module: nn.Module) -> set[str]:
-        return {name for name, _ in module.named_children()}
-
-    def is_rms_norm(module: nn.Module) -> bool:
-        return [name for name, _ in module.named_parameters()] == ["weight"] and hasattr(module, "variance_epsilon")
-
-    return (
-        children(layer) == _NORMS | {"self_attn", "mlp"}
-        and children(layer.self_attn) == _ATTENTION
-        and children(layer.mlp) == _MLP | {"act_fn"}
-        and is_silu(layer.mlp.act_fn)
-        and all(type(getattr(layer.self_attn, name)) is nn.Linear for name in _ATTENTION)
-        and all(type(getattr(layer.mlp, name)) is nn.Linear for name in _MLP)
-        and all(is_rms_norm(getattr(layer, name)) for name in _NORMS)
-    )
+        return torch.equal(parts.compute(recorded.inputs, recorded.position_embeddings, **options), recorded.output)
 
 
 def _within_rounding(output: Tensor, recorded: probe.LayerTrace) -> bool:

@@ -37,7 +37,7 @@ class LayerArguments(ctypes.Structure):
         ("value_dim", ctypes.c_long), ("window", ctypes.c_long),
         ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
         ("query_norm", ctypes.c_void_p), ("key_norm", ctypes.c_void_p), ("eps", ctypes.c_double),
-        ("non_causal", ctypes.c_long),
+        ("non_causal", ctypes.c_long), ("unrotated_dims", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -83,7 +83,7 @@ class ModelArguments(ctypes.Structure):
         ("decoders", ctypes.c_void_p), ("layers", ctypes.c_long),
         ("embedding", ctypes.c_void_p), ("norm", ctypes.c_void_p), ("eps", ctypes.c_double),
         ("head", LinearArguments), ("vocab", ctypes.c_long),
-        ("frequencies", ctypes.c_void_p), ("scaling", ctypes.c_double),
+        ("frequencies", ctypes.c_void_p), ("scaling", ctypes.c_double), ("num_frequencies", ctypes.c_long),
     ]  # fmt: skip
 
 

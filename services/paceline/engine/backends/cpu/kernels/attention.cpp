@@ -64,7 +64,9 @@ void norm_and_rotate(const Layer& l, const T* head, const void* weight, const In
         norm_row(head, (const T*)weight, float(l.eps), l.key_dim, normed);
         head = normed;
     }
-    rotate(head, (const T*)in.cos + row * l.key_dim, (const T*)in.sin + row * l.key_dim, l.key_dim, out);
+    const long dim = l.key_dim - l.unrotated_dims;
+    rotate(head, (const T*)in.cos + row * dim, (const T*)in.sin + row * dim, dim, out);
+    std::copy(head + dim, head + l.key_dim, out + dim);
 }
 
 template <class T> T* keys_of(const Layer& l, long page, long head) {

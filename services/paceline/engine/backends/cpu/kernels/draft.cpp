@@ -14,6 +14,7 @@ struct Model {
     long vocab;
     const float* frequencies;  // of the rotary embedding
     double scaling;
+    long num_frequencies;
 };
 
 // One draft step: each sequence feeds some rows and samples after its last one. The caller owns all buffers.
@@ -49,7 +50,7 @@ template <class T> void embed(const Model& m, const DraftStep& s) {
     const long width = m.decoders[0].width;
     for (long r = 0; r < s.rows; r++)
         std::memcpy((T*)s.states + r * width, (const T*)m.embedding + s.tokens[r] * width, width * sizeof(T));
-    rotary(s.positions, m.frequencies, m.scaling, (T*)s.cos, (T*)s.sin, s.rows, m.decoders[0].attention.key_dim / 2);
+    rotary(s.positions, m.frequencies, m.scaling, (T*)s.cos, (T*)s.sin, s.rows, m.num_frequencies);
 }
 
 template <class T> void draft_step(const Model& m, const DraftStep& s) {

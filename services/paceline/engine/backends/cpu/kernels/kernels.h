@@ -17,6 +17,7 @@ struct Layer {
     const void *query_norm, *key_norm;  // per-head RMSNorm weights [key_dim], applied before RoPE; or null
     double eps;
     long non_causal;  // each row attends to all rows of its tile
+    long unrotated_dims;  // the last dimensions of each head, which RoPE leaves alone; the others are its rotary_dim
 };
 
 // The batch of one step. A tile is consecutive rows of one session: {first row, number of rows, first position, offset
@@ -51,7 +52,7 @@ struct Decoder {
 struct Inputs {
     const void *query, *key, *value;
     long query_row, query_head, key_row, key_head, value_row, value_head;
-    const void *cos, *sin;  // [rows, key_dim] for RoPE, or null
+    const void *cos, *sin;  // [rows, rotary_dim] for RoPE, or null
     void* rotated;          // [rows, heads, key_dim], scratch for rotated queries; unused without cos
     void* out;              // [rows, heads, value_dim]
 };

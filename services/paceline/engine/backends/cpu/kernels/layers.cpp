@@ -99,7 +99,7 @@ void paceline_inject_bfloat16(const Injected* layers, long count, const Step* st
     inject(layers, count, *step, x, cos, sin, scratch, rows, width);
 }
 
-// x: [rows, width], updated in place; cos, sin: [rows, key_dim];
+// x: [rows, width], updated in place; cos, sin: [rows, rotary_dim];
 // scratch: [rows, width + (3 * heads + 2 * kv_heads) * key_dim + 3 * inner].
 void paceline_layers_float32(const Decoder* decoders, long count, const Step* step, float* x, const float* cos,
                              const float* sin, float* scratch, long rows) {
