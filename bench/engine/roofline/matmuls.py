@@ -11,7 +11,14 @@ from bench.lib import stats
 from bench.lib.progress import track
 
 # The probe's peak for each kernel variant.
-PEAKS = {"avx512bf16": "avx512 bf16", "avx512": "avx512", "avx2": "avx2", "neon": "neon", "scalar": "scalar"}
+PEAKS = {
+    "avx512bf16": "avx512 bf16",
+    "avx512vnni": "avx512",
+    "avx512": "avx512",
+    "avx2": "avx2",
+    "neon": "neon",
+    "scalar": "scalar",
+}
 REFERENCE_VARIANT = "scalar"  # exists only for comparison, so it has no bars
 BARS = {1: 1.3, 4: 1.8, 8: 1.8, 16: 1.8, 64: 1.3}  # maximum time over the roofline, by number of rows
 RIDGE_AIM = 1.4  # the goal for row counts at which the memory and compute limits meet

@@ -77,6 +77,7 @@ class Variant:
 VARIANTS = (  # best first
     Variant("avx512bf16", NATIVE, "x86_64", _DOTS,
             ("-march=x86-64-v4", "-mavx512bf16", "-mavx512vbmi", "-mavx512vnni")),
+    Variant("avx512vnni", PORTABLE, "x86_64", _V4 | {"avx512_vnni"}, ("-march=x86-64-v4", "-mavx512vnni")),
     Variant("avx512", PORTABLE, "x86_64", _V4, ("-march=x86-64-v4",)),
     Variant("avx2", PORTABLE, "x86_64", _V3, ("-march=x86-64-v3",)),
     Variant("neon", PORTABLE, "aarch64", frozenset({"asimd"}), ("-march=armv8-a",)),
