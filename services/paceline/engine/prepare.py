@@ -44,7 +44,7 @@ _PROGRESS_INTERVAL_S = 3.0
 class TorchOptions:
     kv_tokens: int | KvBudget = 4096  # the KV cache's capacity, or a memory budget for it
     row_tile: int | None = None  # rows per matmul; None lets the backend choose
-    query_tile: int = 8  # rows of a session that attention processes together
+    query_tile: int = 8  # rows of a session that attention processes together; more in a prefill on the CPU kernels
     device: str = "cpu"
     deterministic: bool = True  # False allows matmuls that are not batch-invariant
     weights: str = ""  # int8, int4 or w8a8; empty for no quantisation

@@ -2,7 +2,7 @@
 //
 // Each row visits its KV positions in ascending, aligned blocks of 64 with online softmax (Milakov and Gimelshein,
 // arXiv 1805.02867), accumulating in float32. The blocks and the order within them depend only on the row's own span,
-// which makes the kernel batch-invariant. Rows of a session share their loads of K and nothing else.
+// which makes the kernel batch-invariant. A tile's rows and query heads share their loads of K and V and nothing else.
 //
 // A page holds 16 positions. For each head, K is laid out like the weights of 16 outputs (weights.h), so positions are
 // vector lanes. V, [16][dim], follows directly, because the two are read together and scattered reads are slow.
@@ -17,8 +17,9 @@ namespace {
 constexpr long PAGE = 16;
 constexpr long PAGES = 4;  // per block
 constexpr long BLOCK = PAGE * PAGES;
-constexpr int QUERIES = REGISTER == 8 ? 6 : 4;  // per register tile
+constexpr int QUERIES = REGISTER >= 8 ? 6 : 4;  // per register tile
 constexpr int FEW_QUERIES = REGISTER == 8 ? 3 : 2;      // with this few queries, a tile can be twice as wide
+constexpr long WIDEN_ONCE_QUERIES = 48;  // from here on, converting a block to float once beats doing so in each pass
 
 // Calls `call` with min(count, QUERIES) as a compile-time constant.
 template <int NUMBER = QUERIES, class Call> INLINE void with_query_count(long count, Call call) {
@@ -147,7 +148,7 @@ bool one_tile_per_session(const Step& s) {
 template <class T> INLINE void fetch(const T* line) { __builtin_prefetch(line); }
 
 // Computes scores [COUNT][BLOCK] of COUNT queries against a block of keys, for as many pages at once as fit in registers.
-template <class T, int COUNT>
+template <class T, int COUNT, bool PREFETCH>
 void score(const typename Keys<T>::Element* const* queries, const Block<T>& block, const Block<T>& next, long dim,
            float* scores) {
     constexpr int PAGES_PER_TILE = REGISTER == 16 ? PAGES : COUNT <= FEW_QUERIES ? 2 : 1;
@@ -161,7 +162,8 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
             for (int c = 0; c < COLUMNS; c++) sums[q][c] = Reg{};
         for (long d = 0; d < dim; d += UNIT<T>) {
 #pragma GCC unroll 4
-            for (int p = 0; p < PAGES_PER_TILE; p++) fetch(next.keys[page + p] + d * PAGE);
+            for (int p = 0; p < PAGES_PER_TILE; p++)
+                if (PREFETCH) fetch(next.keys[page + p] + d * PAGE);
 #pragma GCC unroll 2
             for (int s = 0; s < Keys<T>::STEPS; s++) {
                 typename Keys<T>::Weight w[COLUMNS];
@@ -185,7 +187,7 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
 
 // sums[q] = sums[q] · rescale[q] + Σ weights[q][i] · values[i] over positions [begin, end), for COUNT queries that share
 // that span, and for COLUMNS registers of dimensions starting at `from`.
-template <int COUNT, int COLUMNS, class T>
+template <int COUNT, int COLUMNS, bool PREFETCH, class T>
 void accumulate_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
                        const Block<T>& next, long begin, long end, long dim, long from) {
     constexpr long LINE = 64 / sizeof(T), LINES = std::max(1L, COLUMNS * REGISTER / LINE);
@@ -199,7 +201,7 @@ void accumulate_values(float* sums, long stride, const float* rescale, const flo
     for (long at = begin; at < end; at++) {
         const long offset = at % PAGE * dim + from;
         const T* value = block.values[at / PAGE] + offset;
-        if (starts_line)
+        if (PREFETCH && starts_line)
 #pragma GCC unroll 8
             for (long line = 0; line < LINES; line++) fetch(next.values[at / PAGE] + offset + line * LINE);
         Reg x[COLUMNS];
@@ -219,21 +221,57 @@ void accumulate_values(float* sums, long stride, const float* rescale, const flo
 }
 
 // The same over all dimensions.
-template <class T, int COUNT>
+template <class T, int COUNT, bool PREFETCH>
 void accumulate_all_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
                            const Block<T>& next, long begin, long end, long dim) {
     constexpr int TILE_COLUMNS = REGISTER == 8 && COUNT > FEW_QUERIES ? 2 : 4;  // so that all accumulators fit
     long from = 0;
     for (; dim - from >= TILE_COLUMNS * REGISTER; from += TILE_COLUMNS * REGISTER)
-        accumulate_values<COUNT, TILE_COLUMNS>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
+        accumulate_values<COUNT, TILE_COLUMNS, PREFETCH>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
     for (; dim - from >= REGISTER; from += REGISTER)
-        accumulate_values<COUNT, 1>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
+        accumulate_values<COUNT, 1, PREFETCH>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
     for (; from < dim; from++)
         for (int q = 0; q < COUNT; q++) {
             float& sum = sums[q * stride + from] *= rescale[q];
             for (long at = begin; at < end; at++)
                 sum = std::fma(weights[q * BLOCK + at], to_float(block.values[at / PAGE][at % PAGE * dim + from]), sum);
         }
+}
+
+// Room for one block's keys or values as floats. They take turns, so that they stay in the L1 cache.
+Block<float> float_block(long dim) {
+    struct alignas(64) Line {
+        float numbers[PAGE];
+    };
+    thread_local std::vector<Line> lines;
+    if (long(lines.size()) < PAGES * dim) lines.resize(PAGES * dim);
+    Block<float> out;
+    for (long p = 0; p < PAGES; p++) out.keys[p] = out.values[p] = (float*)(lines.data() + p * dim);
+    return out;
+}
+
+// These conversions are exact, so a row's result does not depend on whether its tile is large enough to use them.
+[[maybe_unused]] Block<float> widen_keys(const Block<bf16>& block, const Block<bf16>& next, long dim) {
+    const Block<float> out = float_block(dim);
+    for (long p = 0; p < PAGES; p++)
+        for (long d = 0; d < dim; d += 2) {
+            __builtin_prefetch(next.keys[p] + d * PAGE, 0, 2);
+            for (int s = 0; s < 2; s++)
+                for (int c = 0; c < REGISTERS; c++)
+                    store_reg((float*)out.keys[p] + (d + s) * PAGE + c * REGISTER,
+                              Bfloat16Weights{}.unpack((const uint8_t*)(block.keys[p] + d * PAGE), s, c));
+        }
+    return out;
+}
+
+Block<float> widen_values(const Block<bf16>& block, const Block<bf16>& next, long dim) {
+    const Block<float> out = float_block(dim);
+    for (long p = 0; p < PAGES; p++)
+        for (long i = 0; i < PAGE * dim; i += LANES) {
+            if (i % (2 * LANES) == 0) __builtin_prefetch(next.values[p] + i, 0, 2);
+            store((float*)out.values[p] + i, load(block.values[p] + i));
+        }
+    return out;
 }
 
 // One online softmax step: turns a query's scores into weights, and returns the factor that rescales earlier sums.
@@ -343,20 +381,32 @@ template <class T> struct Tile {
         }
     }
 
-    void score_block(const Element* const* queries, const Block<T>& current, const Block<T>& next, long count,
+    template <class S>
+    void score_block(const Element* const* queries, const Block<S>& current, const Block<S>& next, long count,
                      float* scores) const {
+        if constexpr (std::is_same_v<Keys<S>, Bfloat16Weights>)
+            if (count >= WIDEN_ONCE_QUERIES) {
+                const Block<float> wide = widen_keys(current, next, l.key_dim);
+                return score_block(queries, wide, wide, count, scores);
+            }
         for (; count > 0; count -= QUERIES, queries += QUERIES, scores += QUERIES * BLOCK)
             with_query_count(count, [&](auto number) {
-                score<T, decltype(number)::value>(queries, current, next, l.key_dim, scores);
+                score<S, decltype(number)::value, std::is_same_v<S, T>>(queries, current, next, l.key_dim, scores);
             });
     }
 
-    void accumulate_block(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& current,
-                          const Block<T>& next, long begin, long end, long count) const {
+    template <class S>
+    void accumulate_block(float* sums, long stride, const float* rescale, const float* weights, const Block<S>& current,
+                          const Block<S>& next, long begin, long end, long count) const {
+        if constexpr (std::is_same_v<S, bf16>)
+            if (count >= WIDEN_ONCE_QUERIES) {
+                const Block<float> wide = widen_values(current, next, l.value_dim);
+                return accumulate_block(sums, stride, rescale, weights, wide, wide, begin, end, count);
+            }
         for (; count > 0; count -= QUERIES, sums += QUERIES * stride, rescale += QUERIES, weights += QUERIES * BLOCK)
             with_query_count(count, [&](auto number) {
-                accumulate_all_values<T, decltype(number)::value>(sums, stride, rescale, weights, current, next, begin,
-                                                                  end, l.value_dim);
+                accumulate_all_values<S, decltype(number)::value, std::is_same_v<S, T>>(
+                    sums, stride, rescale, weights, current, next, begin, end, l.value_dim);
             });
     }
 
