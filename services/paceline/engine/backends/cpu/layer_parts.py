@@ -40,7 +40,7 @@ class LayerParts:
         projected = _project(
             self.qkv, rms_norm(self.norms[0], rows), [self.heads * dim, kv_heads * dim, kv_heads * dim]
         )
-        query, key, value = (part.unflatten(-1, (-1, dim)) for part in projected)
+        query, key, value = (torch.unflatten(part, -1, (-1, dim)) for part in projected)
         if self.head_norms:
             query, key = map(rms_norm, self.head_norms, (query, key))
         query, key = (self._rotate(part.transpose(1, 2), *position_embeddings) for part in (query, key))
