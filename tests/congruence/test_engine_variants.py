@@ -149,7 +149,7 @@ def test_engines_share_a_class_and_their_logits(arch: str, dtype: torch.dtype, w
         assert engine.reserve("a", 301)
         torch.set_num_threads(1 + index % 2)
         try:  # neither the thread count nor the chunking matters
-            cut = 100 + 61 * index
+            cut = 100 + 41 * index
             engine.forward(plan(greedy_slice("a", 0, tokens[:cut], 0)))
             results.append(engine.forward(plan(greedy_slice("a", cut, tokens[cut:], 20))))
         finally:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from paceline.config.loading import parse
 from paceline.config.verifier import VerifierConfig
-from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import footprint
@@ -18,6 +17,7 @@ from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.spec import ClusterSpec
 from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
+from tokenizers import Tokenizer, decoders, models
 
 from tests.unit.drafters.hidden_kit import write_target
 
@@ -58,7 +58,9 @@ def test_capacity(gib: float, on_host: bool, tokens: int) -> None:
 
 def test_a_verifier_stays_within_its_budget(tmp_path: Path) -> None:
     folder = write_target(tmp_path)
-    (folder / "tokenizer.json").write_bytes(fake_tokenizer_files()["tokenizer.json"])
+    tokenizer = Tokenizer(models.BPE({"a": 0, "?": 1}, []))  # it must fit the target's small vocabulary
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.save(str(folder / "tokenizer.json"))
     token_bytes = footprint(LocalModel(folder, ""), "bfloat16").kv_per_token
     lines: list[str] = []
 
