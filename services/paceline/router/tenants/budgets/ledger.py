@@ -172,12 +172,16 @@ class BudgetLedger:
         }
 
     def _missing_from(self, held: Counters) -> Counters:
-        """Return the counters that are known here, and that a store lacks or has a lower value of."""
+        """Return the counters that are known here, and that a store lacks or has a lower value of.
+
+        If there are any, every account is named and so read again. The day's alone would show that a reservation has
+        ended, without the month's charge that replaced it.
+        """
         missing = {
             account: {name: value for name, value in self._counters[account].items() if value > values.get(name, 0)}
             for account, values in held.items()
         }
-        return {account: values for account, values in missing.items() if values}
+        return missing if any(missing.values()) else {}
 
     async def _exchange(self, store: CounterStore, counters: Counters) -> Counters | None:
         held = await store.exchange(counters, self._clock())

@@ -37,7 +37,8 @@ class RedisCounters:
         await self._client.start()
         keys = {account: self._prefix + f":{account.tenant}:{account.period}".encode() for account in counters}
         commands: list[Command] = []
-        for account, values in counters.items():
+        # A month's charge is written before, and read after, the day's record that its reservation has ended.
+        for account, values in reversed(list(counters.items())):
             if values:
                 scores = (part for name, value in values.items() for part in (value, name))
                 commands += [("ZADD", keys[account], "GT", *scores), ("EXPIRE", keys[account], RETENTION_S)]
