@@ -32,7 +32,7 @@ OVERHEADS = Overheads(0.001, 0.0001, 0.004, 0.0002, 0.0002)
 
 
 def engine(options, sleep=None, kv_tokens=8192):
-    return FakeEngine(options, sleep=sleep, kv_tokens=kv_tokens)
+    return FakeEngine(options, sleep=sleep, clock=lambda: 0.0, kv_tokens=kv_tokens)
 
 
 def answered(temperature=0.0, count=8, kv_tokens=8192):

@@ -89,11 +89,10 @@ def test_step_time_is_configurable() -> None:
     options = parse_options("fake:step_ms=3,row_ms=0.5,quality=0.8")
     assert options == FakeOptions(step_ms=3, row_ms=0.5, quality=0.8)
     step = StepPlan(0, (Slice("s", 0, (1, 2), 1, SamplingParams(), 1),))
-    engine = FakeEngine(options, sleep=slept.append)
+    engine = FakeEngine(options, sleep=slept.append, clock=iter([5.0, 5.001]).__next__)
     engine.reserve("s", 4)
     assert engine.step(step).duration_s == pytest.approx(0.004)
-    [remainder_s] = slept
-    assert 0 <= remainder_s < 0.004  # its own computing is part of the step
+    assert slept == [pytest.approx(0.003)]  # its own computing is part of the step
     assert engine.cost_curve()[0][1] == pytest.approx(0.0035)
     virtual = FakeEngine(sleep=None, duration=lambda plan: 7.0 * plan.rows)
     virtual.reserve("s", 4)

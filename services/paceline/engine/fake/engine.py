@@ -96,6 +96,7 @@ class FakeEngine:
 
     Args:
         sleep: Called with what its own computing leaves of each step's duration. Pass None in virtual time.
+        clock: Measures that computing. A ``sleep`` that advances a virtual clock needs a constant one here.
         duration: Returns a plan's duration in seconds; defaults to ``step_ms`` plus ``row_ms`` per row.
         projectors: Define the context features to store.
     """
@@ -107,6 +108,7 @@ class FakeEngine:
         kv_tokens: int = 65536,
         model_id: str = NAME,
         sleep: Callable[[float], None] | None = time.sleep,
+        clock: Callable[[], float] = time.perf_counter,
         duration: Callable[[StepPlan], float] | None = None,
         projectors: Sequence[Projector] = (),
     ) -> None:
@@ -114,6 +116,7 @@ class FakeEngine:
         self._table = BlockTable(kv_tokens)
         self._slots = [_UNWRITTEN] * ((self._table.total + 1) * PAGE)  # the token at each position of each page
         self._sleep = sleep
+        self._clock = clock
         self._duration = duration or self._default_duration
         self._logits = functools.lru_cache(_CACHED_CONTEXTS)(self._compute_logits)
         self.states = FakeStates(self._digest, self.options.order, projectors)
@@ -220,7 +223,7 @@ class FakeEngine:
         self._table.check_integrity()
 
     def step(self, plan: StepPlan) -> StepResult:
-        started = time.perf_counter()
+        started = self._clock()
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
@@ -235,7 +238,7 @@ class FakeEngine:
             drawn = replace(drawn, hidden=tuple(parts))
         duration_s = self._duration(plan)
         if self._sleep is not None and duration_s > 0:
-            self._sleep(max(0.0, duration_s - (time.perf_counter() - started)))
+            self._sleep(max(0.0, duration_s - (self._clock() - started)))
         return replace(drawn, duration_s=duration_s)
 
     def check(self) -> None:
