@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import metadata
@@ -25,6 +25,7 @@ from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.status import RETRY_AFTER_KEY, error_from
 from paceline.runtime.trust import Connect
 from paceline.text.codec import TextCodec, codec_fingerprint
+from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.types.messages import (
@@ -368,9 +369,18 @@ class Codecs:
         contents = {name: bytes(data) for name, data in files.items()}
         if codec_fingerprint(contents) != fingerprint:
             raise InvalidRequest("tokenizer", expected=f"fingerprint {fingerprint}", got=codec_fingerprint(contents))
+        codec = await asyncio.to_thread(_load_codec, contents)
         while len(self._by_fingerprint) >= MAX_CODECS:
             del self._by_fingerprint[next(iter(self._by_fingerprint))]
-        self._by_fingerprint[fingerprint] = TextCodec(contents)
+        self._by_fingerprint.setdefault(fingerprint, codec)
+
+
+def _load_codec(files: Mapping[str, bytes]) -> TextCodec:
+    """Also fill the codec's caches, which takes a run of the template and may take a scan of the vocabulary."""
+    codec = TextCodec(files)
+    if markers := codec.chat_format.reasoning:
+        end_openers(markers, codec)
+    return codec
 
 
 def _outdated(worker: str, description: Any, old_service: str, service: str) -> Unavailable:

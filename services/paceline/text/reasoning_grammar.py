@@ -22,9 +22,15 @@ CLOSING_SENTENCE = "\n\nI have thought enough, so I will respond now."
 
 
 class Vocabulary(Protocol):
-    def encode(self, text: str, *, special: bool = True) -> list[int]: ...
+    def encode_continuation(self, text: str) -> list[int]: ...
 
     def tokens_ending_with(self, token: int) -> Sequence[int]: ...
+
+
+def end_openers(markers: ReasoningMarkers, vocabulary: Vocabulary) -> Sequence[int]:
+    """Return the tokens that can begin the end marker. As plain text, it may share one with the text before it."""
+    first = vocabulary.encode_continuation(markers.end)[:1]
+    return first if not first or first[0] in markers.token_ids.values() else vocabulary.tokens_ending_with(first[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +41,7 @@ class Budget:
     closing: Sequence[int]  # the closing sentence, and the end marker with its whitespace
     start: Sequence[int]
     end: Sequence[int]
-    end_openers: Sequence[int]  # an end marker that is plain text may share its first token with the text before it
+    end_openers: Sequence[int]
     spaces: Sequence[int]  # may precede the start marker
 
     @classmethod
@@ -43,22 +49,14 @@ class Budget:
         cls, num_tokens: int, markers: ReasoningMarkers, vocabulary: Vocabulary, *, bare_end: bool = False
     ) -> Budget:
         """``bare_end`` forces only the end marker, for verifiers that are too old for the closing sentence."""
-        newline = vocabulary.encode("\n", special=False)
-
-        def encode(text: str) -> list[int]:
-            """Encode without the space that SentencePiece puts before a text."""
-            tokens = vocabulary.encode("\n" + text, special=False)
-            is_separate = tokens[: len(newline)] == newline
-            return tokens[len(newline) :] if is_separate else vocabulary.encode(text, special=False)
-
+        encode = vocabulary.encode_continuation
         ending = markers.end if bare_end else CLOSING_SENTENCE + markers.before_end + markers.end + markers.after_end
         closing = encode(ending + markers.next_message)
         start, end = encode(markers.start), encode(markers.end)
-        openers = end[:1] if end[0] in markers.token_ids.values() else vocabulary.tokens_ending_with(end[0])
         spaces = {token for space in ("\n", "\n\n", " ") for token in encode(space)}
         if markers.next_message in markers.token_ids:  # some templates leave it to the model
             spaces.add(markers.token_ids[markers.next_message])
-        return cls(num_tokens, closing, start, end, openers, sorted(spaces - {start[0]}))
+        return cls(num_tokens, closing, start, end, end_openers(markers, vocabulary), sorted(spaces - {start[0]}))
 
 
 @dataclass(frozen=True, slots=True)
