@@ -8,7 +8,6 @@ import json
 import re
 import sys
 from collections import Counter
-from pathlib import Path
 
 from paceline.text.chat import ChatTemplate
 from paceline.text.tools.formats import JSON
@@ -19,6 +18,7 @@ from transformers.utils.chat_template_utils import render_jinja_template
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.conversations import Chat
+from tests.acceptance.template_files import add_template_folder
 
 SPECIAL = {"bos_token": "<s>", "eos_token": "</s>"}
 MAX_REFUSED = 0.01
@@ -90,16 +90,13 @@ def why_not_for_chat(template):
 
 def main():
     options = base_parser(__doc__)
-    options.add_argument("folder", type=Path, help="a folder of .jinja files")
+    add_template_folder(options)
     options.add_argument("--conversations", type=int, default=SampleSize(200, 40), help="per template (%(default)s)")
     with benchmark_run(options) as arguments:
-        paths = sorted(arguments.folder.glob("*.jinja"))
-        if not paths:
-            options.error(f"{arguments.folder} has no .jinja files")
         chats = list(map(Chat, range(arguments.conversations)))
         totals, notes, num_failed, num_for_chat = Counter(), [], 0, 0
         print(f"{'template':52}", *(f"{outcome:>9}" for outcome in OUTCOMES))
-        for path in paths:
+        for path in arguments.templates:
             template = load(path.read_text(encoding="utf-8"))
             results = [check(template, chat) for chat in chats] if template.source else []
             counts = Counter(outcome for outcome, _ in results)

@@ -8,7 +8,6 @@ import json
 import sys
 from collections import Counter
 from contextlib import suppress
-from pathlib import Path
 from random import Random
 
 from jinja2 import TemplateError
@@ -18,6 +17,7 @@ from paceline.text.tools.formats import FORMATS, JSON, detect_format, has_unknow
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.reasoning_turns import check_turns
+from tests.acceptance.template_files import add_template_folder
 from tests.unit.text.tool_samples import TYPED, WORDS, canonical, parse, random_arguments
 
 TOOLS = {"edit_file": TYPED, "look-up": TYPED}
@@ -71,15 +71,12 @@ def check(source, num_turns):
 
 def main():
     options = base_parser(__doc__)
-    options.add_argument("folder", type=Path, help="a folder of .jinja files")
+    add_template_folder(options)
     options.add_argument("--turns", type=int, default=SampleSize(100, 20), help="per template (%(default)s)")
     with benchmark_run(options) as arguments:
-        paths = sorted(arguments.folder.glob("*.jinja"))
-        if not paths:
-            options.error(f"{arguments.folder} has no .jinja files")
         outcomes, total, total_turns = Counter(), 0, 0
         print(f"{'template':52} {'format':13} calls  {'reasoning':10} turns  outcome")
-        for path in paths:
+        for path in arguments.templates:
             source = path.read_text(encoding="utf-8")
             try:
                 outcome, num_calls, example = check(source, arguments.turns)

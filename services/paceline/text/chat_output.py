@@ -119,9 +119,8 @@ class ChatOutputParser:
         matcher = self._stop_matcher
         if matcher.stopped_by is not None or not text:
             return ""
-        in_arguments = (
-            self._tools is not None and self._tools.in_arguments
-        )  # a file that is written may spell any token
+        # Arguments keep special tokens, because the text of a file may contain any of them.
+        in_arguments = self._tools is not None and self._tools.in_arguments
         is_marker = is_marker or in_arguments or any(text in marker for marker in self._tool_markers)
         if not self._spec.skip_special_tokens:
             return self._before_stop(text, flush=is_marker)

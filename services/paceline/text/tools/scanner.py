@@ -93,7 +93,7 @@ class Scanner:
         return True
 
     def available(self, run: re.Pattern[str], limit: int = MAX_TEXT_CHARS) -> str:
-        """Consume the part of a run of characters that has arrived. The caller must not depend on its length."""
+        """Consume what matches ``run`` in the text so far, without waiting. Its length depends on the chunking."""
         index = self.position - self._offset
         match = run.match(self._buffer, index, index + limit)
         assert match is not None, "a run may be empty"
