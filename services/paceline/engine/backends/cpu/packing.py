@@ -1,4 +1,4 @@
-"""Reorders weights into the layouts that the kernels read; see kernels/weights.h and kernels/quantised.cpp."""
+"""Reorders weights into the layouts that the kernels read; see kernels/weights.h and kernels/block_formats.h."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ struct Step {
     long threads;
 };
 
-// A linear layer, packed as described in weights.h or quantised.cpp.
+// A linear layer, packed as described in weights.h or block_formats.h.
 struct Linear {
     const void* weights;
     const bf16* scales;  // [panels * 32] for int8 weights with a scale per output, or null

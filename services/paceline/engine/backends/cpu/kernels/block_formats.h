@@ -1,0 +1,126 @@
+// The packed formats of block-quantised weights (layers/block_formats.py), and the rounding of activations to int8.
+//
+// A panel of 32 outputs is a sequence of blocks, as written by packing.py:
+//   scales       float16 [1 or 2][32]          the scale, then the offset if the format has one
+//   multipliers  int8 [groups][1 or 2][32]     of those, for each group; only if a block has several groups
+//   groups       uint8 [groups][planes][32][4] 4 consecutive inputs per output
+// With 8 bits, a plane is one quad of inputs. Otherwise it has the low 4 bits of two quads, the first in the low
+// nibble, and a last plane has the remaining bits of all quads, the first in the lowest bits.
+#pragma once
+
+#include "integer_dot.h"
+#include "weights.h"
+
+namespace quantised {
+
+constexpr int PLANE_BYTES = 4 * PANEL;
+
+template <int BITS_, int GROUP_, int GROUPS_, bool HAS_OFFSET_> struct Format {
+    static constexpr int BITS = BITS_, GROUP = GROUP_, GROUPS = GROUPS_;  // inputs per group; groups per block
+    static constexpr bool HAS_OFFSET = HAS_OFFSET_;
+    static constexpr int QUADS = GROUP / 4, ZERO_POINT = HAS_OFFSET ? 0 : 1 << (BITS - 1);
+    static constexpr int SCALES_BYTES = (1 + HAS_OFFSET) * PANEL * 2;
+    static constexpr int MULTIPLIER_BYTES = GROUPS > 1 ? (1 + HAS_OFFSET) * PANEL : 0;  // per group
+    static constexpr int HEADER_BYTES = SCALES_BYTES + GROUPS * MULTIPLIER_BYTES;
+    static constexpr int GROUP_BYTES = GROUP * PANEL * BITS / 8, BLOCK_BYTES = HEADER_BYTES + GROUPS * GROUP_BYTES;
+    using Dot = IntegerDot<BITS, ZERO_POINT>;
+
+    static long blocks(long k) { return (k + GROUP * GROUPS - 1) / (GROUP * GROUPS); }
+    static long panel_bytes(long k) { return blocks(k) * BLOCK_BYTES; }
+};
+
+// One group of one row's activations.
+template <int QUADS> struct Input {
+    int32_t quads[QUADS];
+    int32_t correction;  // for the weights' zero point
+    float scale;         // NaN if an activation is not finite
+    float sum;           // of the rounded activations
+};
+
+INLINE void store_bytes(void* at, Ints x) {
+#if PACELINE_LANES == 8
+    const __m128i halves = _mm_packs_epi32(_mm256_castsi256_si128((__m256i)x), _mm256_extracti128_si256((__m256i)x, 1));
+    _mm_storel_epi64((__m128i*)at, _mm_packs_epi16(halves, halves));
+#else
+    const Bytes bytes = __builtin_convertvector(x, Bytes);
+    std::memcpy(at, &bytes, sizeof bytes);
+#endif
+}
+
+// Rounds the first `count` activations to multiples of 1/127 of their largest magnitude. The rest are 0.
+template <class F, class T> INLINE void quantise_group(const T* x, long count, Input<F::QUADS>& out) {
+    constexpr int VECTORS = F::GROUP / LANES;
+    Vector values[VECTORS], peak = vector(0.0f), total = vector(0.0f);
+    for (int v = 0; v < VECTORS; v++) {
+        Vector magnitudes = values[v] = count > v * LANES ? load(x + v * LANES, count - v * LANES) : vector(0.0f);
+        FOR_EACH_REGISTER {
+            const Reg magnitude = (Reg)((Ints)magnitudes.part[i] & 0x7FFFFFFF);
+            magnitudes.part[i] = magnitude == magnitude ? magnitude : broadcast(INFINITY);
+        }
+        peak = max_lanes(peak, magnitudes);
+    }
+    const float top = reduce_max(peak), factor = 127.0f / top;
+    if (__builtin_expect(!(top < INFINITY && factor < INFINITY), 0)) {
+        out = {};
+        out.scale = top < INFINITY ? 0.0f : NAN;
+        return;
+    }
+    for (int v = 0; v < VECTORS; v++) {
+        const Vector rounded = values[v] * vector(factor) + vector(ROUND_BIAS) - vector(ROUND_BIAS);
+        FOR_EACH_REGISTER store_bytes((int8_t*)out.quads + v * LANES + i * REGISTER, __builtin_convertvector(rounded.part[i], Ints));
+        total = total + rounded;
+    }
+    const float integer_sum = sum(total);
+    out.correction = F::Dot::SUBTRACTS_ZERO_POINT ? 0 : -F::ZERO_POINT * int32_t(integer_sum);
+    out.scale = top / 127.0f;
+    out.sum = integer_sum * out.scale;
+}
+
+INLINE Reg load_float16(const uint8_t* at) {
+#if PACELINE_LANES == 16
+    return _mm512_cvtph_ps(_mm256_loadu_si256((const __m256i*)at));
+#elif PACELINE_LANES == 8
+    return _mm256_cvtph_ps(_mm_loadu_si128((const __m128i*)at));
+#elif PACELINE_LANES == 4
+    return vcvt_f32_f16(vld1_f16((const __fp16*)at));
+#elif defined(__x86_64__)
+    return Reg{_cvtsh_ss(*(const uint16_t*)at)};
+#else
+    return Reg{float(*(const __fp16*)at)};
+#endif
+}
+
+// One group of weights for one register of outputs.
+template <class F> struct Column {
+    typename F::Dot::Weights quads[F::QUADS];
+    Reg scale, offset;
+
+    __attribute__((always_inline)) void load(const uint8_t* block, int group, int output) {
+        const uint8_t* planes = block + F::HEADER_BYTES + group * F::GROUP_BYTES + 4 * output;
+        const auto plane = [&](int index) { return read<Words>((const uint32_t*)(planes + index * PLANE_BYTES)); };
+#pragma GCC unroll 8
+        for (int q = 0; q < F::QUADS; q++) {
+            Words values = F::BITS == 8 ? plane(q) : (plane(q / 2) >> 4 * (q % 2)) & 0x0F0F0F0Fu;
+            if constexpr (F::BITS == 5 || F::BITS == 6) {
+                constexpr int HIGH_BITS = F::BITS - 4;
+                const Words high = plane(F::QUADS / 2);
+                const int shift = 4 - q * HIGH_BITS;
+                values |= (shift >= 0 ? high << shift : high >> -shift) & (0x10101010u * ((1 << HIGH_BITS) - 1));
+            }
+            quads[q].set(values);
+        }
+        scale = factor(block, group, output, 0);
+        if constexpr (F::HAS_OFFSET) offset = factor(block, group, output, 1);
+    }
+
+  private:
+    // The product of a float16 and an int8 is exact.
+    static Reg factor(const uint8_t* block, int group, int output, int index) {
+        const Reg shared = load_float16(block + 2 * (index * PANEL + output));
+        if constexpr (F::GROUPS == 1) return shared;
+        const uint8_t* multipliers = block + F::SCALES_BYTES + group * F::MULTIPLIER_BYTES + index * PANEL + output;
+        return shared * __builtin_convertvector(widen_signed(multipliers), Reg);
+    }
+};
+
+}  // namespace quantised
