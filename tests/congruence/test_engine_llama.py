@@ -27,6 +27,7 @@ SHAPES = {
     **{name: configs()[name] for name in ("llama", "odd")},
     "tied": transformers.LlamaConfig(**{**configs()["llama"].to_diff_dict(), "tie_word_embeddings": True}),
     "llama3": transformers.LlamaConfig(**COMMON, head_dim=64, rope_parameters={**LLAMA3_ROPE, "rope_theta": 5e5}),
+    "smollm3": transformers.SmolLM3Config(**{**COMMON, "pad_token_id": None}, no_rope_layer_interval=2),
 }
 
 
@@ -79,8 +80,9 @@ def test_logits_match_transformers_bitwise(shape: str, dtype: torch.dtype, tmp_p
         assert getattr(ours.config, name) == getattr(theirs.config, name), name
 
 
-def test_engines_built_from_either_implementation_are_identical(tmp_path: Path) -> None:
-    folder = save_model(SHAPES["tied"], tmp_path)
+@pytest.mark.parametrize("shape", ["tied", "smollm3"])
+def test_engines_built_from_either_implementation_are_identical(shape: str, tmp_path: Path) -> None:
+    folder = save_model(SHAPES[shape], tmp_path)
     options = TorchOptions(kv_tokens=512)
     engines = [
         TorchEngine(model, model_id="tiny", fingerprint="tiny", options=options)
@@ -126,6 +128,25 @@ def test_unsupported_configurations_fall_back_to_transformers(change: dict[str, 
     data = {key: value for key, value in data.items() if value is not None}
     (folder / "config.json").write_text(json.dumps(data))
     assert llama.config_of(folder) is None
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"use_sliding_window": True},
+        {"sliding_window": 16},
+        {"layer_types": ["full_attention", "sliding_attention"]},
+        {"no_rope_layers": [1]},
+        {"no_rope_layers": [1, "0"]},
+        *({key: None} for key in ("no_rope_layers", "rope_parameters", "tie_word_embeddings", "num_key_value_heads")),
+    ],
+)
+def test_smollm3_with_windows_or_its_own_defaults_is_left_to_transformers(change: dict[str, Any]) -> None:
+    published = {"architectures": ["SmolLM3ForCausalLM"], "pretraining_tp": 2, "max_window_layers": 28}
+    data = SHAPES["smollm3"].to_diff_dict() | published
+    assert llama.LlamaConfig.from_json(data) is not None
+    changed = {key: value for key, value in (data | change).items() if value is not None}
+    assert llama.LlamaConfig.from_json(changed) is None
 
 
 def test_the_legacy_config_format_is_equivalent(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
-"""Llama without transformers, whose import takes longer than the rest of loading a model.
+"""Llama and SmolLM3 without transformers, whose import takes 170 MB and longer than the rest of loading a model.
 
-The modules have transformers' names and match ``LlamaForCausalLM`` bitwise, but implement only what the engine calls.
+The modules have transformers' names and match its models bitwise, but implement only what the engine calls.
 Configurations with any unknown setting are left to transformers.
 """
 
@@ -44,6 +44,8 @@ _ROPE_SETTINGS = {
     "default": {"rope_theta"},
     "llama3": {"rope_theta", "factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings"},
 }
+_SMOLLM3_REQUIRED = ("num_key_value_heads", "tie_word_embeddings")  # their defaults are not Llama's, nor is theta's
+_SMOLLM3_UNUSED = {"max_window_layers", "no_rope_layer_interval", "pretraining_tp"}
 _DEFAULT_THETA = 10000.0
 _EMBEDDING = "model.embed_tokens.weight"
 _HEAD = "lm_head.weight"
@@ -63,11 +65,15 @@ class LlamaConfig:
     rms_norm_eps: float
     rope: dict[str, float]  # the settings of one type in _ROPE_SETTINGS
     tie_word_embeddings: bool
+    layers_without_rope: frozenset[int] = frozenset()
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Self | None:
         """Return None if a setting is unknown, missing or invalid."""
-        if (data.get("model_type"), data.get("architectures")) != ("llama", ["LlamaForCausalLM"]):
+        family = data.get("model_type"), data.get("architectures")
+        if family == ("smollm3", ["SmolLM3ForCausalLM"]):
+            return cls._from_smollm3(data)
+        if family != ("llama", ["LlamaForCausalLM"]):
             return None
         if any(data.get(key, allowed[0]) not in allowed for key, allowed in _SUPPORTED_VALUES.items()):
             return None
@@ -86,6 +92,26 @@ class LlamaConfig:
             return None
         tied = data.get("tie_word_embeddings", False)
         return cls(**sizes, rms_norm_eps=eps, rope=rope, tie_word_embeddings=tied)
+
+    @classmethod
+    def _from_smollm3(cls, data: dict[str, Any]) -> Self | None:
+        """Without a sliding window, SmolLM3 is a Llama in which some layers have no rotary embedding."""
+        data = {key: value for key, value in data.items() if key not in _SMOLLM3_UNUSED}
+        uses_rope = data.pop("no_rope_layers", None)  # despite the name, 1 marks a layer with it
+        if not isinstance(uses_rope, list) or len(uses_rope) != data.get("num_hidden_layers"):
+            return None
+        if (
+            data.pop("use_sliding_window", False)
+            or data.pop("sliding_window", None) is not None
+            or data.pop("layer_types", None) not in (None, ["full_attention"] * len(uses_rope))
+            or any(flag not in (0, 1) for flag in uses_rope)
+            or any(key not in data for key in _SMOLLM3_REQUIRED)
+            or not (data.get("rope_parameters") or data.get("rope_theta"))
+        ):
+            return None
+        config = cls.from_json(data | {"model_type": "llama", "architectures": ["LlamaForCausalLM"]})
+        without_rope = frozenset(layer for layer, flag in enumerate(uses_rope) if not flag)
+        return None if config is None else replace(config, layers_without_rope=without_rope)
 
     def get_text_config(self) -> Self:
         return self
@@ -155,6 +181,7 @@ class Attention(nn.Module):
     def __init__(self, config: LlamaConfig, layer: int) -> None:
         super().__init__()
         self.layer_idx = layer
+        self.use_rope = layer not in config.layers_without_rope
         queries, keys = (count * config.head_dim for count in (config.num_attention_heads, config.num_key_value_heads))
         self.q_proj = nn.Linear(config.hidden_size, queries, bias=False)
         self.k_proj = nn.Linear(config.hidden_size, keys, bias=False)
@@ -187,7 +214,8 @@ class Layer(nn.Module):
             project(normed).view(*rows.shape[:-1], -1, cos.shape[-1]).transpose(1, 2)
             for project in (attention.q_proj, attention.k_proj, attention.v_proj)
         )
-        query, key = apply_rope(query, cos, sin), apply_rope(key, cos, sin)
+        if attention.use_rope:
+            query, key = apply_rope(query, cos, sin), apply_rope(key, cos, sin)
         attended, _ = attention_function(attention, query, key, value, None, scaling=cos.shape[-1] ** -0.5)
         rows = rows + attention.o_proj(attended.reshape(*rows.shape[:-1], -1).contiguous())
         normed = rms_norm(self.post_attention_layernorm, rows)
