@@ -12,12 +12,13 @@ from paceline.config.common import WEIGHT_CACHE_BYTES
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
-from paceline.engine.kv_cache.host_memory import available_bytes, release_free_memory
+from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.runtime.heap import release_free_memory
 from paceline.runtime.process import NOTE, WARNING
 from paceline.types.errors import InvalidRequest, Unsupported
 

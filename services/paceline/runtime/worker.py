@@ -18,6 +18,7 @@ from paceline.config.common import WorkerConfig
 from paceline.config.loading import load
 from paceline.runtime import command, process
 from paceline.runtime.calls import Context, abort_on_error
+from paceline.runtime.heap import release_free_memory
 from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
@@ -424,6 +425,7 @@ async def serve_until_stopped(
         pages: Metrics renderers by path, for the admin port.
         announce: Advertises the service and port to the registry, if one is configured, until cancelled.
     """
+    release_free_memory()
     port = await server.start()
     service.start()
     probe_servers = health_servers(config.host, config.health_port)
