@@ -60,15 +60,20 @@ def resident_bytes(process: psutil.Process, *, proportional: bool = False) -> in
 
 
 def weight_bytes(folder: Path, weights: str = "") -> int:
-    """The size of a bfloat16 model in its served formats, without padding. A tied embedding counts only as the head."""
+    """The size of a bfloat16 model in its served formats, without padding.
+
+    The embedding counts only if it is also the head, since a verifier leaves a large one in its file.
+    """
     stored, scheme = Weights(folder), scheme_of(weights)
     head = _HEAD if any(name.endswith(_HEAD) for name in stored.shapes) else _EMBEDDING
     total = 0
     for name, shape in stored.shapes.items():
+        if name.endswith(_EMBEDDING) and head != _EMBEDDING:
+            continue
         served: object = stored.matrix(name, torch.bfloat16).block_format
         if scheme and name.endswith(head):
             served = scheme.head_format
-        elif scheme and len(shape) > 1 and not name.endswith(_EMBEDDING):
+        elif scheme and len(shape) > 1:
             served = scheme.layer_format
         if isinstance(served, BlockFormat):
             total += math.prod(shape) * served.gguf_block_bytes // served.block_size

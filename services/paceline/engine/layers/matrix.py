@@ -32,6 +32,7 @@ class StoredMatrix:
 
     Args:
         read_rows: maps a range of rows as they are stored: floating-point numbers, or the bytes of ``block_format``.
+        gather_rows: reads the rows with the given indices. Without it, an embedding lookup maps the whole matrix.
     """
 
     device = torch.device("cpu")
@@ -42,11 +43,13 @@ class StoredMatrix:
         dtype: torch.dtype,
         read_rows: Callable[[int, int], Tensor],
         block_format: BlockFormat | None = None,
+        gather_rows: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
         self.shape = torch.Size(shape)
         self.dtype = dtype
         self.read_rows = read_rows
         self.block_format = block_format
+        self._gather_rows = gather_rows
 
     def install(self, module: nn.Module) -> None:
         """Replace the module's weight."""
@@ -72,7 +75,9 @@ class StoredMatrix:
         return self.read_rows(0, self.shape[0])
 
     def _look_up(self, ids: Tensor) -> Tensor:
-        return self._convert(self._table.index_select(0, ids.flatten())).view(*ids.shape, -1)
+        flat = ids.flatten()
+        rows = self._gather_rows(flat) if self._gather_rows else self._table.index_select(0, flat)
+        return self._convert(rows).view(*ids.shape, -1)
 
     @classmethod
     def __torch_function__(

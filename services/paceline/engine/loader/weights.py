@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import math
 import mmap
+import os
 import re
+import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -31,6 +33,7 @@ _OTHERS = {  # masks, position ids and similar buffers
 _LENGTH_BYTES = 8
 _LAYER = re.compile(r"(?:^|\.)(\d+)\.")  # the first number in a tensor's name
 _MAX_NAMES_IN_ERROR = 3
+MAX_MAPPED_EMBEDDING_BYTES = 96 << 20  # the steps of smaller models are too short for a system call per token
 
 ShapeMismatch = tuple[str, Iterable[int], Iterable[int]]  # name, shape in the file, shape in the model
 
@@ -125,6 +128,10 @@ class _TensorLocation:
     shape: tuple[int, ...]
     dtype: torch.dtype
 
+    @property
+    def num_bytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
     def map(self) -> Tensor:
         """Map the tensor lazily and copy-on-write, so that writing to it leaves the file unchanged."""
         count = math.prod(self.shape)
@@ -139,6 +146,28 @@ class _TensorLocation:
     def map_rows(self, start: int, stop: int) -> Tensor:
         width = self.shape[1]
         return replace(self, start=self.start + start * width * self.dtype.itemsize, shape=(stop - start, width)).map()
+
+
+class _RowReader:
+    """Reads single rows of a matrix. A mapping would bring in up to 2 MB around each, and soon hold all of them."""
+
+    def __init__(self, location: _TensorLocation) -> None:
+        self._location = location
+        self._descriptor = os.open(location.path, os.O_RDONLY)  # the file may be deleted while it is served
+        weakref.finalize(self, os.close, self._descriptor)
+
+    def __call__(self, indices: Tensor) -> Tensor:
+        location = self._location
+        num_rows, width = location.shape
+        row_bytes = width * location.dtype.itemsize
+        data = bytearray()
+        for index in indices.tolist():
+            if not 0 <= index < num_rows:
+                raise IndexError(f"row {index} of {num_rows}")
+            data += os.pread(self._descriptor, row_bytes, location.start + index * row_bytes)
+        if len(data) != len(indices) * row_bytes:
+            raise OSError(f"{location.path} was truncated while in use")
+        return torch.frombuffer(data, dtype=location.dtype).view(-1, width)
 
 
 class Weights:
@@ -176,8 +205,12 @@ class Weights:
 
     def install(self, module: nn.Module, name: str, dtype: torch.dtype, *, lazy: bool) -> None:
         """Make a matrix the weight of a linear layer or embedding. If ``lazy``, it is never held in another form."""
-        matrix = self.matrix(name, dtype)
-        if not lazy or (isinstance(module, nn.Embedding) and self._locations[name].dtype == dtype):
+        matrix, location = self.matrix(name, dtype), self._locations[name]
+        is_embedding = isinstance(module, nn.Embedding)
+        if lazy and is_embedding and location.num_bytes > MAX_MAPPED_EMBEDDING_BYTES:
+            reader = _RowReader(location)
+            StoredMatrix(matrix.shape, dtype, matrix.read_rows, matrix.block_format, reader).install(module)
+        elif not lazy or (is_embedding and location.dtype == dtype):
             module.weight = nn.Parameter(matrix.dense(), requires_grad=False)
         else:
             matrix.install(module)
