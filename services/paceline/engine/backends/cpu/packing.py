@@ -28,7 +28,8 @@ class _Arena:
 
     def allocate(self, num_bytes: int) -> Tensor:
         if self._used_bytes + num_bytes > len(self._chunk):
-            self._chunk = map_huge_pages(max(_CHUNK_BYTES, num_bytes))
+            # Each chunk wastes the rest of its last huge page, but pages that are never written cost nothing.
+            self._chunk = map_huge_pages(max(_CHUNK_BYTES, num_bytes, min(16 * num_bytes, 16 * _CHUNK_BYTES)))
             self._used_bytes = 0
         out = torch.frombuffer(self._chunk, dtype=torch.uint8, offset=self._used_bytes, count=num_bytes)
         self._used_bytes += -(-num_bytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
