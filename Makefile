@@ -13,6 +13,7 @@ VLLM_PYTHON := $(call vllm_python,$(firstword $(VLLM)))
 SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
 SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3.1.1 pyarrow==26.0.1 dill==0.4.1 \
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
+OPENVINO := openvino-genai==2026.4.1.0 optimum-intel==2.4.0 nncf==3.4.0
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
@@ -30,7 +31,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients agent-loop bench bench-pair bench-ahead bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients agent-loop bench bench-pair bench-ahead bench-peers bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -148,7 +149,19 @@ bench-ahead: install ## Measure drafting ahead, and speculation under load, on t
 	$(BIN)/python -m bench ahead --check --report
 	$(BIN)/python -m bench load --check --report
 
-bench-quantised: install .tools/llama ## Measure quantised models beside llama.cpp (needs micromamba or llama-quantize)
+# Text models need no torchvision, and PyPI's build of it fails to import beside a CPU build of torch.
+.venv-openvino/.installed:
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0
+	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0 $(OPENVINO)
+	$(@D)/bin/python -m pip uninstall -q -y torchvision
+	touch $@
+
+bench-peers: install .venv-openvino/.installed ## Measure a 3B model beside llama.cpp and OpenVINO (needs cmake or LLAMA_SERVER=PATH)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
+	$(BIN)/python -m bench native_peers --check --report
+
+bench-quantised: install ## Measure quantised models beside llama.cpp (needs cmake or LLAMA_SERVER=PATH)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/python -m bench quantised --check --report
 
@@ -205,4 +218,4 @@ gpu: ## Check correctness and measure speed on your GPU
 
 clean: ## Remove the virtual environments, wheels and caches
 	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \
-	  site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	  .venv-openvino site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

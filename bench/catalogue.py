@@ -33,6 +33,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),
     },
     "Serving": {
+        "native_peers": Run("bench.native_peers", "Speed beside llama.cpp and OpenVINO at their best", "bench-peers"),
         "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
         "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),

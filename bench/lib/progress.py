@@ -11,6 +11,12 @@ from typing import TypeVar
 Step = Callable[[], None]
 T = TypeVar("T")
 LINE_INTERVAL_S = 10.0
+_STARTED_AT = time.monotonic()
+
+
+def log_elapsed(line: str) -> None:
+    """Print a line with the minutes since the run started."""
+    print(f"  [{(time.monotonic() - _STARTED_AT) / 60:.1f} min] {line}", file=sys.stderr, flush=True)
 
 
 @contextmanager

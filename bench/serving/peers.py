@@ -6,7 +6,7 @@ are not comparable with a full run's.
 
 transformers runs `generate`, batched and left-padded for 16 sessions, in whichever of bfloat16 and float32 is faster on
 this machine. Its continuous batching is printed without a bar. llama.cpp runs the demo model in Q4_1, and serves 16
-sessions with 8 or 16 slots, whichever is faster.
+sessions with 8 or 16 slots, whichever is faster. It is built on first use, as in `native_peers`.
 
 Bars, for 1 and for 16 sessions:
   - bfloat16 over transformers: 2.4 and 2.1 on a processor with bfloat16 dot products, otherwise 2.2 and 2.7.
@@ -27,7 +27,6 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from paceline.config.common import WEIGHTS
-from paceline.engine.loader import resolver
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Speculation
@@ -37,8 +36,8 @@ from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser
 from bench.lib.in_process import BFLOAT16, HuggingFace
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from bench.serving import llama
-from bench.serving.llama import LlamaCpp
+from bench.native_peers.llama_cpp.gguf_files import converted
+from bench.native_peers.llama_cpp.server import LlamaCpp, llama_server
 
 PACELINE = "Paceline"
 TRANSFORMERS = "transformers"
@@ -176,11 +175,8 @@ class Comparison:
         ratio = stats.ratio(batch[PACELINE], batch[TRANSFORMERS])
         met &= stats.at_least(f"{BATCH_SIZE} sessions, over transformers' batched generate", ratio, batch_bar)
         single_bar, batch_bar = LLAMA_CPP_BARS
-        if self._llama_cpp_by_slots:
-            met &= check_over_llama_cpp("1 session", self._single_rates, single_bar)
-            met &= check_over_llama_cpp(f"{BATCH_SIZE} sessions", self._batch_rates, batch_bar)
-        else:
-            met &= stats.at_least("1 session, over llama.cpp", None, single_bar)
+        met &= check_over_llama_cpp("1 session", self._single_rates, single_bar)
+        met &= check_over_llama_cpp(f"{BATCH_SIZE} sessions", self._batch_rates, batch_bar)
         return met
 
 
@@ -226,29 +222,16 @@ def describe_continuous_batching(prompts: Sequence[Prompt], arguments: Namespace
     return f"{result['num_tokens'] / result['duration_s']:.3g} tokens/s"
 
 
-def find_gguf(arguments: Namespace) -> str | None:
-    """Return the model file for llama.cpp, or print why llama.cpp is skipped and return None."""
-    if not llama.installed():
-        print("llama.cpp is not installed: pip install -c constraints.txt -e '.[bench]'")
-        return None
-    if arguments.gguf is None and arguments.model != resolver.DEMO:
-        print("llama.cpp is skipped: pass the model's GGUF file with --gguf")
-        return None
-    return arguments.gguf or llama.demo_gguf()
-
-
 async def measure(arguments: Namespace) -> bool:
     transformers = await HuggingFace.start(arguments.model, arguments.threads)
-    gguf = find_gguf(arguments)
+    gguf = arguments.gguf or await asyncio.to_thread(converted, arguments.model, "Q4_1")
     async with AsyncExitStack() as stack:
-        servers = []
-        if gguf is not None:
-            servers = [
-                await stack.enter_async_context(LlamaCpp(gguf, threads=arguments.threads, slots=slots))
-                for slots in (1, *LLAMA_CPP_BATCH_SLOTS)
-            ]
+        servers = [
+            await stack.enter_async_context(llama_server(gguf, threads=arguments.threads, slots=slots))
+            for slots in (1, *LLAMA_CPP_BATCH_SLOTS)
+        ]
         comparison = Comparison(arguments, transformers, servers)
-        for weights in (BFLOAT16, *(WEIGHTS if servers else ())):
+        for weights in (BFLOAT16, *WEIGHTS):
             await comparison.measure(weights)
     result = describe_continuous_batching(comparison.prompts[:BATCH_SIZE], arguments, transformers.dtype)
     print(f"transformers' continuous batching, {BATCH_SIZE} sessions: {result}")
@@ -264,7 +247,7 @@ def main() -> int:
         "--tokens", type=int, default=SampleSize(64, quick=8), help="output tokens per request (default: %(default)s)"
     )
     options.add_argument("--repeats", type=int, default=5, help="batches of 16 sessions (default: %(default)s)")
-    options.add_argument("--gguf", metavar="FILE", help="model for llama.cpp (default: download the demo model's)")
+    options.add_argument("--gguf", metavar="FILE", help="model for llama.cpp (default: convert it to Q4_1)")
     with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1

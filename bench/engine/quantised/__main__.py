@@ -1,12 +1,12 @@
 """Measures quantised models of a real target, beside llama.cpp on the same GGUF files.
 
-The files are made by llama.cpp's own llama-quantize; `make bench-quantised` installs it. Requests are streamed over
+The files are made by llama.cpp, which is built on first use, as in `native_peers`. Requests are streamed over
 HTTP to a cluster with default settings, in pairs of alternating order. Ratios are geometric means. The cases and bars:
 
   quality       mean KL divergence from bfloat16 on over 4,000 tokens of mixed text: at most 0.01 with 8 bits, and for
                 int4 at most that of llama.cpp's Q4_0
-  q8_0, q4_0,   over llama.cpp on the same file: plain decoding and prefill at least 1, with the draft model at least
-  q4_k_m        1.5 times its best setting and 1.1 times our own plain decoding, 16 streams at least 2
+  q8_0, q4_0,   throughput of 16 streams: at least 2 times llama.cpp's on the same file. `native_peers` compares
+  q4_k_m        single streams and prefill
   self          speedup of `--draft-model self` on the bfloat16 target: at least 1.4
   memory        an idle verifier holds at most its weights and 600 MB, and at most 1.3 times that while it loads
   experts       a decode step of a random mixture of experts reads at most 1.1 times its active weights

@@ -17,7 +17,7 @@ from paceline.local.cluster import ClusterSpec, LocalWorkers
 
 from bench.lib import stats
 from bench.lib.resources import Memory, process_memory
-from bench.speculation.pair.gguf_files import converted
+from bench.native_peers.llama_cpp.gguf_files import converted
 
 ALLOWANCE_MB = 600
 PEAK_FACTOR = 1.3

@@ -22,8 +22,8 @@ from torch import Tensor
 from bench.lib import stats
 from bench.lib.arguments import prompts
 from bench.lib.machine import ROOT
+from bench.native_peers.llama_cpp.gguf_files import converted
 from bench.speculation.pair import workload
-from bench.speculation.pair.gguf_files import converted
 from bench.speculation.pair.pairs import log_progress
 
 GGUF_TYPES = ("Q8_0", "Q4_0", "Q4_K_M")

@@ -8,19 +8,17 @@ range in parentheses or their 95 % interval in brackets. The cases and their bar
   sampled       the same at temperature 0.8: at least 2
   long          after a long prompt: at least 0.85 of the short-prompt speedup, and at most 1.1 times the plain TTFT
   draft         time per draft token: at most 1.3 times the time to read the draft model's weights
-  llama_f16     speedup over llama.cpp's best F16 setting: at least 2
   transformers  speedup over transformers' plain and assisted generation: no bar
   streamsN      throughput of auto with 1, 4 or 16 streams: at least 0.95 of the best fixed K's
   int8          speedup with an int8 target: at least 1.5, and 0.97 on each kind
-  llama_q8      speedup of the int8 target over llama.cpp's best Q8_0 setting: at least 2
   demo          speedup of the demo target with the shipped drafter: at least 1.3, and 0.97 on each kind
 
 Wherever a case compares with plain decoding, no token may differ. A missed speedup is printed with the ceiling that the
 measured verify cost allows (bench/speculation/pair/ceiling.py). If the ceiling is below the bar, reaching 0.9 of it
 passes --check. --report stores one file per case, so rerunning a case replaces only that file.
 
---quick also tries fewer values of K and fewer llama.cpp settings, and gives the slowest cases one prompt. Its outputs
-are too short for reliable speed figures.
+--quick also tries fewer values of K, and gives the slowest cases one prompt. Its outputs are too short for reliable
+speed figures. The deprecated cases llama_f16 and llama_q8 run `native_peers` on this pair.
 
 --auto runs other cases, on a 3B target for which no draft model is named; see --auto --help.
 """
@@ -28,19 +26,19 @@ are too short for reliable speed figures.
 from __future__ import annotations
 
 import sys
-from argparse import ArgumentParser
+from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 from bench.lib import report
 from bench.lib.arguments import SampleSize, base_parser
+from bench.native_peers import __main__ as native_peers
 from bench.speculation.pair.assisted import compare_with_transformers
 from bench.speculation.pair.auto import scenario as auto
 from bench.speculation.pair.cases import add_options, parse_options, positive
 from bench.speculation.pair.draft_cost import measure_draft_cost
 from bench.speculation.pair.grid import compare_with_fixed_k
-from bench.speculation.pair.llama_cpp import compare_with_llama_cpp
 from bench.speculation.pair.runner import Scenario, run_scenario
 from bench.speculation.pair.speedups import long_prompts, short_prompts
 from bench.speculation.pair.testbed import Testbed, start_testbed
@@ -52,7 +50,6 @@ CASES: dict[str, dict[str, Callable[[Testbed], Awaitable[bool]]]] = {
         "sampled": partial(short_prompts, bar=2.0, temperature=0.8),
         "long": long_prompts,
         "draft": measure_draft_cost,
-        "llama_f16": partial(compare_with_llama_cpp, quantisation="F16"),
         "transformers": compare_with_transformers,
         "streams1": partial(compare_with_fixed_k, num_streams=1, ks=(2, 3, 5, 7), quick_k=5, num_batches=5),
         "streams4": partial(compare_with_fixed_k, num_streams=4, ks=(1, 2, 3, 5), quick_k=3, num_batches=2),
@@ -60,11 +57,11 @@ CASES: dict[str, dict[str, Callable[[Testbed], Awaitable[bool]]]] = {
     },
     "int8": {
         "int8": partial(short_prompts, bar=1.5, kind_bar=0.97),
-        "llama_q8": partial(compare_with_llama_cpp, quantisation="Q8_0"),
     },
     "demo": {"demo": partial(short_prompts, bar=1.3, kind_bar=0.97)},
 }
 SCENARIO = Scenario("pair", start_testbed, CASES)
+MOVED_CASES = {"llama_f16": "16bit", "llama_q8": "8bit"}
 
 
 def parser() -> ArgumentParser:
@@ -89,10 +86,26 @@ def parser() -> ArgumentParser:
     return options
 
 
+def native_peers_options(arguments: Namespace) -> list[str]:
+    """Translate the deprecated cases. They store no report, which would replace that of another model."""
+    cases = [MOVED_CASES[case] for case in arguments.cases if case in MOVED_CASES]
+    names = ("model", "draft_model", "prompts", "max_tokens")
+    return [
+        f"--cases={','.join(cases)}",
+        "--peers=llama.cpp",
+        *(f"--{name.replace('_', '-')}={getattr(arguments, name)}" for name in names),
+        *(f"--set={setting}" for setting in arguments.set),
+        *(f"--{flag}" for flag in ("quick", "check") if getattr(arguments, flag)),
+    ]
+
+
 def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
     if auto.FLAG in argv:
         return run_scenario(auto.SCENARIO, auto.parse_command(argv), argv, results)
-    return run_scenario(SCENARIO, parse_options("pair", parser(), SCENARIO.names, argv), argv, results)
+    arguments = parse_options("pair", parser(), [*SCENARIO.names, *MOVED_CASES], argv)
+    moved = MOVED_CASES.keys() & arguments.cases
+    status = run_scenario(SCENARIO, arguments, argv, results) if set(arguments.cases) - moved else 0
+    return max(status, native_peers.main(native_peers_options(arguments))) if moved else status
 
 
 if __name__ == "__main__":

@@ -58,15 +58,9 @@ def near_ceiling(reached: float, ceiling: float, bar: float) -> bool:
 
 
 async def judge(
-    bed: Testbed,
-    name: str,
-    speedups: Mapping[Prompt, float],
-    bar: float,
-    *,
-    temperature: float = 0.0,
-    baseline_rate: float | None = None,
+    bed: Testbed, name: str, speedups: Mapping[Prompt, float], bar: float, *, temperature: float = 0.0
 ) -> bool:
-    """Judge the median speedup against the bar, then against the ceiling. The default baseline is plain decoding."""
+    """Judge the median speedup against the bar, then against the ceiling."""
     if stats.at_least(name, stats.median(list(speedups.values())), bar):
         return True
     if bed.arguments.no_ceiling:
@@ -84,5 +78,5 @@ async def judge(
         drafts = f"the draft model's measured agreement, {1e3 * draft_s:.1f} ms (one weight read) per draft token"
         rates = [oracle_rate((await bed.draft_hits(prompt, temperature))[1:], costs, draft_s) for prompt in speedups]
     print(f"  oracle: the best K up to {max(costs) - 1} in every round, measured verify cost, {drafts}")
-    ceiling = statistics.median(rates) / (baseline_rate or 1 / costs[1])
+    ceiling = statistics.median(rates) * costs[1]
     return near_ceiling(statistics.median(speedups.values()), ceiling, bar)

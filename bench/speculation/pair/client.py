@@ -81,23 +81,34 @@ class Client:
         self._model = model
 
     async def complete(
-        self, prompt: Prompt, speculation: Speculation, max_tokens: int, *, counters: bool = False, **options: object
+        self,
+        prompt: Prompt,
+        speculation: Speculation,
+        max_tokens: int,
+        *,
+        counters: bool = False,
+        cancel_after: int | None = None,
+        **options: object,
     ) -> Response:
         """Stream one completion, which is greedy unless ``options`` set a temperature.
 
         A response's own wait times include its prefill, so ``counters`` records the router's from the first chunk on.
+        ``cancel_after`` tokens sample the start of a long answer, for which the router may plan differently.
         """
         response = Response(time.perf_counter())
         before = None
-        async for chunk in self._stream(prompt, speculation, max_tokens, options):
-            response.prompt_tokens += chunk.get("prompt_token_ids", [])
-            if tokens := _tokens(chunk):
-                response.arrivals += [time.perf_counter()] * len(tokens)
-                response.tokens += tokens
-                if counters and before is None:
-                    before = asyncio.create_task(self._counters())
-            if chunk.get("usage"):
-                response.cached_tokens = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+        async with aclosing(self._stream(prompt, speculation, max_tokens, options)) as chunks:
+            async for chunk in chunks:
+                response.prompt_tokens += chunk.get("prompt_token_ids", [])
+                if tokens := _tokens(chunk):
+                    response.arrivals += [time.perf_counter()] * len(tokens)
+                    response.tokens += tokens
+                    if counters and before is None:
+                        before = asyncio.create_task(self._counters())
+                if chunk.get("usage"):
+                    response.cached_tokens = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+                if cancel_after is not None and len(response.tokens) >= cancel_after:
+                    break
         if before is not None:
             first = await before
             response.counters = await self._counters() - first

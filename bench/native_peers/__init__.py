@@ -1,0 +1,1 @@
+"""Paceline beside the fastest other CPU engines."""

@@ -1,0 +1,1 @@
+"""llama.cpp, built for this processor."""

@@ -1,0 +1,36 @@
+"""GGUF files, made once by llama.cpp's own converter and quantiser, and kept in Paceline's cache."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from paceline.engine.loader import resolver
+from paceline.engine.loader.identity import fingerprint
+
+from bench.lib.progress import log_elapsed
+from bench.native_peers.llama_cpp import programs
+
+_FILE = "model.gguf"
+_CONVERTER_TYPES = ("F16", "BF16", "Q8_0")
+
+
+def converted(model: str, gguf_type: str) -> str:
+    """Return the path of a model in one of llama.cpp's types, converting it on first use."""
+    folder = resolver.fetch(model)
+
+    def convert(staging: Path) -> Path:
+        log_elapsed(f"converting {model} to {gguf_type}")
+        file = staging / "model" / _FILE
+        file.parent.mkdir()
+        if gguf_type in _CONVERTER_TYPES:
+            converter = [sys.executable, str(programs.source() / "convert_hf_to_gguf.py")]
+            command = [*converter, str(folder), f"--outfile={file}", f"--outtype={gguf_type.lower()}"]
+            resolver.run_tool(command, "llama.cpp's converter failed; it needs pip install -e '.[bench]'")
+        else:
+            command = [programs.program(programs.QUANTISER), converted(model, "F16"), str(file), gguf_type]
+            resolver.run_tool(command, f"{programs.QUANTISER} failed")
+        return file.parent
+
+    target = resolver.cache_root() / "models" / f"llama-cpp-{gguf_type.lower()}-{fingerprint(folder)[:16]}"
+    return str(resolver.ensure_built(target, convert, log_elapsed) / _FILE)

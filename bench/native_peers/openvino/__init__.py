@@ -1,0 +1,1 @@
+"""OpenVINO GenAI, which runs in a virtual environment of its own."""
