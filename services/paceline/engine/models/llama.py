@@ -73,8 +73,10 @@ class LlamaConfig:
         family = data.get("model_type"), data.get("architectures")
         if family == ("smollm3", ["SmolLM3ForCausalLM"]):
             return cls._from_smollm3(data)
-        if family != ("llama", ["LlamaForCausalLM"]):
-            return None
+        return cls._from_llama(data) if family == ("llama", ["LlamaForCausalLM"]) else None
+
+    @classmethod
+    def _from_llama(cls, data: dict[str, Any]) -> Self | None:
         if any(data.get(key, allowed[0]) not in allowed for key, allowed in _SUPPORTED_VALUES.items()):
             return None
         rope = _rope_settings(data)
@@ -109,7 +111,7 @@ class LlamaConfig:
             or not (data.get("rope_parameters") or data.get("rope_theta"))
         ):
             return None
-        config = cls.from_json(data | {"model_type": "llama", "architectures": ["LlamaForCausalLM"]})
+        config = cls._from_llama(data)
         without_rope = frozenset(layer for layer, flag in enumerate(uses_rope) if not flag)
         return None if config is None else replace(config, layers_without_rope=without_rope)
 
