@@ -6,6 +6,7 @@ resident set after one request; the router's includes Ray's processes. With --ag
 
 Bars:
   - An idle verifier of the demo model holds at most 900 MB.
+  - An idle verifier holds at most 600 MB beyond its weights.
   - With --against, the time to ready is at most 1.05 times the baseline's, or --max-time-ratio. For SmolLM2-1.7B
     against 82cfeeb, which cached no packed weights, that bar is 0.35.
 """
@@ -19,11 +20,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.engine.loader import resolver
 from paceline_client import Client
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, parser
 from bench.lib.checkout import BASELINE, THIS, RunningCluster, add_against_option, checkouts_to_compare, paceline_up
+from bench.lib.idle_memory import MAX_BEYOND_WEIGHTS_MB, resident_bytes, weight_bytes
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
 from bench.lib.resources import Memory, process_memory, total_cpu_s
@@ -37,6 +40,7 @@ class Start:
     ready_s: float
     cpu_s: float
     memory: dict[str, Memory]
+    verifier_bytes: int  # with all its mapped weights, resident or not
     numerics_class: str
 
 
@@ -47,7 +51,8 @@ def measure_start(checkout: Path, options: Sequence[str]) -> Start:
         cpu_s = total_cpu_s(cluster.processes())
         with Client(cluster.addresses["grpc"]) as client:
             response = client.generate("Ready?", max_tokens=8, temperature=0.0)
-        return Start(ready_s, cpu_s, memory_by_service(cluster), response.started.numerics_class)
+        verifier_bytes = resident_bytes(cluster.service_processes()["verifier"])
+        return Start(ready_s, cpu_s, memory_by_service(cluster), verifier_bytes, response.started.numerics_class)
 
 
 def memory_by_service(cluster: RunningCluster) -> dict[str, Memory]:
@@ -73,7 +78,7 @@ def measure(checkouts: Mapping[str, Path], options: Sequence[str], repeats: int)
     return starts
 
 
-def report(starts: Mapping[str, Sequence[Start]], max_time_ratio: float, *, is_demo: bool) -> bool:
+def report(starts: Mapping[str, Sequence[Start]], max_time_ratio: float, model: str) -> bool:
     ready_s = {name: [start.ready_s for start in samples] for name, samples in starts.items()}
     cpu_s = {name: [start.cpu_s for start in samples] for name, samples in starts.items()}
     for name, (*_, last) in starts.items():
@@ -87,7 +92,10 @@ def report(starts: Mapping[str, Sequence[Start]], max_time_ratio: float, *, is_d
         print(f"CPU time to ready, this / baseline: {stats.ratio(cpu_s[THIS], cpu_s[BASELINE])}")
         time_ratio = stats.ratio(ready_s[THIS], ready_s[BASELINE])
         met = stats.at_most("time to ready, this / baseline", time_ratio, max_time_ratio)
-    if not is_demo:
+    if model.partition(":")[0] != "fake" and (local := resolver.resolve(model)).layers is None:
+        beyond_mb = (max(start.verifier_bytes for start in starts[THIS]) - weight_bytes(local.folder)) / 1e6
+        met = stats.at_most("MB of an idle verifier beyond its weights", beyond_mb, MAX_BEYOND_WEIGHTS_MB) and met
+    if model != "demo":
         return met
     verifier_mb = max(start.memory["verifier"].resident for start in starts[THIS])
     return stats.at_most("resident MB of an idle verifier", verifier_mb, MAX_VERIFIER_MB) and met
@@ -111,7 +119,7 @@ def main() -> int:
         up_options = ["--model", arguments.model, "--threads", str(arguments.threads)]
         up_options += ["--draft-model", arguments.draft_model or "none"]  # the checkouts' defaults may differ
         starts = measure(checkouts_to_compare(arguments.against), up_options, repeats)
-        met = report(starts, arguments.max_time_ratio, is_demo=arguments.model == "demo")
+        met = report(starts, arguments.max_time_ratio, arguments.model)
     return 0 if met or not arguments.check else 1
 
 
