@@ -22,6 +22,7 @@ from paceline.local.spec import ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
+_TOKENIZER_BYTES = 256 << 20  # the tokenizer and grammar tables of a worker with a model, for 128,000 tokens
 _VLLM_PROCESS_BYTES = 2 << 30  # a rough allowance for vLLM's and CUDA's libraries
 _MIN_TOKENS_WITH_DRAFT = 8192  # KV capacity limits the context length, which matters more than speed
 MemoryPlan = dict[str, dict[str, float]]  # default settings, by service
@@ -112,6 +113,7 @@ def _overhead(spec: ClusterSpec, configs: Configurations) -> int:
         per_draft += size.weights + hidden.context_tokens * size.kv_per_token
     return (
         (spec.verifiers + spec.drafts + spec.routers) * _PROCESS_BYTES
+        + (spec.verifiers + (spec.drafts if configs.draft.engine else 0)) * _TOKENIZER_BYTES
         + configs.num_vllm_processes * _VLLM_PROCESS_BYTES
         + spec.verifiers * configs.verifier.host_cache_bytes
         + spec.drafts * per_draft
