@@ -6,19 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bench.engine.floor import KernelMatmuls, Matmul
-from bench.engine.roofline.probe import Probe, Stream
+from bench.engine.roofline.probe import PEAKS, Probe, Stream
 from bench.lib import stats
 from bench.lib.progress import track
 
-# The probe's peak for each kernel variant.
-PEAKS = {
-    "avx512bf16": "avx512 bf16",
-    "avx512vnni": "avx512",
-    "avx512": "avx512",
-    "avx2": "avx2",
-    "neon": "neon",
-    "scalar": "scalar",
-}
 REFERENCE_VARIANT = "scalar"  # exists only for comparison, so it has no bars
 BARS = {1: 1.3, 4: 1.8, 8: 1.8, 16: 1.8, 64: 1.3}  # maximum time over the roofline, by number of rows
 RIDGE_AIM = 1.4  # the goal for row counts at which the memory and compute limits meet
@@ -65,7 +56,7 @@ class Roofline:
         met = True
         for rows, bar in BARS.items():
             name = f"{variant}, matmuls of {rows} rows"
-            ratio = self._time_over_roofline(name, matmuls, PEAKS[variant], rows, repeats)
+            ratio = self._time_over_roofline(name, matmuls, PEAKS[variant].floats, rows, repeats)
             if variant == REFERENCE_VARIANT:
                 print(f"{name} / roofline: {ratio}", flush=True)
             else:

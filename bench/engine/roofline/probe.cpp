@@ -10,7 +10,10 @@
 #include <cstring>
 
 #if defined(__x86_64__)
+#include <cpuid.h>
 #include <immintrin.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 #define OPAQUE(vector) asm volatile("" : "+x"(vector))  // stops the compiler from reasoning about the value
 #elif defined(__aarch64__)
 #include <arm_neon.h>
@@ -89,9 +92,37 @@ PEAK(avx2_int8, TARGET("avx2"), __m256i, __m256i,
 PEAK(avx512, TARGET("avx512f"), __m512, __m512, _mm512_fmadd_ps(a, a, x))
 PEAK(avx512_bf16, TARGET("avx512f,avx512bf16"), __m512, __m512, _mm512_dpbf16_ps(x, (__m512bh)a, (__m512bh)a))
 PEAK(avx512_int8, TARGET("avx512f,avx512vnni"), __m512i, __m512i, _mm512_dpbusd_epi32(x, a, a))
+PEAK(avx512bw_int8, TARGET("avx512f,avx512bw"), __m512i, __m512i,
+     _mm512_add_epi32(x, _mm512_madd_epi16(_mm512_maddubs_epi16(a, a), _mm512_set1_epi16(1))))
+
+constexpr int AMX_BF16 = 22, AMX_TILE = 24, AMX_INT8 = 25;  // bits of EDX in CPUID leaf 7
+
+// Tile instructions fault unless Linux has granted the process their state.
+bool amx_usable(int feature) {
+    constexpr int REQUEST_PERMISSION = 0x1023, TILE_DATA = 18;
+    unsigned eax, ebx, ecx, edx;
+    return __get_cpuid_count(7, 0, &eax, &ebx, &ecx, &edx) && (edx >> AMX_TILE & 1) && (edx >> feature & 1) &&
+           syscall(SYS_arch_prctl, REQUEST_PERMISSION, TILE_DATA) == 0;
+}
+
+// Tiles 0 to 5 are sums, and 6 and 7 operands. It is assembly because GCC 12's intrinsics hide what memory they read.
+template <bool INT8> void amx(long rounds) {
+    struct alignas(64) {
+        uint8_t palette = 1, reserved[15] = {};
+        uint16_t row_bytes[16] = {64, 64, 64, 64, 64, 64, 64, 64};
+        uint8_t rows[16] = {16, 16, 16, 16, 16, 16, 16, 16};
+    } config;
+    asm volatile("ldtilecfg %0" : : "m"(config));  // also zeroes the tiles
+    asm volatile("tileloadd (%0,%1,1), %%tmm6\ntileloadd (%0,%1,1), %%tmm7" : : "r"(OPERANDS), "r"(0L) : "memory");
+    for (long step = 0; step < rounds * CHAINS; step += 6)
+        if (INT8) asm volatile(".irp sum,0,1,2,3,4,5\ntdpbssd %tmm7, %tmm6, %tmm\\sum\n.endr");
+        else asm volatile(".irp sum,0,1,2,3,4,5\ntdpbf16ps %tmm7, %tmm6, %tmm\\sum\n.endr");
+    asm volatile("tilerelease");
+}
 #elif defined(__aarch64__)
 PEAK(scalar, __attribute__((noinline)), float, float, __builtin_fmaf(a, a, x))
 PEAK(neon, __attribute__((noinline)), float32x4_t, float32x4_t, vfmaq_f32(x, a, a))
+PEAK(neon_int8, __attribute__((noinline)), int16x8_t, int8x8_t, vmlal_s8(x, a, a))
 #endif
 
 struct Peak {
@@ -109,9 +140,13 @@ const Peak PEAKS[] = {
     {"avx512", bool(__builtin_cpu_supports("avx512f")), avx512, 32},
     {"avx512 bf16", bool(__builtin_cpu_supports("avx512bf16")), avx512_bf16, 64},
     {"avx512 int8", bool(__builtin_cpu_supports("avx512vnni")), avx512_int8, 128},
+    {"avx512bw int8", bool(__builtin_cpu_supports("avx512bw")), avx512bw_int8, 128},
+    {"amx bf16", amx_usable(AMX_BF16), amx<false>, 2 * 16 * 16 * 32},
+    {"amx int8", amx_usable(AMX_INT8), amx<true>, 2 * 16 * 16 * 64},
 #elif defined(__aarch64__)
     {"scalar", true, scalar, 2},
     {"neon", true, neon, 8},
+    {"neon int8", true, neon_int8, 16},
 #endif
     {nullptr, false, nullptr, 0},
 };

@@ -10,6 +10,7 @@ import shutil
 import statistics
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 import torch  # noqa: F401  # loads the OpenMP runtime
 from paceline.engine.loader import resolver
@@ -24,6 +25,24 @@ _LINE_BYTES = 64
 _BURST_LINES = 4  # as in probe.cpp
 _STREAM_COUNTS = (1, 8)
 _TRIALS = 5
+
+
+class Peaks(NamedTuple):
+    """The names of the peaks that limit a kernel variant."""
+
+    floats: str
+    integers: str  # for block formats, whose activations are int8
+
+
+PEAKS = {
+    "amx": Peaks("amx bf16", "amx int8"),
+    "avx512bf16": Peaks("avx512 bf16", "avx512 int8"),
+    "avx512vnni": Peaks("avx512", "avx512 int8"),
+    "avx512": Peaks("avx512", "avx512bw int8"),
+    "avx2": Peaks("avx2", "avx2 int8"),
+    "neon": Peaks("neon", "neon int8"),
+    "scalar": Peaks("scalar", "scalar"),
+}
 
 
 class Probe:
