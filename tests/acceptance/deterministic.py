@@ -1,6 +1,6 @@
 """Checks that the output depends only on the target, the prompt, the sampling parameters and the seed.
 
-The same prompts are decoded greedily in bfloat16 under every combination of concurrency (1 or 16), K (0, or 8 with
+The same prompts are decoded greedily under every combination of concurrency (1 or 16), K (0, or 8 with
 n-gram drafts) and prefill (whole or chunked).
 
 The bar: in deterministic mode, no token differs from the first setting's. Non-deterministic mode, whose matmuls take
@@ -48,7 +48,12 @@ def cluster_spec(arguments: Namespace, step_tokens: int, *, deterministic: bool)
         NO_PREFIX_CACHING,
     )
     return ClusterSpec(
-        model=arguments.model, drafter_checkpoint="none", dtype="bfloat16", threads=arguments.threads, settings=settings
+        model=arguments.model,
+        weights=arguments.weights,
+        drafter_checkpoint="none",
+        dtype="bfloat16",
+        threads=arguments.threads,
+        settings=settings,
     )
 
 
@@ -89,6 +94,7 @@ def main() -> int:
         "--tokens", type=int, default=SampleSize(128, quick=10), help="tokens per response (default: %(default)s)"
     )
     options.add_argument("--one-mode", action="store_true", help="skip non-deterministic mode, which halves the time")
+    options.add_argument("--weights", choices=("int8", "w8a8", "int4"), help="quantise the target")
     with benchmark_run(options) as arguments:
         totals = asyncio.run(run_mode(arguments, deterministic=True))
         if not arguments.one_mode:

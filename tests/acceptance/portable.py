@@ -1,6 +1,6 @@
 """Checks that all kernel variants of the portable numerics class generate the same tokens.
 
-Each variant that this machine can run gets its own cluster; the scalar variant is always among them. All generate from
+Each variant that this machine can run gets its own cluster, by default the slow scalar one too. All generate from
 the same prompts, half of them greedily and half with sampling. Every token depends on all the arithmetic before it, so
 a difference in rounding is unlikely to stay hidden in a long response.
 
@@ -34,7 +34,12 @@ async def generate_with(variant: str, arguments: Namespace) -> list[Completion]:
     """Generate all responses concurrently with one kernel variant."""
     texts = mixed(arguments.prompts)
     spec = ClusterSpec(
-        model=arguments.model, drafter_checkpoint="none", dtype="bfloat16", threads=arguments.threads, settings=SETTINGS
+        model=arguments.model,
+        weights=arguments.weights,
+        drafter_checkpoint="none",
+        dtype="bfloat16",
+        threads=arguments.threads,
+        settings=SETTINGS,
     )
     with forced_kernels(variant):
         async with cluster(spec, heartbeat_timeout_ms=HEARTBEAT_TIMEOUT_MS) as router:
@@ -63,8 +68,13 @@ def main() -> int:
     options.add_argument(
         "--tokens", type=int, default=SampleSize(128, quick=24), help="tokens per response (default: %(default)s)"
     )
+    options.add_argument("--weights", choices=("int8", "w8a8", "int4"), help="quantise the target")
+    available = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
+    options.add_argument(
+        "--variants", nargs="+", choices=available, default=available, help="at least two (default: all)"
+    )
     with benchmark_run(options) as arguments:
-        variants = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
+        variants = [name for name in available if name in arguments.variants]
         expected: list[Completion] = []
         total_differing = 0
         for variant in variants:
