@@ -83,6 +83,11 @@ class AuditedResponse:
     def outcome(self) -> str:
         return str(self.end.get("finish") or self.end.get("error") or "unfinished")
 
+    @property
+    def numerics_classes(self) -> list[str]:
+        """The classes that computed its tokens, in order. A failover can add one."""
+        return list(dict.fromkeys(filter(None, (token.pairing.get("numerics_class") for token in self.tokens()))))
+
     def tokens(self) -> list[AuditedToken]:
         """Return the tokens in order. If two routers committed an index, the client received the later token."""
         found = {token.index: token for record, pairing in self.rounds for token in _tokens(record, pairing)}

@@ -133,7 +133,7 @@ def _list_line(response: AuditedResponse, *, as_json: bool) -> str:
 
 
 def to_json(response: AuditedResponse) -> dict[str, Any]:
-    names = ("request", "resumes", "end", "decisions", "router", "findings", "warnings")
+    names = ("request", "resumes", "end", "decisions", "router", "findings", "warnings", "numerics_classes")
     parts = {name: getattr(response, name) for name in names}
     return parts | {"tokens": list(map(asdict, response.tokens()))}
 
@@ -144,6 +144,13 @@ def _describe_route(route: dict[str, Any] | None) -> str:
     failures = ", ".join(f"{failure['model']} ({failure['reason']})" for failure in route["failed"])
     fallback = f", FALLBACK after {failures}" if failures else ""
     return f"{route['alias']} {route['version']}, rule {route['rule'] or 'none'}{fallback}"
+
+
+def _describe_replay(response: AuditedResponse) -> str:
+    classes = response.numerics_classes
+    if not classes or response.request["content"] == "hashes":
+        return ""
+    return f"needs numerics class {', then '.join(classes)}; `paceline replay` compares it with the served class"
 
 
 def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
@@ -161,6 +168,7 @@ def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
         ("prompt", request.get("text") or request.get("messages") or request["prompt_hash"]),
         ("kept", request["content"]),
         *(("paired", pairing) for pairing in pairings),
+        ("exact replay", _describe_replay(response)),
         *(("resumed", f"{format_time(resume['time'])} at token {resume['resumed_at']}") for resume in response.resumes),
         *(("guardrail", f"{item['rule']} {item['event']}: {item['words']}") for item in response.decisions),
         *(("call", json.dumps(call)) for call in response.end.get("calls", ())),

@@ -68,14 +68,35 @@ def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
     try:
         rerun = client.generate(**_request_arguments(request, answered=bool(recorded)))
     except (InvalidRequestError, NotFoundError) as error:
-        return False, f"refused: {error}\nrecorded: {response.outcome} {response.end.get('message', '')}"
+        outcome = f"recorded: {response.outcome} {response.end.get('message', '')}"
+        return False, "\n".join([f"refused: {error}", outcome, *_class_advice(response, None)])
     now = f"originally ended as {response.outcome}, now completes with {len(rerun.tokens)} tokens"
     if not recorded:
         return False, f"nothing to compare: no token was recorded; {now}"
+    advice = _class_advice(response, rerun.started.numerics_class)
     if difference := _first_difference(response, rerun):
         where, pairing = difference
-        return False, "\n".join([where, *_version_diff(client, response, pairing, rerun)])
-    return True, f"identical: {len(recorded)} tokens{'' if _finished(response) else f'; {now}'}"
+        return False, "\n".join([where, *_version_diff(client, response, pairing, rerun), *advice])
+    identical = f"identical: {len(recorded)} tokens{'' if _finished(response) else f'; {now}'}"
+    return True, "\n".join([identical, *advice])
+
+
+def _class_advice(response: AuditedResponse, served: str | None) -> list[str]:
+    """Say which numerics class the record needs and how to get it, unless it is the one served."""
+    needed = response.numerics_classes
+    if needed in ([], [served]):
+        return []
+    mismatch = f"  only numerics class {', then '.join(needed)} is sure to reproduce this record"
+    if served:
+        mismatch += f"; the server has {served}"
+    if len(needed) > 1:
+        return [mismatch, "  the response changed class in a failover; serve the first to check the tokens before that"]
+    version, time = response.router.get("version"), render.format_time(response.request["time"])
+    return [
+        mismatch,
+        f"  to get that class, run paceline {version} as deployed at {time} UTC, with the same weights,",
+        "  engine settings, libraries and processor type; check it with `paceline status`, and pass its --address",
+    ]
 
 
 def _finished(response: AuditedResponse) -> bool:
