@@ -40,8 +40,8 @@ COMMON: dict[str, Any] = {
 def configs() -> dict[str, Any]:
     """Return one configuration per kind of attention.
 
-    They cover GQA, MQA with odd sizes, QK norm, soft-capping with a sliding window, learned positions with transposed
-    weights, and MLA with keys wider than values.
+    They cover GQA, MQA with odd sizes, QK norm, soft-capping with a sliding window, two rotary tables, learned
+    positions with transposed weights, and MLA with keys wider than values.
     """
     gpt2: dict[str, Any] = {"vocab_size": VOCAB, "n_embd": 48, "n_layer": 2, "n_head": 4, "initializer_range": 0.15}
     return {
@@ -52,6 +52,9 @@ def configs() -> dict[str, Any]:
         "qwen3": transformers.Qwen3Config(**COMMON, head_dim=24),
         "gemma2": transformers.Gemma2Config(
             **COMMON, head_dim=16, sliding_window=150, query_pre_attn_scalar=16, attn_logit_softcapping=5.0
+        ),
+        "gemma3": transformers.Gemma3TextConfig(
+            **COMMON, head_dim=16, sliding_window=150, query_pre_attn_scalar=16, sliding_window_pattern=2
         ),
         "gpt2": transformers.GPT2Config(**gpt2, bos_token_id=1, eos_token_id=2),
         "deepseek": transformers.DeepseekV3Config(

@@ -148,6 +148,14 @@ async def test_speculation_does_not_change_the_output(family, tmp_path):
     assert drafted.speculation.accepted_tokens > 0
 
 
+@pytest.mark.parametrize(("family", "context_length"), [("gemma3", None), ("phi3", None), ("phi3", 200)])
+def test_first_and_later_loads_are_fully_fused(family, context_length, tmp_path):
+    save_model(family, tmp_path)
+    engines = [load(tmp_path, context_length=context_length) for _ in range(2)]
+    assert all(engine.prepared.portable and engine.draft_stepper(8) for engine in engines)
+    assert torch.equal(*(logits_of(engine, TOKENS) for engine in engines))
+
+
 def test_a_token_uses_only_its_own_experts(tmp_path):
     save_model("qwen3_moe", tmp_path)
     engine, used = load(tmp_path), []

@@ -5,45 +5,107 @@ from dataclasses import replace
 import pytest
 import torch
 import transformers
-from paceline.engine.interface import DraftSequence
+from paceline.engine.interface import DraftSequence, HiddenStatesSpec, StepPlan
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 
 from tests.congruence.engine_tiny import COMMON, GREEDY, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 from tests.congruence.test_engine_native import kernels_or_skip
 
+_GEMMA3 = {
+    **COMMON, "num_hidden_layers": 3, "head_dim": 20, "query_pre_attn_scalar": 12, "sliding_window": 25,
+    "layer_types": ["sliding_attention", "full_attention", "sliding_attention"],
+    "rope_parameters": {
+        "sliding_attention": {"rope_type": "default", "rope_theta": 1e4},
+        "full_attention": {"rope_type": "linear", "rope_theta": 1e6, "factor": 8.0},
+    },
+}  # fmt: skip
 FAMILIES = {
     "smollm3": transformers.SmolLM3Config(**COMMON, no_rope_layers=[0, 1]),
     "qwen3": transformers.Qwen3Config(**COMMON, head_dim=20),
     "phi3": transformers.Phi3Config(**COMMON),
-    "phi4_mini": transformers.Phi3Config(**COMMON, partial_rotary_factor=0.5),
+    "phi4_mini": transformers.Phi3Config(
+        **{**COMMON, "max_position_embeddings": 131_072},
+        partial_rotary_factor=0.5,
+        rope_parameters={"rope_type": "longrope", "short_factor": [1.0, 1.2, 1.5], "long_factor": [1.0, 8.0, 32.0]},
+    ),
+    "gemma": transformers.GemmaConfig(**COMMON, head_dim=20),
+    "gemma3": transformers.Gemma3TextConfig(**{**_GEMMA3, "intermediate_size": 64}),  # whole gate and up panels
 }
 TOKENS = random_tokens(5, 80)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_a_fully_fused_model_gives_transformers_logits(family):
-    kernels_or_skip(torch.float32)
-    with torch.no_grad():
-        model, generator = tiny_model(FAMILIES[family], torch.float32), torch.Generator().manual_seed(0)
-        for weight in model.parameters():
-            if weight.dim() == 1:  # norms start as ones, which would hide a mix-up
-                weight.uniform_(0.5, 1.5, generator=generator)
-        expected = model(torch.tensor([TOKENS])).logits[0]
-    engine = TorchEngine(model, model_id="tiny", fingerprint="tiny", options=TorchOptions(kv_tokens=8192))
-    assert engine.prepared.portable
+def model_with_random_norms(config, dtype=torch.float32):
+    """Norms start out equal, which would hide a mix-up."""
+    kernels_or_skip(dtype)
+    model, generator = tiny_model(config, dtype).requires_grad_(False), torch.Generator().manual_seed(0)
+    for weight in model.parameters():
+        if weight.dim() == 1:
+            weight.add_(torch.rand(weight.shape, generator=generator) - 0.5)
+    return model
+
+
+def engine_of(model, **options):
+    return TorchEngine(model, model_id="tiny", fingerprint="tiny", options=TorchOptions(**options))
+
+
+def logits_of(engine):
     assert engine.reserve("a", 80)
-    torch.testing.assert_close(engine.forward(plan(greedy_slice("a", 0, TOKENS))), expected, atol=1e-4, rtol=0)
+    return engine.forward(plan(greedy_slice("a", 0, TOKENS)))
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_its_draft_step_agrees_with_the_general_step(family):
-    kernels_or_skip(torch.bfloat16)
-    engine = tiny_engine(FAMILIES[family], torch.bfloat16)
-    assert all(engine.reserve(name, 80) for name in "ab")
-    best = engine.forward(plan(greedy_slice("a", 0, TOKENS)))[-1].float().softmax(0).max(0)
+def test_a_fully_fused_model_gives_transformers_logits_and_hidden_states(family):
+    model = model_with_random_norms(FAMILIES[family])
+    expected = model(torch.tensor([TOKENS]), output_hidden_states=True)
+    engine = engine_of(model)
+    assert engine.prepared.portable
+    torch.testing.assert_close(logits_of(engine), expected.logits[0], atol=1e-4, rtol=0)
+    spec = HiddenStatesSpec(tuple(range(-1, engine.info.layers - 1)), last=True)
+    (hidden,) = engine.step(StepPlan(0, (replace(greedy_slice("a", 0, TOKENS), hidden=True),), spec)).hidden
+    states = torch.cat((hidden.layers, hidden.last), dim=1)
+    torch.testing.assert_close(states, torch.cat(expected.hidden_states, dim=2)[0], atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(("softcap", "deterministic"), [(3.0, True), (None, False)])
+def test_gemma3_keeps_its_fused_layers_if_torch_caps_the_logits_or_runs_the_matmuls(softcap, deterministic):
+    model = model_with_random_norms(transformers.Gemma3TextConfig(**_GEMMA3, final_logit_softcapping=softcap))
+    expected = model(torch.tensor([TOKENS])).logits[0]
+    engine = engine_of(model, deterministic=deterministic)
+    assert (engine.prepared.num_fused_layers, engine.prepared.fused_model) == (3, None)
+    torch.testing.assert_close(logits_of(engine), expected, atol=1e-4, rtol=0)
+
+
+def test_an_outlier_in_the_output_norms_does_not_prevent_fusion():
+    model = model_with_random_norms(transformers.Gemma3TextConfig(**{**_GEMMA3, "hidden_size": 5376}))
+    for index, layer in enumerate(model.model.layers):
+        layer.post_feedforward_layernorm.weight[index] = 1000
+    assert engine_of(model).prepared.portable
+
+
+def test_both_rotary_tables_are_part_of_the_numerics_class():
+    models = [model_with_random_norms(FAMILIES["gemma3"]) for _ in range(3)]
+    models[1].model.rotary_emb.full_attention_inv_freq[1] *= 2
+    models[2].model.rotary_emb.sliding_attention_inv_freq[1] *= 2
+    assert len({engine_of(model).info.numerics_class for model in models}) == 3
+
+
+@pytest.mark.parametrize(
+    ("family", "options"),
+    [
+        *((family, {}) for family in FAMILIES),
+        *(("gemma3", {"weights": weights}) for weights in ("int8", "w8a8", "int4")),
+        ("phi4_mini", {"context_length": 8192}),  # LongRoPE's long frequencies
+    ],
+)
+def test_its_draft_step_agrees_with_the_general_step(family, options):
+    engine = engine_of(model_with_random_norms(FAMILIES[family], torch.bfloat16), **options)
+    assert engine.reserve("b", 80)
+    logits = logits_of(engine)[-1]
+    best = logits.float().softmax(0).max(0)
     sequence = DraftSequence("b", GREEDY, len(TOKENS), 0, 0, list(TOKENS))
     engine.draft_stepper(128).step([sequence])
+    assert torch.equal(sequence.logits, logits)
     assert (sequence.sampled, sequence.confidence) == (best.indices.item(), pytest.approx(best.values.item(), rel=1e-4))
 
 

@@ -75,6 +75,7 @@ def test_the_converted_model_equals_the_one_that_transformers_expands(name, tmp_
     engine = load_engine(EngineSpec(str(folder), dtype="float32", kv_tokens=256)).engine
     assert engine.info.numerics["matmul"] == "native blocks 1"
     assert engine.info.eos_token_ids == (2,)
+    assert (engine.draft_stepper(8) is None) == (name == "gemma2")  # the others are fully fused
     assert relative_error(engine, load_model(folder, dtype=torch.float32)) < 0.06  # from rounding the activations
 
 

@@ -110,8 +110,10 @@ def test_extreme_magnitudes(portable: list[Kernels], spread: float) -> None:
     rows = randn(9, 2 * 75, like=portable[0], spread=spread)
     rows[0, :3] = torch.tensor([math.inf, -math.inf, math.nan])
     rows[1, :3] = torch.tensor([0.0, -0.0, 3e38])
-    assert bitwise_equal([kernels.gate(rows) for kernels in portable])
-    assert bitwise_equal([kernels.norm(rows[1:], rows[1], 1e-5) for kernels in portable])
+    for activation in native.Activation:
+        assert bitwise_equal([kernels.gate(rows, activation) for kernels in portable])
+    for offset in (False, True):
+        assert bitwise_equal([kernels.norm(rows[1:], rows[1], 1e-5, unit_offset=offset) for kernels in portable])
 
 
 def test_rotary_embedding(portable: list[Kernels]) -> None:
@@ -137,7 +139,7 @@ def test_sampling(portable: list[Kernels], options: dict[str, float]) -> None:
 
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "w8a8"])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("arch", ["llama", "odd"])
+@pytest.mark.parametrize("arch", ["llama", "odd", "gemma3"])
 def test_engines_share_a_class_and_their_logits(arch: str, dtype: torch.dtype, weights: str) -> None:
     if not NAMES:
         pytest.skip("no kernels for this processor")

@@ -120,22 +120,14 @@ def file_of(cases: list[Case]) -> bytes:
     return b"".join([_text(MAGIC), _u32(len(cases)), *(case.written() for case in cases)])
 
 
-def _pointers(part: ctypes.Structure | ctypes.Array[ctypes.c_void_p], at: int = 0) -> Iterator[tuple[int, int]]:
+def _pointers(part: ctypes.Structure, at: int = 0) -> Iterator[tuple[int, int]]:
     """Offsets and values of the pointers in a structure that are not null."""
-    if isinstance(part, ctypes.Array):
-        size = ctypes.sizeof(ctypes.c_void_p)
-        yield from ((at + size * index, value) for index, value in enumerate(part) if value and _of_pointers(part))
-        return
     for name, kind in part._fields_:  # type: ignore[misc]  # there are no bit fields
         value, offset = getattr(part, name), at + getattr(type(part), name).offset
-        if isinstance(value, ctypes.Structure | ctypes.Array):
+        if isinstance(value, ctypes.Structure):
             yield from _pointers(value, offset)
         elif kind is ctypes.c_void_p and value:
             yield offset, value
-
-
-def _of_pointers(array: ctypes.Array[ctypes.c_void_p]) -> bool:
-    return array._type_ is ctypes.c_void_p
 
 
 def _passed(argument: Argument, starts: list[int]) -> ctypes.c_void_p | ctypes.c_long | ctypes.c_double:

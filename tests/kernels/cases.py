@@ -9,11 +9,13 @@ from dataclasses import dataclass
 import torch
 from paceline.engine.backends.cpu.attention import layer_arguments
 from paceline.engine.backends.cpu.native import (
+    Activation,
     DecoderArguments,
     InjectedArguments,
     InputArguments,
     LayerArguments,
     LinearArguments,
+    NormArguments,
     StepArguments,
 )
 from paceline.engine.backends.cpu.packing import PackedLayout
@@ -35,7 +37,8 @@ _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 
 def all_cases() -> list[Case]:
     made = (matmuls, block_matmuls, rows, rotations, layers, windows, injections, draws)
-    return [make(dtype) for dtype in _NAMES for make in made]
+    with_gemma_options = [make(dtype, gemma=True) for dtype in _NAMES for make in (rows, layers)]
+    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options
 
 
 def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Tensor:
@@ -86,9 +89,9 @@ def block_matmuls(dtype: torch.dtype) -> Case:
     return case
 
 
-def rows(dtype: torch.dtype) -> Case:
-    """RMSNorm and SwiGLU, on tiny and huge values."""
-    case = Case(f"rows {_NAMES[dtype]}")
+def rows(dtype: torch.dtype, *, gemma: bool = False) -> Case:
+    """RMSNorm and the gated activation, on tiny and huge values."""
+    case = Case(f"{'gemma ' * gemma}rows {_NAMES[dtype]}")
     width = 43
     parts = [
         noise(2, 2 * width, dtype=dtype, seed=seed, spread=spread)
@@ -97,11 +100,12 @@ def rows(dtype: torch.dtype) -> Case:
     x = torch.cat(parts)
     x[0, :4] = torch.tensor([math.inf, 0.0, -0.0, 3e38])  # no NaN: its sign depends on the processor
     count, size = len(x), dtype.itemsize
-    both = case.given(x)
-    case.call(_name("gate", dtype), both, case.made(count * width * size), count, width, THREADS)
-    weight, finite = case.given(noise(2 * width, dtype=dtype, seed=9)), count - 1  # a norm of an infinity is NaN
+    both, activation = case.given(x), Activation.GELU_TANH if gemma else Activation.SILU
+    case.call(_name("gate", dtype), both, case.made(count * width * size), count, width, activation, THREADS)
+    norm = case.structure(_norm(case, 2 * width, dtype, 9, unit_offset=gemma))
+    finite = count - 1  # a norm of an infinity is NaN
     out = case.made(finite * 2 * width * size)
-    case.call(_name("norm", dtype), both.plus(2 * width * size), weight, EPS, out, finite, 2 * width, THREADS)
+    case.call(_name("norm", dtype), both.plus(2 * width * size), norm, out, finite, 2 * width, THREADS)
     return case
 
 
@@ -119,10 +123,10 @@ def rotations(dtype: torch.dtype) -> Case:
     return case
 
 
-def layers(dtype: torch.dtype) -> Case:
+def layers(dtype: torch.dtype, *, gemma: bool = False) -> Case:
     """Two decoder layers, with one session in its second attention block and one at its start."""
-    case = Case(f"layers {_NAMES[dtype]}")
-    width, inner, heads, kv_heads, dim = 20, 12, 2, 1, 8
+    case = Case(f"{'gemma ' * gemma}layers {_NAMES[dtype]}")
+    width, inner, heads, kv_heads, dim = 20, 32 if gemma else 12, 2, 1, 8
     count, size = 7, dtype.itemsize
     step = _step(case, tiles=[(0, 4, 62, 0), (4, 3, 0, 8)], pages=[1, 1, 1, 2, 3, 0, 0, 0, 4, 0, 0, 0])
     pages = _pages(case, dtype, 5, layers=2, kv_heads=kv_heads, dim=dim)
@@ -134,13 +138,25 @@ def layers(dtype: torch.dtype) -> Case:
             _linear(case, noise(*shape, dtype=dtype, seed=10 * layer + index, spread=0.3), kind, None)
             for index, (shape, kind) in enumerate(zip(shapes, kinds, strict=True))
         ]
-        norms = [case.given(noise(width, dtype=dtype, seed=50 + 2 * layer + index)).address for index in range(2)]
-        decoders.append(DecoderArguments(pages.layer(layer, heads), *linears, tuple(norms), (EPS, EPS), width, inner))
+        norms = [_norm(case, width, dtype, 50 + 2 * layer + index, unit_offset=gemma) for index in range(2)]
+        decoders.append(DecoderArguments(pages.layer(layer, heads), *linears, *norms, width, inner))
+        if gemma:
+            _add_gemma_options(case, decoders[-1], layer, dtype)
     x = case.changed(noise(count, width, dtype=dtype, seed=60))
-    cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (61, 62))
+    cos, sin = (case.given(noise(2 if gemma else 1, count, dim, dtype=dtype, seed=seed)) for seed in (61, 62))
     scratch = case.scratch(count * (width + (3 * heads + 2 * kv_heads) * dim + 3 * inner) * size)
     case.call(_name("layers", dtype), case.structure(*decoders), len(decoders), step, x, cos, sin, scratch, count)
     return case
+
+
+def _add_gemma_options(case: Case, decoder: DecoderArguments, layer: int, dtype: torch.dtype) -> None:
+    attention = decoder.attention
+    attention.query_norm, attention.key_norm, decoder.attention_output_norm, decoder.mlp_output_norm = (
+        _norm(case, width, dtype, 80 + 4 * layer + index, unit_offset=True)
+        for index, width in enumerate((attention.key_dim, attention.key_dim, decoder.width, decoder.width))
+    )
+    attention.window = 0 if layer else 9
+    decoder.activation, decoder.rotary_table = Activation.GELU_TANH, layer
 
 
 def windows(dtype: torch.dtype) -> Case:
@@ -151,14 +167,14 @@ def windows(dtype: torch.dtype) -> Case:
     query = case.given(noise(count, heads, dim, dtype=dtype, seed=1))
     key, value = (case.given(noise(count, kv_heads, dim, dtype=dtype, seed=seed)) for seed in (2, 3))
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (4, 5))
-    norm = case.given(noise(dim, dtype=dtype, seed=6))
+    norm = _norm(case, dim, dtype, 6)
     rotated = case.scratch(count * heads * dim * size)
     pages = _pages(case, dtype, 2, layers=1, kv_heads=kv_heads, dim=dim)
     for window, whole in ((7, False), (0, True)):
         layer = pages.layer(0, heads)
         layer.window, layer.non_causal = window, whole
         if whole:
-            layer.query_norm, layer.key_norm, layer.eps = norm.address, norm.address, EPS
+            layer.query_norm = layer.key_norm = norm
         turned = (cos.address, sin.address, rotated.address) if whole else (None, None, None)
         out = case.made(count * heads * dim * size)
         inputs = InputArguments(
@@ -175,7 +191,7 @@ def injections(dtype: torch.dtype) -> Case:
     width, kv_heads, dim, count, size = 12, 1, 6, 3, dtype.itemsize
     step = _step(case, tiles=[(0, 3, 14, 0)], pages=[1, 2, 0, 0])
     layer = _pages(case, dtype, 3, layers=1, kv_heads=kv_heads, dim=dim, checked=True).layer(0, heads=2)
-    layer.key_norm, layer.eps = case.given(noise(dim, dtype=dtype, seed=1)).address, EPS
+    layer.key_norm = _norm(case, dim, dtype, 1)
     linear = _linear(case, noise(2 * kv_heads * dim, width, dtype=dtype, seed=2, spread=0.3), UNQUANTISED, None)
     x = case.given(noise(count, width, dtype=dtype, seed=3))
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (4, 5))
@@ -207,6 +223,10 @@ def draws(dtype: torch.dtype) -> Case:
 
 def _name(function: str, dtype: torch.dtype) -> str:
     return f"paceline_{function}_{_NAMES[dtype]}"
+
+
+def _norm(case: Case, width: int, dtype: torch.dtype, seed: int, *, unit_offset: bool = False) -> NormArguments:
+    return NormArguments(case.given(noise(width, dtype=dtype, seed=seed)).address, EPS, unit_offset)
 
 
 def _linear(case: Case, weight, weight_format, bias: Location | None) -> LinearArguments:

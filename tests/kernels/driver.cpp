@@ -39,8 +39,8 @@ struct Injected;
 
 #define DECLARED(NAME, T)                                                                                            \
     void paceline_product_##NAME(const T*, const Linear*, const T*, T*, long, long, long, long);                    \
-    void paceline_norm_##NAME(const T*, const T*, double, T*, long, long, long);                                    \
-    void paceline_gate_##NAME(const T*, T*, long, long, long);                                                      \
+    void paceline_norm_##NAME(const T*, const Norm*, T*, long, long, long);                                         \
+    void paceline_gate_##NAME(const T*, T*, long, long, Activation, long);                                          \
     void paceline_rotary_##NAME(const int64_t*, const float*, double, T*, T*, long, long);                          \
     void paceline_attend_##NAME(const Layer*, const Step*, const Inputs*);                                          \
     void paceline_layers_##NAME(const Decoder*, long, const Step*, T*, const T*, const T*, T*, long);               \
@@ -76,7 +76,7 @@ template <class T> T as(const Argument& argument) {
         return argument.number;
     } else {
         if (argument.kind != 'i') throw std::runtime_error("expected a long");
-        return argument.whole;
+        return T(argument.whole);
     }
 }
 

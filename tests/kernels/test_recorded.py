@@ -53,10 +53,16 @@ def test_every_function_of_the_kernels_is_recorded() -> None:
 
 @runs_here
 def test_new_results_need_a_new_numerics_revision() -> None:
-    pinned = {"14e5dc8ecbf6e07e": "17cfdd1f3affcf72", "1": "f35782e4eb6cf840"}  # add a pair; never change one
-    results = {NUMERICS_REVISIONS[PORTABLE]: b"", BLOCK_MATMUL_REVISION: b""}
+    pinned = {  # add a pair; never change one
+        "14e5dc8ecbf6e07e": "17cfdd1f3affcf72",
+        "1": "f35782e4eb6cf840",
+        "14e5dc8ecbf6e07e gemma": "d25906bb4d10d6f8",
+    }
+    portable = NUMERICS_REVISIONS[PORTABLE]
+    revisions = {"block": BLOCK_MATMUL_REVISION, "gemma": f"{portable} gemma"}  # by the first word of a case's name
+    results = dict.fromkeys((portable, *revisions.values()), b"")
     for case in run(HERE[-1]):
-        revision = BLOCK_MATMUL_REVISION if case.name.startswith("block ") else NUMERICS_REVISIONS[PORTABLE]
+        revision = revisions.get(case.name.split()[0], portable)
         results[revision] += b"".join(buffer.after for buffer in case.buffers if buffer.checked)
     assert {
         revision: hashlib.sha256(data).hexdigest()[:16] for revision, data in results.items()

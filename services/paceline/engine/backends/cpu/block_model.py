@@ -51,12 +51,13 @@ class NativeBlockModel:
             decoders=ctypes.addressof(self._decoders),
             layers=len(self._decoders),
             embedding=self._address(embedding),
-            norm=self._address(weights.norm),
-            eps=weights.eps,
+            embedding_scale=1.0,
+            norm=self._norm(weights.norm),
             head=head.arguments,
             vocab=head.out_features,
             frequencies=self._address(weights.frequencies),
-            scaling=1.0,
+            scalings=self._address(torch.ones(1, dtype=torch.float64)),
+            num_rotary_tables=1,
             num_frequencies=len(weights.frequencies),
         )
         self._heads = native.BlockHeadsArguments(
@@ -71,7 +72,7 @@ class NativeBlockModel:
             self._heads.confidence = self._address(weights.confidence)
 
     def _build_layers(self) -> None:
-        layers, eps = self._weights.layers, self._weights.eps
+        layers = self._weights.layers
         head_dim = len(layers[0].query_norm)
         num_heads, num_kv_heads, _ = (len(weight) // head_dim for weight in layers[0].qkv)
         shape = LayerShape(num_kv_heads, head_dim, head_dim)
@@ -86,14 +87,16 @@ class NativeBlockModel:
         self._context_layers = (native.InjectedArguments * len(layers))()
         for index, layer in enumerate(layers):
             attention = layer_arguments(shape, num_heads, {})
-            attention.query_norm = self._address(layer.query_norm)
-            attention.key_norm = self._address(layer.key_norm)
-            attention.eps = eps
+            attention.query_norm = self._norm(layer.query_norm)
+            attention.key_norm = self._norm(layer.key_norm)
             attention.non_causal = 1  # rows attend to their whole block
             bind_kv(attention, self._store, index)
             matrices = (torch.cat(layer.qkv), layer.output, torch.cat(layer.gate_up), layer.down)
             self._decoders[index] = decoder_arguments(
-                attention, [self._pack(matrix) for matrix in matrices], (layer.input_norm, eps), (layer.mlp_norm, eps)
+                attention,
+                [self._pack(matrix) for matrix in matrices],
+                self._norm(layer.input_norm),
+                self._norm(layer.mlp_norm),
             )
             kv_proj = self._pack(torch.cat(layer.qkv[1:]))
             self._context_layers[index] = native.InjectedArguments(attention, kv_proj.arguments)
@@ -165,6 +168,9 @@ class NativeBlockModel:
         linear = NativeLinear(weight, None, kernels=self._kernels, quantise_to=PER_OUTPUT_INT8 if int8 else None)
         self._keep_alive.append(linear)
         return linear
+
+    def _norm(self, weight: Tensor) -> native.NormArguments:
+        return native.NormArguments(self._address(weight), self._weights.eps)
 
     def _address(self, tensor: Tensor) -> int:
         tensor = tensor.detach().contiguous()

@@ -45,10 +45,11 @@ class DraftBuffers:
         self._options = _array(ctypes.c_double * 4, max_rows)
         self._pages = _array(ctypes.c_int64, 0)
         layer = decoders[0]
+        rotary_width = (1 + max(decoder.rotary_table for decoder in decoders)) * layer.attention.key_dim
         widths = {
             "states": layer.width,
-            "cos": layer.attention.key_dim,
-            "sin": layer.attention.key_dim,
+            "cos": rotary_width,
+            "sin": rotary_width,
             "workspace": max(map(workspace_width, decoders)),
             "logits": vocab_size,
         }

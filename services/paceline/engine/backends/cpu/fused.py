@@ -1,7 +1,7 @@
 """Llama-shaped decoder layers on the CPU kernels. ``fusion`` decides when they may replace a model's own.
 
 A fused layer runs: norm, one matmul for q, k and v, RoPE and attention, output matmul, norm, one matmul for gate and
-up, silu(gate) · up, down matmul.
+up, activation(gate) · up, down matmul. ``layer_parts`` lists its options.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv, layer_arguments
-from paceline.engine.backends.cpu.layer_parts import LayerParts
+from paceline.engine.backends.cpu.layer_parts import LayerParts, has_unit_offset, norm_eps
 from paceline.engine.backends.cpu.linear import NativeLinear
-from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments
+from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments, NormArguments
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import current_attention
-from paceline.engine.layers.linear import MakeLinear, merge_linears
+from paceline.engine.layers.linear import Linear, MakeLinear, merge_linears
 from paceline.engine.models.taps import LayerStack
 
 
@@ -31,13 +31,15 @@ class FusedLayer(nn.Module):
         self.index = int(parts.attention.layer_idx)  # in the KV cache
         self.norm_type = type(parts.norms[0])
         self._kernels = kernels
-        self._input_norm, self._mlp_norm = map(_weight_and_eps, parts.norms)
-        self._head_norms = [norm.weight.detach() for norm in parts.head_norms]  # the arguments point into them
+        self._activation = parts.activation
+        self._norms, self._output_norms, self._head_norms = (
+            [FusedNorm(norm, kernels) for norm in norms]
+            for norms in (parts.norms, parts.output_norms, parts.head_norms)
+        )
         arguments = self._arguments = layer_arguments(parts.shape, parts.heads, options)
         arguments.unrotated_dims = parts.shape.key_dim - parts.rotary_dim
         if parts.head_norms:
-            arguments.query_norm, arguments.key_norm = (weight.data_ptr() for weight in self._head_norms)
-            arguments.eps = parts.head_norms[0].variance_epsilon
+            arguments.query_norm, arguments.key_norm = (norm.arguments for norm in self._head_norms)
         name = f"layer {self.index}"
         self._qkv_proj = merge_linears(make, f"{name} qkv", *parts.qkv)
         self._o_proj = merge_linears(make, f"{name} output", parts.output)
@@ -50,11 +52,16 @@ class FusedLayer(nn.Module):
         assert isinstance(attention, NativeAttention), attention
         rows = hidden_states[0]
         cos, sin = (part.contiguous() for part in position_embeddings)
-        qkv = self._qkv_proj(self._kernels.norm(rows, *self._input_norm))
+        qkv = self._qkv_proj(self._norms[0](rows))
         attended = attention.attend_with_rope(self.index, self._arguments, qkv, cos, sin)
-        rows = self._o_proj.forward_add(attended, rows)
-        gate_up = self._gate_up_proj(self._kernels.norm(rows, *self._mlp_norm))
-        return self._down_proj.forward_add(self._kernels.gate(gate_up), rows)[None]
+        rows = self._add_projection(0, self._o_proj, attended, rows)
+        inner = self._kernels.gate(self._gate_up_proj(self._norms[1](rows)), self._activation)
+        return self._add_projection(1, self._down_proj, inner, rows)[None]
+
+    def _add_projection(self, index: int, linear: Linear, rows: Tensor, residual: Tensor) -> Tensor:
+        if not self._output_norms:
+            return linear.forward_add(rows, residual)
+        return residual + self._output_norms[index].forward(linear(rows))
 
     def decoder_arguments(self) -> DecoderArguments | None:
         """Describe the layer to the kernels, or return None if its matmuls run in torch."""
@@ -62,34 +69,43 @@ class FusedLayer(nn.Module):
         native = [linear for linear in linears if isinstance(linear, NativeLinear)]
         if len(native) < len(linears):
             return None
-        return decoder_arguments(self._arguments, native, self._input_norm, self._mlp_norm)
+        decoder = decoder_arguments(self._arguments, native, *(norm.arguments for norm in self._norms))
+        decoder.activation = self._activation
+        if self._output_norms:
+            decoder.attention_output_norm, decoder.mlp_output_norm = (norm.arguments for norm in self._output_norms)
+        return decoder
 
 
 class FusedNorm(nn.Module):
-    """The decoder's final RMSNorm, over [1, N, H]."""
+    """An RMSNorm over [..., N, H]. Its ``arguments`` are valid while it lives."""
 
-    def __init__(self, norm: nn.Module, kernels: Kernels) -> None:
+    def __init__(self, norm: Any, kernels: Kernels) -> None:
         super().__init__()
-        self.weight_and_eps = _weight_and_eps(norm)
+        self._weight = norm.weight.detach()
+        self.arguments = NormArguments(self._weight.data_ptr(), norm_eps(norm), has_unit_offset(norm))
         self._kernels = kernels
 
     def forward(self, hidden_states: Tensor) -> Tensor:
-        return self._kernels.norm(hidden_states[0].contiguous(), *self.weight_and_eps)[None]
+        rows, norm = hidden_states.flatten(0, -2).contiguous(), self.arguments
+        return self._kernels.norm(rows, self._weight, norm.eps, unit_offset=norm.unit_offset).view_as(hidden_states)
 
 
 class FusedRotary(nn.Module):
-    """A rotary embedding with fixed frequencies [rotary_dim / 2]. ``scaling`` multiplies its cosines and sines."""
+    """The rotary tables of a stack. Each has fixed frequencies [rotary_dim / 2], and a factor for cosines and sines."""
 
-    def __init__(self, frequencies: Tensor, scaling: float, kernels: Kernels) -> None:
+    def __init__(self, frequencies: list[Tensor], scalings: list[float], kernels: Kernels) -> None:
         super().__init__()
-        self.frequencies = frequencies.detach().to(torch.float32).contiguous()
-        self.scaling = scaling
+        self.frequencies = torch.stack(frequencies).detach().to(torch.float32)
+        self.scalings = torch.tensor(scalings, dtype=torch.float64)
+        self._tables = list(zip(self.frequencies, scalings, strict=True))
         self._kernels = kernels
 
-    def forward(self, _states: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(self, _states: Tensor, position_ids: Tensor, layer_type: str = "") -> tuple[Tensor, Tensor]:
+        """Return cosines and sines, [tables, N, rotary_dim]."""
+        del layer_type  # the stack has layers of every type
         positions = position_ids.flatten(0, -2)[0]  # a multimodal model has several axes, which are equal for text
-        cos, sin = self._kernels.rotary(positions.contiguous(), self.frequencies, self.scaling)
-        return cos[None], sin[None]
+        cos, sin = zip(*(self._kernels.rotary(positions.contiguous(), *table) for table in self._tables), strict=True)
+        return torch.stack(cos), torch.stack(sin)
 
 
 class FusedStack(LayerStack):
@@ -138,14 +154,14 @@ class FusedStack(LayerStack):
 
 
 def decoder_arguments(
-    attention: LayerArguments, linears: list[NativeLinear], *norms: tuple[Tensor, float]
+    attention: LayerArguments, linears: list[NativeLinear], attention_norm: NormArguments, mlp_norm: NormArguments
 ) -> DecoderArguments:
     """Describe a layer from its qkv, output, gate-up and down projections and its two norms, which must stay alive."""
     return DecoderArguments(
         attention,
         *(linear.arguments for linear in linears),
-        tuple(weight.data_ptr() for weight, _ in norms),
-        tuple(eps for _, eps in norms),
+        attention_norm,
+        mlp_norm,
         linears[0].in_features,
         linears[-1].in_features,
     )
@@ -155,7 +171,3 @@ def workspace_width(decoder: DecoderArguments) -> int:
     """Return the number of temporary elements per row that layers.cpp needs."""
     shape = decoder.attention
     return int(decoder.width + (3 * shape.heads + 2 * shape.kv_heads) * shape.key_dim + 3 * decoder.inner)
-
-
-def _weight_and_eps(norm: Any) -> tuple[Tensor, float]:
-    return norm.weight.detach(), float(norm.variance_epsilon)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
-import struct
 from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar
@@ -50,7 +49,7 @@ class NativeModel:
         self._head = model.get_output_embeddings()
 
     def rotary_fingerprint(self) -> str:
-        data = self._rotary.frequencies.numpy().tobytes() + struct.pack("<d", self._rotary.scaling)
+        data = self._rotary.frequencies.numpy().tobytes() + self._rotary.scalings.numpy().tobytes()
         return hashlib.sha256(data).hexdigest()[:16]
 
     def hold_threads(self, work: Callable[[], T]) -> T:
@@ -66,22 +65,23 @@ class NativeModel:
         return logits
 
     def draft_stepper(self, table: BlockTable, store: KVStore, max_rows: int) -> NativeDraftStepper | None:
-        if type(self._embedding) is not nn.Embedding:
-            return None  # the kernels implement only a plain table lookup
+        scale = _embedding_scale(self._embedding)
+        if scale is None:
+            return None
         if self._embedding_table is None:
             self._embedding_table = Matrix((self._embedding.weight,)).dense().contiguous()
-        norm, eps = self._norm.weight_and_eps
         model = ModelArguments(
             decoders=ctypes.addressof(self._stack.decoders),
             layers=len(self._stack.decoders),
             embedding=self._embedding_table.data_ptr(),
-            norm=norm.data_ptr(),
-            eps=eps,
+            embedding_scale=scale,
+            norm=self._norm.arguments,
             head=self._head.arguments,
             vocab=self._head.out_features,
             frequencies=self._rotary.frequencies.data_ptr(),
-            scaling=self._rotary.scaling,
-            num_frequencies=len(self._rotary.frequencies),
+            scalings=self._rotary.scalings.data_ptr(),
+            num_rotary_tables=len(self._rotary.scalings),
+            num_frequencies=self._rotary.frequencies.shape[1],
         )
         return NativeDraftStepper(model, self._stack, self._kernels, table, store, max_rows=max_rows)
 
@@ -120,7 +120,7 @@ def _fuse_layer(
         unquantised = fuse(linears.make if linears.quantises else linears.make_layer)  # or its error could hide a fault
         with use_attention(attention):
             output = unquantised(inputs, position_embeddings=(cos, sin))
-        return _within_rounding(output[:, : probe.TRACE_ROWS], recorded)
+        return _within_rounding(output[:, : probe.TRACE_ROWS], recorded, has_output_norms=bool(parts.output_norms))
 
     return fuse(linears.make_layer) if trace.verify(f"layer {index}", reproduces_the_layer) else None
 
@@ -129,14 +129,19 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
     """Stack the layers if all are fused with native matmuls, then try to fuse the operations around them."""
     layers = [layer for layer in decoder_layers(model) if isinstance(layer, FusedLayer)]
     decoders = [arguments for layer in layers if (arguments := layer.decoder_arguments()) is not None]
-    if len(decoders) != len(trace.shapes) or not trace.verify("one rotation", lambda: _share_rotation(trace)):
+    if len(decoders) != len(trace.shapes):
         return None
     decoder = model.get_decoder()
-    decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
-    rotary = _fused_rotary(decoder, trace, kernels)
-    if rotary is None or type(getattr(decoder, "norm", None)) is not layers[0].norm_type:
+    has_known_norm = type(getattr(decoder, "norm", None)) is layers[0].norm_type
+    rotary = _fused_rotary(model, trace, kernels) if has_known_norm else None
+    if rotary is None:
+        if trace.verify("one rotation", lambda: _share_rotation(trace)):
+            decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
         return None
-    decoder.rotary_emb = rotary
+    decoder.rotary_emb, layer_tables = rotary
+    for arguments, table in zip(decoders, layer_tables, strict=True):
+        arguments.rotary_table = table
+    decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
     decoder.norm = FusedNorm(decoder.norm, kernels)
     fused = NativeModel(model, kernels)
 
@@ -153,7 +158,7 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
 
 
 def _share_rotation(trace: probe.ModelTrace) -> bool:
-    """A stack passes its first layer's cosines and sines to all."""
+    """From the model's own rotary embedding, a stack gets only its first layer's cosines and sines."""
     first = trace.layers[0].position_embeddings
     return all(all(map(torch.equal, first, layer.position_embeddings)) for layer in trace.layers.values())
 
@@ -177,28 +182,52 @@ def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], rec
         return torch.equal(parts.compute(recorded.inputs, recorded.position_embeddings, **options), recorded.output)
 
 
-def _within_rounding(output: Tensor, recorded: probe.LayerTrace) -> bool:
+def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_norms: bool) -> bool:
     """Allow the output's own rounding error, plus a small fraction of what the layer adds to the residual stream."""
     expected = recorded.output.float()
-    update_rms = (expected - recorded.inputs.float()).square().mean().sqrt()
+    squared_update = (expected - recorded.inputs.float()).square()
+    update_rms = squared_update.mean().sqrt()
+    if has_output_norms:  # a large weight in one of them multiplies its channel's error too
+        update_rms = update_rms + squared_update.mean(dim=1).sqrt()
     output_tolerance, update_tolerance = (1e-5, 1e-4) if recorded.output.dtype == torch.float32 else (2**-7, 0.1)
     allowed = expected.abs() * output_tolerance + update_rms * update_tolerance
     return bool(((output.float() - expected).abs() <= allowed).all())
 
 
-def _fused_rotary(decoder: nn.Module, trace: probe.ModelTrace, kernels: Kernels) -> FusedRotary | None:
-    """Return a replacement for the decoder's rotary embedding, or None if it would give other values."""
-    original = getattr(decoder, "rotary_emb", None)
-    frequencies = getattr(original, "inv_freq", None)
-    scaling = getattr(original, "attention_scaling", None)
-    if not isinstance(frequencies, Tensor) or not isinstance(scaling, float | int):
+def _fused_rotary(model: Any, trace: probe.ModelTrace, kernels: Kernels) -> tuple[FusedRotary, list[int]] | None:
+    """Return a replacement for the rotary embedding and each layer's table in it, or None if values would differ."""
+    original = getattr(model.get_decoder(), "rotary_emb", None)
+    layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
+    per_type = bool(layer_types) and not hasattr(original, "inv_freq")
+    layer_prefixes = [f"{layer_types[index]}_" if per_type else "" for index in range(len(trace.shapes))]
+    prefixes = sorted(set(layer_prefixes))
+    frequencies: list[Any] = [getattr(original, f"{prefix}inv_freq", None) for prefix in prefixes]
+    scalings: list[Any] = [getattr(original, f"{prefix}attention_scaling", None) for prefix in prefixes]
+    if not all(isinstance(table, Tensor) and table.shape == frequencies[0].shape for table in frequencies):
         return None
-    rotary = FusedRotary(frequencies, float(scaling), kernels)
+    if not all(isinstance(scaling, float | int) for scaling in scalings):
+        return None
+    rotary, layer_tables = FusedRotary(frequencies, scalings, kernels), list(map(prefixes.index, layer_prefixes))
     tolerance = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
 
-    def matches() -> bool:
-        recorded = trace.layers[0]
-        pairs = zip(rotary(recorded.inputs, recorded.positions), recorded.position_embeddings, strict=True)
+    def matches(index: int) -> bool:
+        recorded = trace.layers[index]
+        ours = (part[layer_tables[index], None] for part in rotary(recorded.inputs, recorded.positions))
+        pairs = zip(ours, recorded.position_embeddings, strict=True)
         return all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, tolerance) for a, b in pairs)
 
-    return rotary if trace.verify("rotary", matches) else None
+    verified = trace.verify("rotary", lambda: all(map(matches, range(len(layer_tables)))))
+    return (rotary, layer_tables) if verified else None
+
+
+def _embedding_scale(embedding: Any) -> float | None:
+    """Return the factor that follows the table lookup, or None if the embedding does anything else."""
+    if type(embedding) is nn.Embedding:
+        return 1.0
+    scale = getattr(embedding, "embed_scale", None)
+    if not isinstance(embedding, nn.Embedding) or not isinstance(scale, Tensor) or scale.dim():
+        return None
+    scale = scale.to(embedding.weight.dtype)
+    tokens = torch.linspace(0, embedding.num_embeddings - 1, probe.TRACE_ROWS).long()
+    expected = nn.functional.embedding(tokens, embedding.weight) * scale
+    return float(scale) if torch.equal(embedding(tokens), expected) else None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
+from enum import IntEnum
 from functools import cache
 from pathlib import Path
 
@@ -28,6 +29,19 @@ KERNELS_ENV = "PACELINE_KERNELS"
 MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
 
 
+class Activation(IntEnum):
+    """``Activation`` of kernels.h."""
+
+    SILU = 0
+    GELU_TANH = 1
+
+
+class NormArguments(ctypes.Structure):
+    """``Norm`` of kernels.h."""
+
+    _fields_ = [("weight", ctypes.c_void_p), ("eps", ctypes.c_double), ("unit_offset", ctypes.c_long)]
+
+
 class LayerArguments(ctypes.Structure):
     """``Layer`` of kernels.h."""
 
@@ -36,7 +50,7 @@ class LayerArguments(ctypes.Structure):
         ("heads", ctypes.c_long), ("kv_heads", ctypes.c_long), ("key_dim", ctypes.c_long),
         ("value_dim", ctypes.c_long), ("window", ctypes.c_long),
         ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
-        ("query_norm", ctypes.c_void_p), ("key_norm", ctypes.c_void_p), ("eps", ctypes.c_double),
+        ("query_norm", NormArguments), ("key_norm", NormArguments),
         ("non_causal", ctypes.c_long), ("unrotated_dims", ctypes.c_long),
     ]  # fmt: skip
 
@@ -57,8 +71,10 @@ class DecoderArguments(ctypes.Structure):
         ("attention", LayerArguments),
         ("qkv_proj", LinearArguments), ("o_proj", LinearArguments),
         ("gate_up_proj", LinearArguments), ("down_proj", LinearArguments),
-        ("norms", ctypes.c_void_p * 2), ("eps", ctypes.c_double * 2),
+        ("attention_norm", NormArguments), ("mlp_norm", NormArguments),
         ("width", ctypes.c_long), ("inner", ctypes.c_long),
+        ("attention_output_norm", NormArguments), ("mlp_output_norm", NormArguments),
+        ("activation", ctypes.c_long), ("rotary_table", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -81,9 +97,10 @@ class ModelArguments(ctypes.Structure):
 
     _fields_ = [
         ("decoders", ctypes.c_void_p), ("layers", ctypes.c_long),
-        ("embedding", ctypes.c_void_p), ("norm", ctypes.c_void_p), ("eps", ctypes.c_double),
+        ("embedding", ctypes.c_void_p), ("embedding_scale", ctypes.c_double), ("norm", NormArguments),
         ("head", LinearArguments), ("vocab", ctypes.c_long),
-        ("frequencies", ctypes.c_void_p), ("scaling", ctypes.c_double), ("num_frequencies", ctypes.c_long),
+        ("frequencies", ctypes.c_void_p), ("scalings", ctypes.c_void_p),
+        ("num_rotary_tables", ctypes.c_long), ("num_frequencies", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -132,8 +149,8 @@ class Kernels:
         self.dtype = dtype
         name = _NAMES[dtype]
         pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
-        self._norm = _function(library, f"norm_{name}", pointer, pointer, double, pointer, long, long, long)
-        self._gate = _function(library, f"gate_{name}", pointer, pointer, long, long, long)
+        self._norm = _function(library, f"norm_{name}", *[pointer] * 3, *[long] * 3)
+        self._gate = _function(library, f"gate_{name}", pointer, pointer, *[long] * 4)
         self._rotary = _function(library, f"rotary_{name}", pointer, pointer, double, pointer, pointer, long, long)
         self._sample = {key: _function(library, f"draw_{_NAMES[key]}", *[pointer] * 4, *[long] * 3) for key in _NAMES}
         self._matmul = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
@@ -163,20 +180,17 @@ class Kernels:
             out.data_ptr(), rows.shape[0], rows.shape[1], out.shape[1], torch.get_num_threads(),
         )  # fmt: skip
 
-    def norm(self, rows: Tensor, weight: Tensor, eps: float) -> Tensor:
-        """Llama's RMSNorm of rows [N, width]."""
-        out = torch.empty_like(rows)
-        self._norm(
-            rows.data_ptr(), weight.data_ptr(), eps, out.data_ptr(), rows.shape[0], rows.shape[1],
-            torch.get_num_threads(),
-        )  # fmt: skip
+    def norm(self, rows: Tensor, weight: Tensor, eps: float, *, unit_offset: bool = False) -> Tensor:
+        """Llama's RMSNorm of rows [N, width], or with ``unit_offset`` Gemma's."""
+        out, norm = torch.empty_like(rows), NormArguments(weight.data_ptr(), eps, unit_offset)
+        self._norm(rows.data_ptr(), ctypes.addressof(norm), out.data_ptr(), *rows.shape, torch.get_num_threads())
         return out
 
-    def gate(self, gate_up: Tensor) -> Tensor:
-        """Compute silu(gate) · up, [N, width], from the concatenated [N, 2 * width]."""
+    def gate(self, gate_up: Tensor, activation: Activation = Activation.SILU) -> Tensor:
+        """Compute activation(gate) · up, [N, width], from the concatenated [N, 2 * width]."""
         rows, width = gate_up.shape[0], gate_up.shape[1] // 2
         out = gate_up.new_empty(rows, width)
-        self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, torch.get_num_threads())
+        self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, activation, torch.get_num_threads())
         return out
 
     def rotary(self, positions: Tensor, frequencies: Tensor, scaling: float) -> tuple[Tensor, Tensor]:

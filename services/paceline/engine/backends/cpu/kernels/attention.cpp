@@ -59,10 +59,10 @@ constexpr long MAX_HEAD_DIM = 1024;
 
 // Applies the optional RMSNorm and then RoPE to one query or key head.
 template <class T>
-void norm_and_rotate(const Layer& l, const T* head, const void* weight, const Inputs& in, long row, T* out) {
+void norm_and_rotate(const Layer& l, const T* head, const Norm& norm, const Inputs& in, long row, T* out) {
     T normed[MAX_HEAD_DIM];
-    if (weight) {
-        norm_row(head, (const T*)weight, float(l.eps), l.key_dim, normed);
+    if (norm.weight) {
+        norm_row(head, norm, l.key_dim, normed);
         head = normed;
     }
     const long dim = l.key_dim - l.unrotated_dims;

@@ -8,13 +8,14 @@ extern "C" {
 struct Model {
     const Decoder* decoders;
     long layers;
-    const void *embedding, *norm;  // [vocab, width]; the final RMSNorm
-    double eps;
+    const void* embedding;  // [vocab, width]
+    double embedding_scale;
+    Norm norm;  // after the last layer
     Linear head;
     long vocab;
-    const float* frequencies;  // of the rotary embedding
-    double scaling;
-    long num_frequencies;
+    const float* frequencies;  // [num_rotary_tables, num_frequencies]
+    const double* scalings;    // [num_rotary_tables]
+    long num_rotary_tables, num_frequencies;
 };
 
 // One draft step: each sequence feeds some rows and samples after its last one. The caller owns all buffers.
@@ -47,10 +48,15 @@ struct BlockHeads {
 namespace {
 
 template <class T> void embed(const Model& m, const DraftStep& s) {
-    const long width = m.decoders[0].width;
-    for (long r = 0; r < s.rows; r++)
-        std::memcpy((T*)s.states + r * width, (const T*)m.embedding + s.tokens[r] * width, width * sizeof(T));
-    rotary(s.positions, m.frequencies, m.scaling, (T*)s.cos, (T*)s.sin, s.rows, m.num_frequencies);
+    const long width = m.decoders[0].width, size = s.rows * width, half = m.num_frequencies;
+    T* x = (T*)s.states;
+    for (long r = 0; r < s.rows; r++) std::copy_n((const T*)m.embedding + s.tokens[r] * width, width, x + r * width);
+    if (m.embedding_scale != 1)
+        for (long i = 0; i < size; i += LANES) store(x + i, size - i, load(x + i, size - i) * vector(float(m.embedding_scale)));
+    for (long table = 0; table < m.num_rotary_tables; table++) {
+        const long at = table * s.rows * 2 * half;
+        rotary(s.positions, m.frequencies + table * half, m.scalings[table], (T*)s.cos + at, (T*)s.sin + at, s.rows, half);
+    }
 }
 
 template <class T> void draft_step(const Model& m, const DraftStep& s) {
@@ -61,7 +67,7 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
         run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, scratch, s.rows);
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
-            norm_row(x + s.last_rows[i] * width, (const T*)m.norm, float(m.eps), width, scratch + i * width);
+            norm_row(x + s.last_rows[i] * width, m.norm, width, scratch + i * width);
         team.wait();
         matmul<T>(team, scratch, m.head, nullptr, logits, s.sequences, width, m.vocab);
 #pragma omp for schedule(static) nowait
@@ -113,7 +119,7 @@ template <class T> void draft_block(const Model& m, const BlockHeads& h, const D
 #pragma omp for schedule(static) nowait
         for (long at = 0; at < h.steps * count; at++) {
             const long row = s.last_rows[at % count] + 1 - h.steps + at / count;
-            norm_row(x + row * width, (const T*)m.norm, float(m.eps), width, scratch + at * width);
+            norm_row(x + row * width, m.norm, width, scratch + at * width);
         }
         team.wait();
         matmul<T>(team, scratch, m.head, nullptr, (T*)s.logits, h.steps * count, width, m.vocab);

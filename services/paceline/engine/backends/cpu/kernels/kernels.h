@@ -7,6 +7,15 @@
 #include "vectors.h"
 
 extern "C" {
+// RMSNorm. With y = x / sqrt(mean(x²) + eps), Llama's is weight · round(y), and Gemma's is (1 + weight) · y in float32.
+struct Norm {
+    const void* weight;  // null if an optional norm is absent
+    double eps;
+    long unit_offset;  // selects Gemma's
+};
+
+enum Activation : long { SILU, GELU_TANH };
+
 // One attention layer. Its part of a KV page starts at pages + page * page_stride, in elements.
 struct Layer {
     void* pages;
@@ -14,8 +23,7 @@ struct Layer {
     long heads, kv_heads, key_dim, value_dim;
     long window;  // sliding window, including the row itself; 0 disables it
     double scaling, softcap;  // softcap 0 disables it
-    const void *query_norm, *key_norm;  // per-head RMSNorm weights [key_dim], applied before RoPE; or null
-    double eps;
+    Norm query_norm, key_norm;  // optional; of each head, before RoPE
     long non_causal;  // each row attends to all rows of its tile
     long unrotated_dims;  // the last dimensions of each head, which RoPE leaves alone; the others are its rotary_dim
 };
@@ -43,9 +51,11 @@ struct Linear {
 struct Decoder {
     Layer attention;
     Linear qkv_proj, o_proj, gate_up_proj, down_proj;
-    const void *norms[2];  // before attention, before the MLP
-    double eps[2];
+    Norm attention_norm, mlp_norm;  // of their inputs
     long width, inner;  // hidden size, intermediate size
+    Norm attention_output_norm, mlp_output_norm;  // optional; before the residual is added
+    Activation activation;
+    long rotary_table;  // index into the stack's cosines and sines
 };
 
 // One layer's attention operands. Head h of row r starts at r * row stride + h * head stride.
@@ -65,11 +75,12 @@ template <class T> void set_lookahead(const Linear& l, long k, bool is_gated = f
 // ends with a barrier. T is float or bf16.
 template <class T>
 void matmul(Barrier& team, const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n);
-// Fused gate_up projection and activation. out: [rows, width] = silu(gate) · up; gate_up: [rows, 2 * width] scratch.
+// Fused gate_up projection and activation. out: [rows, width] = activation(gate) · up; gate_up: [rows, 2 * width] scratch.
 template <class T>
-void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width);
-template <class T> void norm(Barrier& team, const T* x, const T* weight, float eps, T* out, long rows, long width);
-template <class T> void gate(Barrier& team, const T* gate_up, T* out, long rows, long width);
+void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width,
+                  Activation activation);
+template <class T> void norm(Barrier& team, const T* x, const Norm& n, T* out, long rows, long width);
+template <class T> void gate(Barrier& team, const T* gate_up, T* out, long rows, long width, Activation activation);
 template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
 // Decoder layers; see layers.cpp.
 template <class T>
@@ -78,10 +89,10 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
 // Writes keys and values to the KV cache, and rotates the queries.
 template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
 
-// Llama's RMSNorm: weight · round(x / sqrt(mean(x²) + eps)).
-template <class T> void norm_row(const T* x, const T* weight, float eps, long width, T* out);
-// silu(gate) · up.
-template <class T> void gate_row(const T* gate, const T* up, long width, T* out);
+// `out` may be `x`.
+template <class T> void norm_row(const T* x, const Norm& n, long width, T* out);
+// activation(gate) · up.
+template <class T> void gate_row(const T* gate, const T* up, long width, T* out, Activation activation);
 
 // cos, sin: [rows, 2 * half]; see rotary.cpp.
 template <class T>

@@ -1,4 +1,4 @@
-// A stack of Llama decoder layers, run by one thread team.
+// A stack of Llama-shaped decoder layers, run by one thread team.
 #include <vector>
 
 #include "kernels.h"
@@ -32,15 +32,32 @@ constexpr long MAX_LOCAL_NORM_ROWS = 8;  // up to this many rows, normalising th
 
 // Returns the normalised rows, in `scratch` or in a thread-local buffer.
 template <class T>
-const T* normed(Barrier& team, const T* x, const void* weight, double eps, T* scratch, long rows, long width) {
+const T* normed(Barrier& team, const T* x, const Norm& n, T* scratch, long rows, long width) {
     if (rows > MAX_LOCAL_NORM_ROWS) {
-        norm<T>(team, x, (const T*)weight, float(eps), scratch, rows, width);
+        norm<T>(team, x, n, scratch, rows, width);
         return scratch;
     }
     static thread_local std::vector<T> local;
     local.resize(rows * width);
-    for (long r = 0; r < rows; r++) norm_row(x + r * width, (const T*)weight, float(eps), width, &local[r * width]);
+    for (long r = 0; r < rows; r++) norm_row(x + r * width, n, width, &local[r * width]);
     return local.data();
+}
+
+// Adds a projection of `in` [rows, k] to x [rows, width], through the norm if there is one. scratch: [rows, width].
+template <class T>
+void add_projection(Barrier& team, const T* in, const Linear& l, const Norm& n, T* x, T* scratch, long rows, long k,
+                    long width) {
+    if (!n.weight) return matmul<T>(team, in, l, x, x, rows, k, width);
+    prefetch(n.weight, width * sizeof(T));
+    matmul<T>(team, in, l, nullptr, scratch, rows, k, width);
+#pragma omp for schedule(static) nowait
+    for (long r = 0; r < rows; r++) {
+        T *row = x + r * width, *update = scratch + r * width;
+        norm_row(update, n, width, update);
+        for (long i = 0; i < width; i += LANES)
+            store(row + i, width - i, load(row + i, width - i) + load(update + i, width - i));
+    }
+    team.wait();
 }
 
 }  // namespace
@@ -54,23 +71,24 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
         const long queries = a.heads * a.key_dim, keys = a.kv_heads * a.key_dim, packed = queries + 2 * keys;
         T *qkv = scratch + rows * d.width, *rotated = qkv + rows * packed;
         T *attended = rotated + rows * queries, *gate_up = attended + rows * queries, *inner = gate_up + rows * 2 * d.inner;
-        const T* first = normed(team, x, d.norms[0], d.eps[0], scratch, rows, d.width);
+        const T* first = normed(team, x, d.attention_norm, scratch, rows, d.width);
         matmul<T>(team, first, d.qkv_proj, nullptr, qkv, rows, d.width, packed);
+        const long table = d.rotary_table * rows * (a.key_dim - a.unrotated_dims);
         const Inputs inputs{qkv, qkv + queries, qkv + queries + keys, packed, a.key_dim, packed, a.key_dim,
-                            packed, a.key_dim, cos, sin, rotated, attended};
+                            packed, a.key_dim, cos + table, sin + table, rotated, attended};
         set_lookahead<T>(d.o_proj, queries);
         attend<T>(team, a, step, inputs);
-        prefetch(d.norms[1], d.width * sizeof(T));
+        prefetch(d.mlp_norm.weight, d.width * sizeof(T));
         set_lookahead<T>(d.gate_up_proj, d.width, true);
-        matmul<T>(team, attended, d.o_proj, x, x, rows, queries, d.width);
-        const T* second = normed(team, x, d.norms[1], d.eps[1], scratch, rows, d.width);
+        add_projection(team, attended, d.o_proj, d.attention_output_norm, x, scratch, rows, queries, d.width);
+        const T* second = normed(team, x, d.mlp_norm, scratch, rows, d.width);
         set_lookahead<T>(d.down_proj, d.inner);
-        gated_matmul<T>(team, second, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner);
+        gated_matmul<T>(team, second, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner, d.activation);
         if (i + 1 < count) {
-            prefetch(decoders[i + 1].norms[0], d.width * sizeof(T));
+            prefetch(decoders[i + 1].attention_norm.weight, d.width * sizeof(T));
             set_lookahead<T>(decoders[i + 1].qkv_proj, d.width);
         }
-        matmul<T>(team, inner, d.down_proj, x, x, rows, d.inner, d.width);
+        add_projection(team, inner, d.down_proj, d.mlp_output_norm, x, scratch, rows, d.inner, d.width);
     }
 }
 
@@ -99,7 +117,7 @@ void paceline_inject_bfloat16(const Injected* layers, long count, const Step* st
     inject(layers, count, *step, x, cos, sin, scratch, rows, width);
 }
 
-// x: [rows, width], updated in place; cos, sin: [rows, rotary_dim];
+// x: [rows, width], updated in place; cos, sin: [rotary tables, rows, rotary_dim];
 // scratch: [rows, width + (3 * heads + 2 * kv_heads) * key_dim + 3 * inner].
 void paceline_layers_float32(const Decoder* decoders, long count, const Step* step, float* x, const float* cos,
                              const float* sin, float* scratch, long rows) {

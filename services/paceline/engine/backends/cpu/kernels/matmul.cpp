@@ -77,10 +77,11 @@ void matmul(Barrier& team, const T* x, const Linear& linear, const T* residual, 
 }
 
 template <class T>
-void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width) {
+void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width,
+                  Activation activation) {
     if (!is_paired(l)) {
         matmul<T>(team, x, l, nullptr, gate_up, rows, k, 2 * width);
-        return gate(team, gate_up, out, rows, width);
+        return gate(team, gate_up, out, rows, width, activation);
     }
     // One thread computes a gate panel and its matching up panel, so the activation needs no barrier.
     with_matmul<T>(x, l, {(const T*)l.bias, nullptr, gate_up, 2 * width, 2 * width}, rows, k, [&](const auto& kernel) {
@@ -93,7 +94,7 @@ void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out
             kernel.panels(panel, split.panels + panel);
             for (long r = 0; r < rows; r++) {
                 const T* gates = gate_up + r * 2 * width + panel * PANEL;
-                gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL);
+                gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL, activation);
             }
         });
     });
@@ -113,8 +114,8 @@ template void set_lookahead<float>(const Linear&, long, bool);
 template void set_lookahead<bf16>(const Linear&, long, bool);
 template void matmul(Barrier&, const float*, const Linear&, const float*, float*, long, long, long);
 template void matmul(Barrier&, const bf16*, const Linear&, const bf16*, bf16*, long, long, long);
-template void gated_matmul(Barrier&, const float*, const Linear&, float*, float*, long, long, long);
-template void gated_matmul(Barrier&, const bf16*, const Linear&, bf16*, bf16*, long, long, long);
+template void gated_matmul(Barrier&, const float*, const Linear&, float*, float*, long, long, long, Activation);
+template void gated_matmul(Barrier&, const bf16*, const Linear&, bf16*, bf16*, long, long, long, Activation);
 
 extern "C" {
 // x: [rows, k], with k a multiple of the format's unpacking step (at most 2); residual, out: [rows, n].
