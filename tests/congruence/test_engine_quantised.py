@@ -89,7 +89,7 @@ def test_a_wrong_kernel_result_is_told_apart_from_quantisation_error(weight_form
     weight[:, ::32] = 1000  # the formats lose almost all other weights, which is no fault of the kernel
     matrix, layout = (
         Matrix((weight,), "q_proj"),
-        PackedLayout(32, 256, torch.bfloat16, weight_format, kernels.uses_bf16_dot),
+        PackedLayout(32, 256, torch.bfloat16, weight_format, kernels.pairs_int8),
     )
     packed = torch.empty(layout.num_bytes, dtype=torch.uint8)
     layout.pack(matrix, packed)

@@ -151,12 +151,12 @@ def _kernels(engine: Mapping[str, Any]) -> Check:
             f"unavailable, so CPU inference is several times slower: {why}",
             engine["without"]["hint"],
         )
-    scope = {"portable": "on every processor", "native": "on this processor type"}[engine["numerics"]]
-    return Check(
-        Severity.OK,
-        "kernels",
-        f"{engine['kernels']} for bfloat16, numerics {engine['numerics']}: bitwise reproducible {scope}",
-    )
+    chosen = f"{engine['kernels']} for bfloat16, numerics {engine['numerics']}"
+    if fallback := engine.get("fallback"):
+        why = "; ".join(fallback["why"].splitlines())
+        return Check(Severity.WARN, "kernels", f"{chosen}, as a fallback: {why}", fallback["hint"])
+    scope = "on every processor" if engine["numerics"] == "portable" else "on this processor type"
+    return Check(Severity.OK, "kernels", f"{chosen}: bitwise reproducible {scope}")
 
 
 def _speeds(rates: Mapping[str, Any], load: float, processors: int) -> Iterator[Check]:

@@ -78,9 +78,10 @@ class EngineConfig(StrictConfig):
     deterministic: bool = True
     """Use batch-invariant computation. If false, matmul shapes follow the batch size, so near-ties between tokens can
     resolve differently. Part of the numerics class."""
-    numerics: Literal["auto", "native", "portable"] = "auto"
+    numerics: Literal["auto", "amx", "native", "portable"] = "auto"
     """`portable` is bitwise identical on every CPU that has kernels. `native` is faster on CPUs with bfloat16
-    instructions. `auto` is native on those and portable elsewhere. Part of the numerics class."""
+    instructions, and `amx` uses the tiles of Xeons. `auto` is the last of these that works.
+    Part of the numerics class."""
     row_tile: int | None = Field(None, ge=1, le=256)
     """Rows per matmul tile. The default depends on the device. Part of the numerics class."""
 

@@ -39,7 +39,7 @@ class EngineSpec:
     row_tile: int | None = None  # rows per matmul; None lets the backend choose
     deterministic: bool = True  # see TorchOptions
     model_id: str = ""  # the name tokens are attributed to; empty derives it from the model and its weights
-    numerics: str = "auto"  # or portable or native
+    numerics: str = "auto"  # or portable, native or amx
     kv_memory_fraction: float | None = None  # this and the next two: see KvBudget
     kv_max_bytes: int | None = None
     host_reserved_bytes: int = 0

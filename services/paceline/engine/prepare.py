@@ -48,7 +48,7 @@ class TorchOptions:
     device: str = "cpu"
     deterministic: bool = True  # False allows matmuls that are not batch-invariant
     weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
-    numerics: str = "auto"  # or portable or native
+    numerics: str = "auto"  # or portable, native or amx
     context_length: int | None = None  # None is the model's own; see ``models.context``
 
 

@@ -148,6 +148,12 @@ def test_doctor_reports_the_kernels_and_their_efficiency() -> None:
     ]
 
 
+def test_doctor_says_whether_amx_is_used() -> None:
+    assert lines(kernels="amx", numerics="amx")[2].endswith("numerics amx: bitwise reproducible on this processor type")
+    line = lines(kernels="avx512bf16", numerics="native", fallback={"why": "a\nb", "hint": "do c"})[2]
+    assert line == "warn  kernels: avx512bf16 for bfloat16, numerics native, as a fallback: a; b; do c"
+
+
 def test_missing_kernels_are_a_warning_with_a_fix_except_on_a_gpu() -> None:
     none: dict[str, Any] = {
         "kernels": None,

@@ -28,7 +28,7 @@ MATMUL_ENV = "PACELINE_MATMUL"
 
 
 def torch_matmuls_requested() -> bool:
-    """Whether torch multiplies unquantised weights. With AMX, it prefills faster and decodes slower."""
+    """Whether torch multiplies unquantised weights."""
     value = os.environ.get(MATMUL_ENV) or "native"
     if value not in {"native", "torch"}:
         raise InvalidRequest(MATMUL_ENV, expected="native or torch", got=value)
@@ -48,6 +48,7 @@ class KernelBackend(Protocol):
     """The kernels for one device and dtype."""
 
     name: str  # for logs, with the kernel variant if there is one
+    fallback: FallbackReason | None  # why it does not use the best variant for this device
     max_head_dim: float
     ragged: bool  # attention reads only a row's own KV, so it takes ``Batch.ragged`` and reused pages need no zeroing
     kv_layout: str  # names the element order within a KV page; part of the key of stored prefixes

@@ -41,7 +41,9 @@ class BackendChoice:
 
     @property
     def warning(self) -> str | None:
-        """A message for the user if a CPU has to run without its kernels."""
+        """A message for the user if a CPU has to run without its best kernels."""
+        if self.backend.fallback is not None:
+            return f"falling back to {self.backend.name}, which has another numerics class: {self.backend.fallback}"
         if self.fallback is None or self.device.type != "cpu":
             return None
         return f"falling back to the torch backend, which is several times slower than the CPU kernels: {self.fallback}"

@@ -47,6 +47,7 @@ class CpuBackend:
     def __init__(self, kernels: native.Kernels) -> None:
         self._kernels = kernels
         self.name = f"cpu, variant {kernels.variant.name}"
+        self.fallback = kernels.fallback
         self.sampler: FastSampler | None = NativeSampler(kernels)
 
     def linear(self, weight: Tensor, bias: Tensor | None) -> NativeLinear:
@@ -94,4 +95,5 @@ class CpuBackend:
     def report(self) -> dict[str, Any]:
         kernels = self._kernels
         rates = asdict(roofline.measure(kernels))
-        return {"kernels": kernels.variant.name, "numerics": kernels.variant.numerics, "rates": rates}
+        variant, fallback = kernels.variant, None if self.fallback is None else asdict(self.fallback)
+        return {"kernels": variant.name, "numerics": variant.numerics, "rates": rates, "fallback": fallback}

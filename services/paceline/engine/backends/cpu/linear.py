@@ -51,7 +51,7 @@ class NativeLinear(Linear):
         first_output = 0
         for part in [matrix] if quantise_to or temporary else matrix.split_by_format():
             weight_format = None if temporary else quantise_to or part.block_format
-            layout = PackedLayout(*part.shape, kernels.dtype, weight_format, kernels.uses_bf16_dot)
+            layout = PackedLayout(*part.shape, kernels.dtype, weight_format, kernels.pairs_int8)
             self._packed.append(self._load(part, layout, cache, temporary=temporary))
             bias_address = None if self._bias is None else self._bias[first_output:].data_ptr()
             self._chain.append(layout.arguments(self._packed[-1].data_ptr(), bias_address))

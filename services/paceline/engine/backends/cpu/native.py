@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import cache
 from pathlib import Path
@@ -17,9 +18,10 @@ import torch
 from torch import Tensor
 
 from paceline.config.aliases import getenv
+from paceline.engine.backends.cpu import amx
 from paceline.engine.backends.cpu.team import ThreadTeam
-from paceline.engine.backends.cpu.variants import NATIVE, PORTABLE, Variant, runnable
-from paceline.engine.backends.interface import AUTO, FallbackReason
+from paceline.engine.backends.cpu.variants import AMX, NATIVE, PORTABLE, Variant, runnable
+from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
 from paceline.engine.hardware import processor
 from paceline.engine.loader import resolver
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -142,9 +144,12 @@ class InputArguments(ctypes.Structure):
 class Kernels:
     """The kernels for one dtype. Tensor arguments are contiguous and of that dtype unless stated otherwise."""
 
-    def __init__(self, library: ctypes.CDLL, variant: Variant, dtype: torch.dtype) -> None:
+    def __init__(
+        self, library: ctypes.CDLL, variant: Variant, dtype: torch.dtype, fallback: FallbackReason | None = None
+    ) -> None:
         self.library = library
         self.variant = variant
+        self.fallback = fallback  # why a better variant is not in use
         self.identity = variant.identity  # equal identities give bitwise identical results
         self.dtype = dtype
         name = _NAMES[dtype]
@@ -169,8 +174,13 @@ class Kernels:
 
     @property
     def uses_bf16_dot(self) -> bool:
-        """Whether matmuls use the hardware's bfloat16 pair dot product, which needs its own integer weight packing."""
+        """Whether matmuls use the hardware's bfloat16 dot products."""
         return self.dtype == torch.bfloat16 and not self.portable
+
+    @property
+    def pairs_int8(self) -> bool:
+        """Whether per-output int8 weights are packed for the AVX512-BF16 dot product."""
+        return self.dtype == torch.bfloat16 and self.variant.numerics == NATIVE
 
     def matmul(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
         """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: packed weights; out: [N, n]."""
@@ -229,11 +239,11 @@ def kernels(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> K
 def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | FallbackReason:
     """Find the kernels for a dtype, building them if necessary.
 
-    ``numerics`` is ``portable``, ``native`` or ``auto``; anything else raises InvalidRequest. ``auto`` prefers native
-    for bfloat16 only, since float32 has no faster native path.
+    ``numerics`` is ``portable``, ``native``, ``amx`` or ``auto``; anything else raises InvalidRequest. ``auto`` is
+    portable for float32, which has no faster path.
     """
-    if numerics not in {AUTO, PORTABLE, NATIVE}:
-        raise InvalidRequest("numerics", expected=f"{AUTO}, {PORTABLE} or {NATIVE}", got=numerics)
+    if numerics not in {AUTO, PORTABLE, NATIVE, AMX}:
+        raise InvalidRequest("numerics", expected=f"{AUTO}, {PORTABLE}, {NATIVE} or {AMX}", got=numerics)
     if device.type != "cpu" or dtype not in _NAMES:
         unsupported = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
         return FallbackReason(f"the CPU kernels do not support {unsupported}", "on a CPU, use bfloat16 or float32")
@@ -246,11 +256,35 @@ def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kern
     if not candidates:
         supported = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
         requested = f"{KERNELS_ENV}={forced}" if forced else "kernels" if numerics == AUTO else f"{numerics} kernels"
-        needed = "AVX512-BF16" if numerics == NATIVE else "AVX2 and FMA, or 64-bit Arm"
+        needed = {NATIVE: "AVX512-BF16", AMX: "AMX"}.get(numerics, "AVX2 and FMA, or 64-bit Arm")
         hint = f"unset {KERNELS_ENV}" if forced else f"use a processor with {needed}"
         return FallbackReason(f"{requested}: this processor supports {supported}", hint)
-    library = load(candidates[0])
-    return library if isinstance(library, FallbackReason) else Kernels(library, candidates[0], dtype)
+    return choose(candidates, dtype, load, _self_test)
+
+
+def choose(
+    candidates: Sequence[Variant],
+    dtype: torch.dtype,
+    load_library: Callable[[Variant], ctypes.CDLL | FallbackReason],
+    self_test: Callable[[ctypes.CDLL], amx.Report],
+) -> Kernels | FallbackReason:
+    """Load the first candidate, or the second if the first is AMX and does not work here."""
+    variant, *others = candidates
+    if variant.numerics == AMX and others and torch_matmuls_requested():
+        variant = others[0]  # that setting keeps the numerics class of earlier releases
+    library, fallback = load_library(variant), None
+    if variant.numerics == AMX:
+        if not isinstance(library, FallbackReason):
+            library = amx.enable(library, self_test(library), required=not others) or library
+        if isinstance(library, FallbackReason) and others:
+            variant, fallback = others[0], library
+            library = load_library(variant)
+    return library if isinstance(library, FallbackReason) else Kernels(library, variant, dtype, fallback)
+
+
+@cache  # so that all engines and cache keys of a process agree
+def _self_test(library: ctypes.CDLL) -> amx.Report:
+    return amx.run_self_test(amx.self_test_command(_openmp_runtimes()[0], library))
 
 
 def variants() -> tuple[Variant, ...]:

@@ -2,6 +2,7 @@
 
 All ``portable`` variants give bitwise identical results: they chain fused multiply-adds in a fixed order, whatever the
 register width. ``native`` variants use a processor's bfloat16 instructions, which are faster and round differently.
+``amx`` adds matmuls on tiles, which round in a third way.
 
 Wheels bundle the variants of their platform. Otherwise a variant is compiled on first use.
 """
@@ -18,11 +19,13 @@ from pathlib import Path
 
 PORTABLE = "portable"
 NATIVE = "native"
+AMX = "amx"
 SOURCES = Path(__file__).parent / "kernels"
 
 # Part of the numerics class, and so of every stored prefix's key. Change them when a kernel's results change, and only
 # then: a faster kernel must not invalidate caches. tests/kernels ties them to the recorded results.
 NUMERICS_REVISIONS = {PORTABLE: "14e5dc8ecbf6e07e", NATIVE: "3443c4d69767b2ac"}
+NUMERICS_REVISIONS[AMX] = f"{NUMERICS_REVISIONS[NATIVE]}.1"  # all but its matmuls are the native kernels
 BLOCK_MATMUL_REVISION = "1"  # likewise, for models with block-quantised weights
 
 # Contraction and reassociation are off, so that arithmetic runs exactly as written.
@@ -31,6 +34,7 @@ _MAX_COMPILERS = 4  # each takes up to half a gigabyte
 _V3 = frozenset({"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 _V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
 _DOTS = _V4 | {"avx512_bf16", "avx512vbmi", "avx512_vnni"}
+_DOTS_FLAGS = ("-march=x86-64-v4", "-mavx512bf16", "-mavx512vbmi", "-mavx512vnni")
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +79,8 @@ class Variant:
 
 
 VARIANTS = (  # best first
-    Variant("avx512bf16", NATIVE, "x86_64", _DOTS,
-            ("-march=x86-64-v4", "-mavx512bf16", "-mavx512vbmi", "-mavx512vnni")),
+    Variant("amx", AMX, "x86_64", _DOTS | {"amx_tile", "amx_bf16", "amx_int8"}, (*_DOTS_FLAGS, "-DPACELINE_AMX")),
+    Variant("avx512bf16", NATIVE, "x86_64", _DOTS, _DOTS_FLAGS),
     Variant("avx512vnni", PORTABLE, "x86_64", _V4 | {"avx512_vnni"}, ("-march=x86-64-v4", "-mavx512vnni")),
     Variant("avx512", PORTABLE, "x86_64", _V4, ("-march=x86-64-v4",)),
     Variant("avx2", PORTABLE, "x86_64", _V3, ("-march=x86-64-v3",)),

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from paceline.engine.backends.interface import DrafterKernels, FusedModel
+from paceline.engine.backends.interface import DrafterKernels, FallbackReason, FusedModel
 from paceline.engine.backends.torch.attention import TorchAttention
 from paceline.engine.backends.torch.linear import torch_linears
 from paceline.engine.batch import KV_BLOCK, Batch, Layout
@@ -25,6 +25,7 @@ class TorchBackend:
     max_head_dim = math.inf
     ragged = False
     kv_layout = "plain"
+    fallback: FallbackReason | None = None
     sampler: FastSampler | None = None
     rms_norm = staticmethod(rms_norm)
 

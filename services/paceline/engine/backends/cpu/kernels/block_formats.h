@@ -8,6 +8,8 @@
 // nibble, and a last plane has the remaining bits of all quads, the first in the lowest bits.
 #pragma once
 
+#include <array>
+
 #include "integer_dot.h"
 #include "weights.h"
 
@@ -28,6 +30,20 @@ template <int BITS_, int GROUP_, int GROUPS_, bool HAS_OFFSET_> struct Format {
     static long blocks(long k) { return (k + GROUP * GROUPS - 1) / (GROUP * GROUPS); }
     static long panel_bytes(long k) { return blocks(k) * BLOCK_BYTES; }
 };
+
+// Returns an array of make(format), in the order of block_formats.FORMATS.
+template <class Make> constexpr auto for_each_format(Make make) {
+    return std::array{
+        make(Format<8, 32, 1, false>{}),   // Q8_0
+        make(Format<4, 32, 1, false>{}),   // Q4_0
+        make(Format<4, 32, 1, true>{}),    // Q4_1
+        make(Format<5, 32, 1, false>{}),   // Q5_0
+        make(Format<5, 32, 1, true>{}),    // Q5_1
+        make(Format<4, 32, 8, true>{}),    // Q4_K
+        make(Format<5, 32, 8, true>{}),    // Q5_K
+        make(Format<6, 16, 16, false>{}),  // Q6_K
+    };
+}
 
 // One group of one row's activations.
 template <int QUADS> struct Input {

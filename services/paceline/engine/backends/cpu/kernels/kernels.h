@@ -43,7 +43,7 @@ struct Linear {
     const void* weights;
     const bf16* scales;  // [panels * 32] for int8 weights with a scale per output, or null
     const void* bias;    // [outputs] in the activations' dtype, or null
-    long block_format;   // its number in quantised.cpp, from 1; 0 if the weights are not block-quantised
+    long block_format;   // its number in block_formats.h, from 1; 0 if the weights are not block-quantised
     long outputs;
     const Linear* next;  // further outputs of the same layer, in another format; or null
 };

@@ -3,6 +3,9 @@
 #include <ctime>
 
 #include "vectors.h"
+#ifdef PACELINE_AMX
+#include "amx_tiles.h"
+#endif
 
 namespace {
 
@@ -22,6 +25,20 @@ uint64_t read_through(const Line* lines, long count) {
     return out;
 }
 
+#ifdef PACELINE_AMX
+constexpr int OPERATIONS = 256;  // per chain and round, so that a round takes about as long as with vectors
+
+float multiply_and_add(long rounds) {
+    using namespace amx;
+    constexpr long TILE_OPERATIONS = 2 * TILE_ROWS * TILE_OUTPUTS * ROW_BYTES / sizeof(bf16);
+    const ConfiguredTiles tiles(TILE_ROWS, ROW_BYTES);
+    for (long done = 0; done < rounds * CHAINS * OPERATIONS; done += 4 * TILE_OPERATIONS) {
+        tdpbf16ps<SUMS_0, INPUTS_0, WEIGHTS_0>(), tdpbf16ps<SUMS_1, INPUTS_0, WEIGHTS_1>();
+        tdpbf16ps<SUMS_2, INPUTS_1, WEIGHTS_0>(), tdpbf16ps<SUMS_3, INPUTS_1, WEIGHTS_1>();
+    }
+    return 0;
+}
+#else
 // One step of a chain.
 #ifdef PACELINE_DOTS
 using Sum = Reg;
@@ -52,6 +69,7 @@ float multiply_and_add(long rounds) {
     std::memcpy(&out, &all, sizeof out);
     return out;
 }
+#endif
 
 double thread_s() {
     timespec time;

@@ -5,6 +5,9 @@
 #include "bfloat16_dot.h"
 #include "blocked.h"
 #include "quantised.h"
+#ifdef PACELINE_AMX
+#include "amx.h"
+#endif
 
 namespace {
 
@@ -31,12 +34,18 @@ template <class T> void prefetch_epilogue(const bf16* scales, long panel, T* out
 // Calls `visit` with the matmul implementation for the weights' format.
 template <class T, class Visit>
 void with_matmul(const T* x, const Linear& l, const Out<T>& out, long rows, long k, Visit visit) {
+#ifdef PACELINE_AMX
+    if constexpr (sizeof(T) == sizeof(bf16))
+        if (l.block_format && amx::BlockMatmul::is_faster(l, rows)) return visit(amx::BlockMatmul(x, l, out, rows, k));
+#endif
     if (l.block_format) return visit(quantised::Matmul<T>(x, l, out, rows, k));
     if constexpr (sizeof(T) == sizeof(float)) {
         if (l.scales) return visit(blocked::Matmul<Int8Weights, T>(x, l, out, rows, k));
         visit(blocked::Matmul<FloatWeights, T>(x, l, out, rows, k));
     } else {
-#ifdef PACELINE_DOTS
+#if defined(PACELINE_AMX)
+        if (rows) visit(amx::DenseMatmul(x, l, out, rows, k));  // a tile cannot have zero rows
+#elif defined(PACELINE_DOTS)
         if (l.scales) return visit(bfloat16_dot::Matmul<Int8Dots>(x, l, out, rows, k));
         visit(bfloat16_dot::Matmul<Bfloat16Dots>(x, l, out, rows, k));
 #else
@@ -45,6 +54,30 @@ void with_matmul(const T* x, const Linear& l, const Out<T>& out, long rows, long
 #endif
     }
 }
+
+// Computes count(thread) pairs of panels for each thread. begin(thread, index) returns a pair, and end(pair) follows it.
+template <class Kernel, class Count, class Begin, class End>
+void share_pairs(Barrier& team, const Kernel& kernel, Count count, Begin begin, End end) {
+    team.share(count, [&](long thread, long index) {
+        const PanelPair pair = begin(thread, index);
+        kernel.panels(pair.first, pair.second);
+        end(pair);
+    });
+}
+
+#ifdef PACELINE_AMX
+template <class Count, class Begin, class End>
+void share_pairs(Barrier& team, const amx::DenseMatmul& kernel, Count count, Begin begin, End end) {
+    const long size = kernel.pairs_per_task();
+    team.share([&](long thread) { return amx::ceil_div(count(thread), size); }, [&](long thread, long task) {
+        PanelPair pairs[amx::DenseMatmul::MAX_PAIRS];
+        const long taken = std::min(size, count(thread) - task * size);
+        for (long i = 0; i < taken; i++) pairs[i] = begin(thread, task * size + i);
+        kernel.panels(pairs, taken);
+        std::for_each(pairs, pairs + taken, end);
+    });
+}
+#endif
 
 }  // namespace
 
@@ -64,12 +97,12 @@ void matmul(Barrier& team, const T* x, const Linear& linear, const T* residual, 
         with_matmul<T>(x, *l, {(const T*)l->bias, residual, out, l->outputs, n}, rows, k, [&](const auto& kernel) {
             const Split split{(l->outputs + PANEL - 1) / PANEL};
             const auto pairs = [&](long thread) { return (split.count(thread) + 1) / 2; };
-            team.share(pairs, [&](long thread, long index) {
+            share_pairs(team, kernel, pairs, [&](long thread, long index) {
                 const long first = split.begin(thread) + index;
                 const long second = first + pairs(thread) < split.begin(thread + 1) ? first + pairs(thread) : first;
                 for (const long panel : {first, second}) prefetch_epilogue(l->scales, panel, out, rows, n);
-                kernel.panels(first, second);
-            });
+                return PanelPair{first, second};
+            }, [](PanelPair) {});
         });
         out += l->outputs;
         if (residual) residual += l->outputs;
@@ -86,12 +119,14 @@ void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out
     // One thread computes a gate panel and its matching up panel, so the activation needs no barrier.
     with_matmul<T>(x, l, {(const T*)l.bias, nullptr, gate_up, 2 * width, 2 * width}, rows, k, [&](const auto& kernel) {
         const Split split{width / PANEL};
-        team.share([&](long thread) { return split.count(thread); }, [&](long thread, long index) {
+        share_pairs(team, kernel, [&](long thread) { return split.count(thread); }, [&](long thread, long index) {
             const long panel = split.begin(thread) + index;
             for (const long source_panel : {panel, split.panels + panel})
                 prefetch_epilogue(l.scales, source_panel, gate_up, rows, 2 * width);
             prefetch_epilogue(nullptr, panel, out, rows, width);
-            kernel.panels(panel, split.panels + panel);
+            return PanelPair{panel, split.panels + panel};
+        }, [&](PanelPair pair) {
+            const long panel = pair.first;
             for (long r = 0; r < rows; r++) {
                 const T* gates = gate_up + r * 2 * width + panel * PANEL;
                 gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL, activation);

@@ -89,17 +89,7 @@ void multiply(const void* inputs, long first_row, long rows, long k, const uint8
 
 template <class F> constexpr Kernel KERNEL{F::panel_bytes, quantise<F, float>, quantise<F, bf16>, multiply<F>};
 
-// In the order of block_formats.FORMATS.
-constexpr Kernel KERNELS[] = {
-    KERNEL<Format<8, 32, 1, false>>,   // Q8_0
-    KERNEL<Format<4, 32, 1, false>>,   // Q4_0
-    KERNEL<Format<4, 32, 1, true>>,    // Q4_1
-    KERNEL<Format<5, 32, 1, false>>,   // Q5_0
-    KERNEL<Format<5, 32, 1, true>>,    // Q5_1
-    KERNEL<Format<4, 32, 8, true>>,    // Q4_K
-    KERNEL<Format<5, 32, 8, true>>,    // Q5_K
-    KERNEL<Format<6, 16, 16, false>>,  // Q6_K
-};
+constexpr auto KERNELS = for_each_format([](auto format) { return KERNEL<decltype(format)>; });
 
 }  // namespace
 

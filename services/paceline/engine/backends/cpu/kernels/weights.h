@@ -11,6 +11,11 @@ constexpr int PANEL = 32;
 constexpr int PREFETCH_DISTANCE = 2048;
 constexpr int COLUMNS = PANEL / REGISTER;  // registers per panel
 
+// Two distant panels that are computed together, or one if the numbers are equal.
+struct PanelPair {
+    long first, second;
+};
+
 // Prefetches the next panel. With many rows a panel takes several passes, and only the first reads from memory. Each
 // pass therefore fetches a share of the next panel, so that memory traffic overlaps with arithmetic.
 struct PanelPrefetcher {
