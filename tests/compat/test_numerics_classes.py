@@ -1,4 +1,4 @@
-"""Records of an earlier numerics class say which class they need."""
+"""Records of an earlier numerics class say which class they need, and its prefixes are not reused."""
 
 import asyncio
 import json
@@ -6,10 +6,17 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from paceline.audit.reading import find_responses
 from paceline.cli.provenance.replay import replay
+from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.numerics import numerics_class
 from paceline_client import Client, Speculation
 
+from tests.congruence.engine_tiny import random_tokens, tiny_engine
+from tests.congruence.test_engine_fusion import FAMILIES
+from tests.congruence.test_engine_native import kernels_or_skip
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.provenance.kit import run, watched
 
@@ -49,3 +56,18 @@ async def test_replay_names_another_class_even_if_nothing_diverges(classes, chan
             identical, report = await asyncio.to_thread(replay, client, response)
     assert identical == (not changes)
     assert expected in report
+
+
+@pytest.mark.parametrize(("family", "fused_in_58cdeba"), [("smollm3", "1"), ("qwen3", "0"), ("phi3", "0")])
+def test_fusing_more_layers_changes_the_key_of_every_stored_page(family, fused_in_58cdeba):
+    kernels_or_skip(torch.bfloat16)
+    engine = tiny_engine(FAMILIES[family], torch.bfloat16)
+    tokens = random_tokens(0, engine.blocks.tokens + 1)
+
+    def hashes(fused_layers):
+        name = numerics_class(engine.info.numerics | {"fused_layers": fused_layers})
+        return set(hash_prompt(make_salt(name, "tenant", page=PAGE), tokens[:-1], PAGE))
+
+    looked_up = set(engine.blocks.page_hashes("tenant", tokens))
+    assert looked_up == hashes("2") != set()
+    assert looked_up.isdisjoint(hashes(fused_in_58cdeba))
