@@ -70,7 +70,7 @@ def test_the_first_token_is_not_delayed_and_the_second_round_has_drafts(shared):
 
 @pytest.mark.parametrize("streams", [1, 2])
 def test_a_prefill_of_many_deadlines_is_spread_over_rounds_and_misses_none(streams):
-    run = Run("3B", [Request(30, 600), Request(4500, 200, acceptance=0.9)][-streams:], streams)
+    run = Run("3B", [Request(30, 600), Request(4500, 200, acceptance=0.9)][-streams:], streams, window_tokens=0)
     assert len(model_rounds(run.answers[-1])) > 15
     assert run.cluster.rounds.counters.missed_drafts == 0
 
@@ -111,3 +111,18 @@ def test_a_trial_caches_a_shared_prompt_that_no_single_request_pays_for():
 def test_a_fixed_k_is_prefilled_and_drafted_at_any_load():
     run = Run("360M", [Request()] * 8, 8, SpeculationParams(SpeculationMode.FIXED, 2))
     assert all(map(model_rounds, run.answers))
+
+
+def test_a_long_prompt_keeps_most_of_the_gain():
+    def decoding_s(system_len, **options):
+        (answer,) = Run("3B", [Request(20, 40, system_len=system_len)], **options).answers
+        return answer.finished_s - answer.first_token_s
+
+    assert decoding_s(8000) < decoding_s(500) / 0.8 < decoding_s(8000, window_tokens=0)
+
+
+def test_the_model_drafts_again_after_its_window_has_moved():
+    requests = [Request(100, 600)]
+    windowed, whole = (Run("3B", requests, window_tokens=size) for size in (128, 0))
+    assert windowed.draft.num_rows > whole.draft.num_rows + 128
+    assert windowed.seconds < 1.05 * whole.seconds

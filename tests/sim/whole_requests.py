@@ -7,6 +7,7 @@ from functools import cache
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.selection import CPU_WINDOW_TOKENS
 from paceline.router.rounds.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
@@ -93,11 +94,12 @@ class Run:
         shared=True,
         drafter="model",
         draft_times=DRAFT,
+        window_tokens=CPU_WINDOW_TOKENS,
     ):
         exchanges, predictions = zip(*(_record(*item) for item in enumerate(requests)), strict=True)
         clock = StepClock()
         self.draft = CountingDraftModel(Recording(exchanges, predictions, True), draft_times, KV_TOKENS, clock)
-        model = ModelDrafter(self.draft) if drafter == "model" else None
+        model = ModelDrafter(self.draft, window_tokens=window_tokens) if drafter == "model" else None
         if drafter == "block":
             blocks = Recording(exchanges, [_blocks(answer) for answer in predictions], False)
             model = ReplayBlockDrafter(blocks, SHARED_CORES.with_features(replace(DRAFT, prefill_weight=0.02)), clock)

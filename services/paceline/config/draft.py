@@ -9,6 +9,8 @@ from pydantic import Field, field_validator, model_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig, WorkerConfig
 
+MIN_WINDOW_TOKENS = 64
+
 
 class DraftVllmConfig(StrictConfig):
     """Settings of a draft model on vLLM."""
@@ -87,6 +89,9 @@ class DraftConfig(WorkerConfig):
     target: str = ""
     """The model that `engine` drafts for; only its tokenizer and configuration are read. If its vocabulary differs from
     the draft model's, drafts are translated. Empty drafts only for targets with the draft model's own vocabulary."""
+    window_tokens: int | None = Field(None, ge=0)
+    """The most tokens of a prompt that the draft model reads: its opening and its end. With the output, it reads up to
+    twice as many. 0 is the model's whole context. Defaults to 1,024 on a CPU and 0 on a GPU."""
     drafters: tuple[str, ...] | None = None
     """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
     `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
@@ -117,6 +122,13 @@ class DraftConfig(WorkerConfig):
         if isinstance(engine, EngineConfig) and not isinstance(engine, DraftEngineConfig):
             return engine.model_dump(include=set(EngineConfig.model_fields), exclude_unset=True)
         return engine
+
+    @field_validator("window_tokens")
+    @classmethod
+    def _check_window(cls, tokens: int | None) -> int | None:
+        if tokens and tokens < MIN_WINDOW_TOKENS:
+            raise ValueError(f"must be at least {MIN_WINDOW_TOKENS}, or 0 for the whole context")
+        return tokens
 
     @model_validator(mode="before")
     @classmethod

@@ -17,7 +17,7 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.drafters.selection import auto_model, default_drafter, drafter_names
+from paceline.drafters.selection import auto_model, default_drafter, draft_window_tokens, drafter_names
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -216,7 +216,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     )
     grammars = make_grammars(files, eos=eos, vocab_size=vocab_size).prepare()
     return OfferedDrafter(
-        create(engine, grammars=grammars),
+        create(engine, grammars=grammars, window_tokens=draft_window_tokens(config)),
         model,
         info.kv_tokens,
         resources=info.resources,

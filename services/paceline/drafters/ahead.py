@@ -243,12 +243,13 @@ class AheadDrafting:
         max_tokens = max_tokens_of(request, self._engine.info.model_id)
         length = parent.state.length.branch(model_request(request, max_tokens or request.max_tokens, guess))
         fork_id = f"\0ahead {next(self._fork_ids)}"  # cannot collide with a real session id
-        sequence = replace(parent.sequence, session_id=fork_id, start=base_len - 1, pending=[outcome[-1]])
+        position = parent.position(base_len)
+        sequence = replace(parent.sequence, session_id=fork_id, start=position - 1, pending=[outcome[-1]])
         state = ModelSession(parent.state.session, length, parent.state.logits_processor)
-        run = ModelDraft(state, sequence, [], max_tokens, parent.ends, outcome=outcome)
+        run = ModelDraft(state, sequence, [], max_tokens, parent.ends, outcome=outcome, num_skipped=parent.num_skipped)
         branch = _Branch(request, guess, run, probability)
         runs_model = length.worth_starting(max_tokens)
-        if runs_model and not self._engine.fork(current.session_id, fork_id, base_len - 1, base_len + max_tokens):
+        if runs_model and not self._engine.fork(current.session_id, fork_id, position - 1, position + max_tokens):
             return
         branch.forked = runs_model
         job.branches.append(branch)
@@ -316,7 +317,7 @@ def _observe_per_branch(estimate: Ema, seconds: float, num_branches: int) -> Non
 def _room(run: ModelDraft, base_len: int, context_length: int) -> int:
     """Return how many tokens can be drafted after ``base_len``. The output's last token needs no draft."""
     session = run.state.session
-    return min(session.prompt_len + session.sampling.max_tokens - 1, context_length) - base_len
+    return min(session.prompt_len + session.sampling.max_tokens - 1 - base_len, context_length - run.position(base_len))
 
 
 def _prediction_slice(request: AheadRequest, run: ModelDraft) -> Slice:

@@ -10,6 +10,7 @@ steps. One that is far behind gets no drafts until its prefill is done, unless t
 
 Prefills start from the engine's prefix cache and run in chunks between calls. On a processor shared with the verifier
 they run at the start of a call instead, while the verifier waits, and only if they pay (``prefill_policy``).
+Of a long text, the model reads only a part (``window``).
 
 On a GPU the steps run as one loop on the device (``engine.draft_loop``). Their number is then chosen in advance, and
 drafts are cut afterwards. Sessions with logits processors or rejection sampling still go step by step.
@@ -30,6 +31,7 @@ from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, D
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
+from paceline.drafters.window import Window
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, ForkingEngine, PagedEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -54,16 +56,23 @@ class ModelDrafter:
         engine: used by this drafter only.
         grammars: the grammar compiler, so that drafts obey the same constraints as the target.
         step_tokens: the maximum number of rows per step. The default depends on the device.
+        window_tokens: the most tokens of a prompt that the model reads; 0 is its whole context.
     """
 
     name = "model"
     needs_features = False
 
     def __init__(
-        self, engine: PagedEngine, *, grammars: Grammars | None = None, step_tokens: int | None = None
+        self,
+        engine: PagedEngine,
+        *,
+        grammars: Grammars | None = None,
+        step_tokens: int | None = None,
+        window_tokens: int = 0,
     ) -> None:
         self._engine = engine
         self._info = engine.info
+        self._window = Window(window_tokens, self._info.context_length - 1)
         self._processors = DraftProcessors(
             vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars
         )
@@ -216,10 +225,12 @@ class ModelDrafter:
             request.round.base_len,
             request.proposal.tokens,
         )
-        if max(drafts, default=0) >= self._info.vocab_size or base_len + len(drafts) >= self._info.context_length:
+        if max(drafts, default=0) >= self._info.vocab_size:
             return None
         run = self._prepare(state, base_len, len(drafts), protected=self._states)
         if run is None or len(run.sequence.pending) > MAX_CATCH_UP_TOKENS:
+            return None
+        if run.position(base_len) + len(drafts) >= self._info.context_length:
             return None
         self._prefill_queue.pop(request.round.session_id, None)
         state.logits_processor = self._processors.at(state.session, state.logits_processor, base_len)
@@ -264,7 +275,7 @@ class ModelDrafter:
         run = self._streams.get(request.session_id) if request.num_streamed else None
         if run is None or not self._cache.holds(request.session_id, run.computed):
             return None
-        limit = min(request.max_streamed_tokens, self._info.context_length - request.base_len)
+        limit = min(request.max_streamed_tokens, self._info.context_length - run.position(request.base_len))
         run.max_tokens = min(limit, len(run.drafts) + STREAM_CHUNK_TOKENS)
         return run
 
@@ -309,23 +320,28 @@ class ModelDrafter:
     def _prepare(
         self, state: ModelSession, base_len: int, max_tokens: int, *, protected: Collection[str]
     ) -> ModelDraft | None:
-        """Return None if the session has failed, exceeds the context or vocabulary, or does not fit the KV cache."""
+        """Return None if the session has failed, exceeds the vocabulary, or does not fit the KV cache."""
         session = state.session
         self._streams.pop(session.session_id, None)  # its pages are rolled back
-        remaining_context = self._info.context_length - base_len
-        if state.error is not None or remaining_context <= 0:
+        if state.error is not None:
             return None
-        max_tokens = min(max_tokens, remaining_context)
-        computed = self._cache.prepare(session, base_len, base_len + max_tokens, protected)
+        cut = self._window.cut(session.prompt_len, base_len)
+        view, view_len = cut.view(session), cut.num_kept(base_len)
+        max_tokens = min(max_tokens, self._info.context_length - view_len)
+        computed = self._cache.prepare(view, view_len, view_len + max_tokens, protected)
         if computed is None:
             return None
-        pending = session.tokens[len(computed) : base_len]
+        pending = view.tokens[len(computed) : view_len]
         if max(pending) >= self._info.vocab_size:
             return None
+        # Noise is indexed by output position, so the prompt's end shifts with the text, even below zero.
+        prompt_len = session.prompt_len - cut.length
         sequence = DraftSequence(
-            session.session_id, session.sampling, session.prompt_len, session.choice, len(computed), pending
+            session.session_id, session.sampling, prompt_len, session.choice, len(computed), pending
         )
-        return ModelDraft(state, sequence, computed, max_tokens, self._processors.ends(session.sampling))
+        return ModelDraft(
+            state, sequence, computed, max_tokens, self._processors.ends(session.sampling), num_skipped=cut.length
+        )
 
     def _draft(self, runs: Sequence[ModelDraft], budget_s: float) -> None:
         if self._loop is not None:

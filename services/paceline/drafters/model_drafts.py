@@ -40,6 +40,11 @@ class ModelDraft:
     stopped: bool = False
     outcome: tuple[int, ...] = ()  # when drafting ahead: the uncommitted tokens before the draft
     distributions: list[SparseDistribution] = field(default_factory=list)  # one per draft, in rejection mode
+    num_skipped: int = 0  # tokens of the session that are outside the model's window
+
+    def position(self, text_len: int) -> int:
+        """Return the engine's position for the token after the session's first ``text_len``."""
+        return text_len - self.num_skipped
 
     @property
     def active(self) -> bool:

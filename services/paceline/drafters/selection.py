@@ -11,6 +11,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO
 
 LOOKUPS = ("ngram", "continuation")  # drafters that need no model
+CPU_WINDOW_TOKENS = 1024
 
 
 def drafter_names(config: DraftConfig) -> tuple[str, ...]:
@@ -43,6 +44,13 @@ def checkpoint_kind(folder: Path, field: str) -> str:
     except (OSError, ValueError, KeyError, TypeError) as error:
         expected = "a drafter's folder, with config.json and model.safetensors"
         raise InvalidRequest(field, expected=expected, got=str(folder), hint=repr(error)) from error
+
+
+def draft_window_tokens(config: DraftConfig) -> int:
+    """The size of the draft model's window, or 0 for none. A GPU prefills fast enough to read everything."""
+    if config.window_tokens is not None:
+        return config.window_tokens
+    return CPU_WINDOW_TOKENS if config.engine is not None and config.engine.device == "cpu" else 0
 
 
 def draft_weights(config: DraftConfig) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import takewhile
 from typing import NamedTuple
 
+from paceline.drafters.window import Window
 from paceline.types.params import SamplingParams
 
 MAX_DRAFT_TOKENS = 8  # the longest fixed length that is reported, and the longest recorded block
@@ -26,6 +27,10 @@ class Exchange:
     @property
     def tokens(self) -> tuple[int, ...]:
         return (*self.prompt, *self.output)
+
+    def windowed(self, window_tokens: int) -> Exchange:
+        """Return the exchange with the part of its prompt that a draft model reads."""
+        return replace(self, prompt=tuple(Window(window_tokens).of_prompt(self.prompt)))
 
 
 class Prediction(NamedTuple):

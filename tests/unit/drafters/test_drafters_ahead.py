@@ -34,11 +34,11 @@ K = 3
 class Bench:
     """A drafter whose steps take virtual time: one second, and ``row_s`` for each further row."""
 
-    def __init__(self, *, row_s=0.0, kv_tokens=65536, lookups=()):
+    def __init__(self, *, row_s=0.0, kv_tokens=65536, lookups=(), window_tokens=0):
         self.engine = RecordingEngine(OPTIONS, kv_tokens=kv_tokens)
         self.engine.curve = ((1, 1.0), (2, 1.0 + row_s), (101, 1.0 + 100 * row_s))
         self.row_s = row_s
-        model = ModelDrafter(self.engine)
+        model = ModelDrafter(self.engine, window_tokens=window_tokens)
         self.drafter = create_auto_drafter(model, *lookups) if lookups else model
 
     def now(self):
@@ -84,6 +84,15 @@ def test_candidates_are_the_drafts_that_would_be_made_on_demand(sampling):
         for outcome, candidate in results[state.session_id].items():
             assert outcome[:-1] == request.proposal.tokens[: len(outcome) - 1]
             assert candidate.proposal.tokens == on_demand(state, outcome)
+
+
+def test_candidates_within_a_window_are_those_of_the_whole_text():
+    bench = Bench(window_tokens=64)
+    state = bench.open(tokens=[*range(55)] * 2, sampling=SAMPLED)
+    candidates = bench.ahead(bench.request(state))["s"]
+    assert len(bench.engine.held("s")) < 64
+    for outcome, candidate in candidates.items():
+        assert candidate.proposal.tokens == on_demand(state, outcome)
 
 
 def test_a_chain_of_hits_keeps_the_kv_cache_right():

@@ -158,13 +158,16 @@ def test_text_the_model_cannot_read_gets_no_draft() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
     drafter.open(session("foreign", [1, 64]))
-    drafter.open(session("long", [1] * (engine.info.context_length - 2)))
-    drafter.open(session("longer", [1] * (engine.info.context_length + 5)))
-    foreign, longer = drafter.propose(
-        [DraftRequest("foreign", 2, 4), DraftRequest("longer", engine.info.context_length + 5, 4)]
-    )
-    assert (foreign.tokens, longer.tokens) == ((), ())
+    assert drafter.propose([DraftRequest("foreign", 2, 4)])[0].tokens == ()
     assert engine.plans == []
+
+
+def test_text_beyond_the_context_length_is_cut() -> None:
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine, step_tokens=40_000)
+    state = session(tokens=[1] * engine.info.context_length, sampling=SAMPLED)
+    drafter.open(state)
+    assert len(propose(drafter, state, 4)) == 4
 
 
 def test_the_context_length_truncates_the_draft() -> None:

@@ -25,7 +25,7 @@ from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as drafting
 from paceline.drafters.interface import FeatureDrafter
-from paceline.drafters.selection import draft_weights
+from paceline.drafters.selection import draft_weights, draft_window_tokens
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.interface import Engine
@@ -120,7 +120,7 @@ class ModelRunner:
             lookups = self._record(candidate, exchanges, None, partial(score_block_drafter, ngram_drafter()))
             return ScoredDrafter(Recording(exchanges, lookups, is_autoregressive=False))
         is_checkpoint = candidate.method in CHECKPOINT_METHODS
-        steps_per_token = 1.0
+        steps_per_token, window_tokens = 1.0, 0
         if is_checkpoint:
             target = self._target
             with self._progress.phase("load drafters", f"loading {candidate.name}"):
@@ -132,21 +132,23 @@ class ModelRunner:
             with self._progress.phase("load drafters", f"loading {candidate.name}"):
                 loaded = self._load_draft_model(candidate)
             engine = loaded.engine
-            identity = engine.info.fingerprint, engine.info.numerics_class
-            predict = partial(score_draft_model, engine)
-            measure = partial(timing.time_draft_model, engine, exchanges)
+            if times is None:  # given times are a GPU's
+                window_tokens = draft_window_tokens(DraftConfig(engine=self._engine_config))
+            identity = engine.info.fingerprint, engine.info.numerics_class, str(window_tokens)
+            predict = partial(score_draft_model, engine, window_tokens=window_tokens)
+            measure = partial(timing.time_draft_model, engine, [item.windowed(window_tokens) for item in exchanges])
             if candidate.is_translated:
                 tokenizers = loaded.tokenizer_files, self._files.target_tokenizer()
                 translator = Translator(*tokenizers)
                 identity += tuple(map(codec_fingerprint, tokenizers))
-                predict = partial(score_translated_model, engine, translator)
+                predict = partial(score_translated_model, engine, translator, window_tokens=window_tokens)
                 steps_per_token = steps_per_target_token(translator, exchanges)
         predictions = self._record(candidate, exchanges, identity, predict)
         if times is None:
             with self._progress.phase("time steps", f"timing {candidate.name}"):
                 times = measure()
         recording = Recording(exchanges, predictions, is_autoregressive=not is_checkpoint)
-        return ScoredDrafter(recording, times.scaled(steps_per_token))
+        return ScoredDrafter(recording, times.scaled(steps_per_token), window_tokens)
 
     def _record(
         self,

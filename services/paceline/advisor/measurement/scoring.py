@@ -19,8 +19,11 @@ _SESSION = "scoring"
 _DIGITS = 5
 
 
-def score_draft_model(engine: Engine, exchange: Exchange, num_choices: int = 1 + RUNNERS_UP) -> list[Prediction]:
+def score_draft_model(
+    engine: Engine, exchange: Exchange, num_choices: int = 1 + RUNNERS_UP, *, window_tokens: int = 0
+) -> list[Prediction]:
     """Run a draft model over the whole answer in one pass, with the noise that the target sampled it with."""
+    exchange = exchange.windowed(window_tokens)
     tokens, prompt_len = exchange.tokens[:-1], len(exchange.prompt)
     unknown = (position for position, token in enumerate(tokens) if token >= engine.info.vocab_size)
     tokens = tokens[: min(next(unknown, len(tokens)), max_length(engine))]
@@ -40,12 +43,15 @@ def _ranked(sample: int, likeliest: SparseDistribution) -> Prediction:
     return Prediction(tuple(ranked), tuple(round(value, _DIGITS) for value in ranked.values()))
 
 
-def score_translated_model(engine: Engine, translator: Translator, exchange: Exchange) -> list[Prediction]:
+def score_translated_model(
+    engine: Engine, translator: Translator, exchange: Exchange, *, window_tokens: int = 0
+) -> list[Prediction]:
     """Draft one target token at every position, as a draft worker would.
 
     One pass would not do, since the draft model's tokens for a text change as the text grows.
     """
-    drafter = TranslatingDrafter(engine, translator)  # a new one, so that no answer calibrates the next one's scores
+    # A new drafter, so that no answer calibrates the next one's scores.
+    drafter = TranslatingDrafter(engine, translator, window_tokens=window_tokens)
     session = open_session(drafter, _SESSION, exchange, len(exchange.prompt))
     predictions = []
     for token in exchange.output:

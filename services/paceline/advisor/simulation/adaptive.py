@@ -50,6 +50,7 @@ class Deployment:
 class ScoredDrafter:
     recording: Recording
     times: StepTimes | None = None  # None for n-gram lookups, which take no time to speak of
+    window_tokens: int = 0  # of a draft model
 
 
 def ngram_drafter() -> NgramDrafter:
@@ -84,7 +85,8 @@ class _ClosedLoop:
         if drafter is not None and drafter.times is not None:
             if drafter.recording.is_autoregressive:
                 engine = ReplayDraftModel(drafter.recording, drafter.times, kv_tokens, clock)
-                model = ModelDrafter(engine, step_tokens=DEVICE_STEP_TOKENS if on_gpu else STEP_TOKENS)
+                step_tokens = DEVICE_STEP_TOKENS if on_gpu else STEP_TOKENS
+                model = ModelDrafter(engine, step_tokens=step_tokens, window_tokens=drafter.window_tokens)
             else:
                 model = ReplayBlockDrafter(drafter.recording, drafter.times, clock)
         is_fixed = speculation.mode is SpeculationMode.FIXED

@@ -33,7 +33,10 @@ class FixedLengthModel:
             num_features = total(len(item.output) for item in self._deployment.exchanges) / num_rounds
             draft_s = times.seconds(streams, streams, streams * num_features)
         seconds = self._machine_seconds([count.rounds for count in counts], mean_drafted, draft_s)
-        return [own + times.seconds(0, 1, tokens) for own, tokens in zip(seconds, self._prefill_tokens, strict=True)]
+        prefills = _uncached_prompt_tokens(
+            [item.windowed(drafter.window_tokens) for item in self._deployment.exchanges]
+        )
+        return [own + times.seconds(0, 1, tokens) for own, tokens in zip(seconds, prefills, strict=True)]
 
     def hypothetical(self, acceptance: float, cost_share: float, num_draft_tokens: int) -> list[float]:
         """For a block drafter with a constant acceptance rate, whose pass costs a share of the verify step."""

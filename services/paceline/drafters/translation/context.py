@@ -20,17 +20,17 @@ class DraftContext:
     never seen cut there, so those bytes are left to it to draft again (token healing).
 
     Args:
-        window: the most tokens to keep. A longer text loses its start.
+        max_tokens: the most that the model reads. The middle of a far longer prompt is not translated.
 
     Attributes:
         session: the draft model's view of the session. It is a new object whenever its final tokens have changed.
         num_final: how many of its tokens no later text can change.
     """
 
-    def __init__(self, translator: Translator, source: DraftSession, window: int) -> None:
+    def __init__(self, translator: Translator, source: DraftSession, max_tokens: int) -> None:
         self._translator = translator
         self._source = source
-        self._window = window
+        self._max_tokens = max_tokens
         self._num_read = 0  # of the source's tokens
         self.session = replace(source, tokens=[])
         self.num_final = 0
@@ -43,7 +43,7 @@ class DraftContext:
         translator, draft = self._translator, self._translator.draft
         if not 0 < self._num_read < base_len:
             self._num_read, self.remainder = min(base_len, self._source.prompt_len), b""
-            self._restart(translator.draft_prompt(self._source.tokens[: self._num_read], self._window))
+            self._restart(translator.draft_prompt(self._source.tokens[: self._num_read], self._max_tokens))
         tokens = self.session.tokens
         added = translator.draft_text(self._source.tokens[self._num_read : base_len])
         text, partial = split_partial_character(draft.spell(tokens[self.num_final :]) + self.remainder + added)
@@ -51,15 +51,10 @@ class DraftContext:
         num_kept = len(encoded) - self._num_to_heal(encoded if self.num_final else encoded[1:], partial)
         tokens[self.num_final :] = encoded[:num_kept]
         self._num_read, self.remainder = base_len, draft.spell(encoded[num_kept:]) + partial
-        if len(tokens) > self._window:
-            # Dropping half a window at once spreads the new prefill over many rounds, and keeps prefixes cacheable.
-            stride = max(1, self._window // 2)
-            num_dropped = -(-(len(tokens) + len(draft.bos) - self._window) // stride) * stride
-            self._restart(draft.bos + tokens[num_dropped:])
         self._finalise()
 
     def _restart(self, tokens: list[int]) -> None:
-        self.session, self.num_final = replace(self.session, tokens=tokens), 0
+        self.session, self.num_final = replace(self.session, tokens=tokens, prompt_len=len(tokens)), 0
         self._finalise()
 
     def _finalise(self) -> None:

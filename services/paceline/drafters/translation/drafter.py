@@ -17,6 +17,7 @@ from paceline.drafters.translation.context import DraftContext
 from paceline.drafters.translation.draft import TranslatedDraft
 from paceline.drafters.translation.output import TargetTokens
 from paceline.drafters.translation.translator import Translator
+from paceline.drafters.window import Window
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftSequence, PagedEngine
 from paceline.types.params import SamplingParams
@@ -37,6 +38,7 @@ class TranslatingDrafter(ModelDrafter):
         *,
         grammars: Grammars | None = None,
         step_tokens: int | None = None,
+        window_tokens: int = 0,
     ) -> None:
         super().__init__(engine, step_tokens=step_tokens)
         self._loop = self._ahead = None
@@ -44,12 +46,12 @@ class TranslatingDrafter(ModelDrafter):
         target = translator.target
         self._processors = DraftProcessors(vocab_size=len(target.pieces), eos=target.eos, grammars=grammars)
         self._max_len = min(self._info.context_length, self._info.kv_tokens)
+        self._window = Window(window_tokens, max(self._max_len - _DRAFT_POSITIONS, self._max_len // 2))
         self._contexts: dict[str, DraftContext] = {}
 
     def open(self, session: DraftSession) -> None:
         super().open(session)
-        window = max(self._max_len - _DRAFT_POSITIONS, self._max_len // 2)
-        self._contexts[session.session_id] = DraftContext(self._translator, session, window)
+        self._contexts[session.session_id] = DraftContext(self._translator, session, self._window.max_len)
 
     def close(self, session_id: str) -> None:
         super().close(session_id)
@@ -68,11 +70,13 @@ class TranslatingDrafter(ModelDrafter):
             state.error = error
             self._warn("cannot translate the text of session %s: %r", session.session_id, error, cause=error)
             return None
-        tokens = context.session.tokens
+        cut = self._window.cut(context.session.prompt_len, len(context.session.tokens))
+        view = cut.view(context.session)
+        tokens = view.tokens
         max_len = min(self._max_len, len(tokens) + MAX_STEPS_PER_TOKEN * max_tokens + _SPARE_STEPS)
         if not tokens:
             return None
-        computed = self._cache.prepare(context.session, len(tokens), max_len, protected, context.num_final)
+        computed = self._cache.prepare(view, len(tokens), max_len, protected, cut.num_kept(context.num_final))
         if computed is None or max(pending := tokens[len(computed) :]) >= self._info.vocab_size:
             return None
         return TranslatedDraft(

@@ -11,6 +11,7 @@ import numpy as np
 
 from paceline.drafters.translation import prompt
 from paceline.drafters.translation.spelling import Spelling
+from paceline.drafters.window import Window
 
 UNTRANSLATABLE = -1
 _MAX_BYTES_PER_TOKEN = 16  # on average; bounds the text that is tokenized only to be dropped
@@ -51,7 +52,7 @@ class Translator:
         return self._rename_special(self.target.spell(target_tokens))
 
     def draft_prompt(self, target_prompt: Sequence[int], max_tokens: int) -> list[int]:
-        """Return the draft model's prompt. If it has far more than ``max_tokens``, its start may be missing."""
+        """Return the draft model's prompt. If it has far more than ``max_tokens``, its middle may be missing."""
         text = self.target.spell(target_prompt)
         chat = self._markers.parse(text.decode(errors="replace")) if self._markers else None
         bos = self.draft.bos
@@ -65,7 +66,7 @@ class Translator:
             if not self._draft_has_first_token(answer):
                 answer = prompt.without_empty_reasoning(answer)
             text = (rendered or prompt.render_as_dialogue(messages)).encode() + self._rename_special(answer.encode())
-        return bos + self.draft.encode(text[-_MAX_BYTES_PER_TOKEN * max_tokens :])
+        return bos + self.draft.encode(bytes(Window(_MAX_BYTES_PER_TOKEN * max_tokens).of_prompt(text)))
 
     def _draft_has_first_token(self, text: str) -> bool:
         """Whether the draft model knows the marker that starts a text, and so its meaning."""

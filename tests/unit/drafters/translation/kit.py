@@ -97,7 +97,7 @@ def reciting(spelling, text, *, strict=False, **options):
     def script(tokens):
         if strict and tokens != usual[: len(tokens)]:
             return {spelling.ids[b"?"]: 0.0}
-        rest = usual[len(tokens) :] if strict else spelling.encode(text.partition(spelling.spell(tokens))[2])
+        rest = usual[len(tokens) :] if strict else spelling.encode(text.partition(spelling.spell(tokens[-24:]))[2])
         return {[*rest, *spelling.eos][0]: 0.0}
 
     return ScriptedEngine(spelling, script, **options)

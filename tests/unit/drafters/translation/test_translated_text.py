@@ -59,24 +59,32 @@ def test_a_draft_ends_where_the_target_would_normalise_it():
 
 
 @pytest.mark.parametrize(("seed", "kinds"), list(enumerate(product(KINDS, KINDS))))
-@pytest.mark.parametrize("window", [40, 10_000])
-def test_the_context_spells_the_committed_text_and_only_its_end_changes(seed, kinds, window):
+def test_the_context_spells_the_committed_text_and_only_its_end_changes(seed, kinds):
     rng = random.Random(seed)
     translator = Translator(tokenizer_files(kinds[0], seed), tokenizer_files(kinds[1], seed + 100))
     text = random_text(rng, 100) + " " * 90 + "7" * 90 + "世" * 40
     noise = rng.choices(range(len(translator.target.pieces) + 5), k=60)  # invalid UTF-8, special and unused ids
     source = session(tokens=translator.target.encode(text.encode()) + noise, prompt_len=3)
-    context, base_len = DraftContext(translator, source, window), 3
+    context, base_len = DraftContext(translator, source, 10_000), 3
     while base_len <= len(source.tokens):
         view, final = context.session, context.session.tokens[: context.num_final]
         context.update(base_len)
         tokens, committed = context.session.tokens, translator.target.spell(source.tokens[:base_len])
         spelled = translator.draft.spell(tokens) + context.remainder
-        assert committed == spelled or (committed.endswith(spelled) and len(tokens) >= window // 4)
-        assert len(tokens) <= window
+        assert committed == spelled
         assert len(tokens) - context.num_final <= OPEN_TOKENS + 3
         assert context.session is not view or tokens[: len(final)] == final
         base_len += rng.randrange(7)
+
+
+def test_a_huge_prompt_keeps_both_ends_and_a_stable_prefix():
+    translator = Translator(tokenizer_files("gpt2"), tokenizer_files("llama3"))
+    text = random_text(random.Random(0), 2000).encode()
+    prompts = (translator.draft_prompt(translator.target.encode(text + end), 64) for end in (b"", b" the cat"))
+    first, second = map(translator.draft.spell, prompts)
+    assert len(first) < len(text) // 4
+    assert (first[:30], first[-300:]) == (text[:30], text[-300:])
+    assert second == first + b" the cat"
 
 
 def test_a_round_may_start_before_text_that_was_already_translated():

@@ -77,6 +77,15 @@ def test_a_short_context_holds_the_end_of_the_text(translator):
     assert decode(drafter, translator.target.encode(text), 300) > 4.5
 
 
+def test_a_window_bounds_the_prefill_and_follows_the_output(translator):
+    text = random_text(random.Random(0), 300).encode()
+    engine, tokens = reciting(translator.draft, text), translator.target.encode(text)
+    drafter = TranslatingDrafter(engine, translator, window_tokens=64)
+    assert propose(drafter, opened(drafter, tokens[:-10]), 3).tokens[0] == tokens[-10]
+    assert engine.rows < 80
+    assert decode(drafter, tokens, 300) > 4.5
+
+
 def test_prefixes_are_cached_within_a_tenant(translator):
     text = random_text(random.Random(0), 100).encode()
     engine, tokens = reciting(translator.draft, text), translator.target.encode(text)
