@@ -43,11 +43,13 @@ async def keeping_alive(
                         return
                     due_at = loop.time() + interval_s
 
+    pinging: asyncio.TimerHandle | asyncio.Task[None]
+
     def start_pinging() -> None:
         nonlocal pinging
         pinging = loop.create_task(ping_when_due())
 
-    pinging: asyncio.TimerHandle | asyncio.Task[None] = loop.call_at(due_at, start_pinging)  # most streams end sooner
+    pinging = loop.call_at(due_at, start_pinging)  # most streams end sooner
     try:
         yield write_in_turn
     except Exception:

@@ -116,7 +116,7 @@ class FakeEngine:
         self._table = BlockTable(kv_tokens)
         self._slots = [_UNWRITTEN] * ((self._table.total + 1) * PAGE)  # the token at each position of each page
         self._sleep = sleep
-        self._clock = clock
+        self._computing_clock = clock
         self._duration = duration or self._default_duration
         self._logits = functools.lru_cache(_CACHED_CONTEXTS)(self._compute_logits)
         self.states = FakeStates(self._digest, self.options.order, projectors)
@@ -223,7 +223,7 @@ class FakeEngine:
         self._table.check_integrity()
 
     def step(self, plan: StepPlan) -> StepResult:
-        started = self._clock()
+        started = self._computing_clock()
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
@@ -238,7 +238,7 @@ class FakeEngine:
             drawn = replace(drawn, hidden=tuple(parts))
         duration_s = self._duration(plan)
         if self._sleep is not None and duration_s > 0:
-            self._sleep(max(0.0, duration_s - (self._clock() - started)))
+            self._sleep(max(0.0, duration_s - (self._computing_clock() - started)))
         return replace(drawn, duration_s=duration_s)
 
     def check(self) -> None:
