@@ -46,6 +46,13 @@ class Barrier {
         sleeping_.fetch_sub(1);
     }
 
+    // Waits for the team and returns its first thread's argument. Two calls need a barrier between them.
+    void* from_first_thread(void* value) {
+        if (omp_get_thread_num() == 0) published_ = value;
+        wait();
+        return published_;
+    }
+
     // Runs task(owner, index) once for every index below count(owner) of every thread, then waits for the team.
     //
     // A thread works through its own tasks in order, which keeps its reads sequential, and then takes over what its
@@ -100,6 +107,7 @@ class Barrier {
     alignas(64) std::atomic<int32_t> round_{0};
     alignas(64) std::atomic<int32_t> arrived_{0};
     std::atomic<int32_t> sleeping_{0};
+    void* published_ = nullptr;
     struct alignas(64) {
         std::atomic<int64_t> value{0};
     } next_[MAX_STEALING_THREADS];

@@ -33,12 +33,12 @@ template <class T> void prefetch_epilogue(const bf16* scales, long panel, T* out
 
 // Calls `visit` with the matmul implementation for the weights' format.
 template <class T, class Visit>
-void with_matmul(const T* x, const Linear& l, const Out<T>& out, long rows, long k, Visit visit) {
+void with_matmul(Barrier& team, const T* x, const Linear& l, const Out<T>& out, long rows, long k, Visit visit) {
 #ifdef PACELINE_AMX
     if constexpr (sizeof(T) == sizeof(bf16))
         if (l.block_format && amx::BlockMatmul::is_faster(l, rows)) return visit(amx::BlockMatmul(x, l, out, rows, k));
 #endif
-    if (l.block_format) return visit(quantised::Matmul<T>(x, l, out, rows, k));
+    if (l.block_format) return visit(quantised::Matmul<T>(x, l, out, rows, k, team));
     if constexpr (sizeof(T) == sizeof(float)) {
         if (l.scales) return visit(blocked::Matmul<Int8Weights, T>(x, l, out, rows, k));
         visit(blocked::Matmul<FloatWeights, T>(x, l, out, rows, k));
@@ -94,7 +94,7 @@ template <class T> void set_lookahead(const Linear& l, long k, bool is_gated) {
 template <class T>
 void matmul(Barrier& team, const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n) {
     for (const Linear* l = &linear; l; l = l->next) {
-        with_matmul<T>(x, *l, {(const T*)l->bias, residual, out, l->outputs, n}, rows, k, [&](const auto& kernel) {
+        with_matmul<T>(team, x, *l, {(const T*)l->bias, residual, out, l->outputs, n}, rows, k, [&](const auto& kernel) {
             const Split split{(l->outputs + PANEL - 1) / PANEL};
             const auto pairs = [&](long thread) { return (split.count(thread) + 1) / 2; };
             share_pairs(team, kernel, pairs, [&](long thread, long index) {
@@ -117,7 +117,7 @@ void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out
         return gate(team, gate_up, out, rows, width, activation);
     }
     // One thread computes a gate panel and its matching up panel, so the activation needs no barrier.
-    with_matmul<T>(x, l, {(const T*)l.bias, nullptr, gate_up, 2 * width, 2 * width}, rows, k, [&](const auto& kernel) {
+    with_matmul<T>(team, x, l, {(const T*)l.bias, nullptr, gate_up, 2 * width, 2 * width}, rows, k, [&](const auto& kernel) {
         const Split split{width / PANEL};
         share_pairs(team, kernel, [&](long thread) { return split.count(thread); }, [&](long thread, long index) {
             const long panel = split.begin(thread) + index;

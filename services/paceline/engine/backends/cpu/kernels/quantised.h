@@ -13,25 +13,25 @@ constexpr long MAX_ROWS = 64;  // per pass over a panel, so that their float32 s
 // The functions for one weight format.
 struct Kernel {
     long (*panel_bytes)(long k);
-    // Quantise rows [rows, k] into a thread-local buffer.
-    const void* (*quantise_float32)(const float* x, long rows, long k);
-    const void* (*quantise_bfloat16)(const bf16* x, long rows, long k);
+    // Quantise rows [rows, k] into scratch memory.
+    const void* (*quantise_float32)(Barrier& team, const float* x, long rows, long k);
+    const void* (*quantise_bfloat16)(Barrier& team, const bf16* x, long rows, long k);
     // Computes sums [2][MAX_ROWS][PANEL] of the rows from `first_row`, a multiple of MAX_ROWS. `second` may be null.
     void (*multiply)(const void* inputs, long first_row, long rows, long k, const uint8_t* first, const uint8_t* second,
                      float* sums);
 
-    const void* quantise(const float* x, long rows, long k) const { return quantise_float32(x, rows, k); }
-    const void* quantise(const bf16* x, long rows, long k) const { return quantise_bfloat16(x, rows, k); }
+    const void* quantise(Barrier& team, const float* x, long rows, long k) const { return quantise_float32(team, x, rows, k); }
+    const void* quantise(Barrier& team, const bf16* x, long rows, long k) const { return quantise_bfloat16(team, x, rows, k); }
 };
 
 const Kernel& kernel_of(const Linear& linear);
 
-// Every thread quantises all input rows for itself.
+// All threads of the team must construct this together, and pass a barrier before they construct the next.
 template <class T> class Matmul {
   public:
-    Matmul(const T* x, const Linear& linear, const Out<T>& out, long rows, long k)
+    Matmul(const T* x, const Linear& linear, const Out<T>& out, long rows, long k, Barrier& team)
         : kernel_(kernel_of(linear)), weights_((const uint8_t*)linear.weights), out_(out), rows_(rows), k_(k),
-          panel_bytes_(kernel_.panel_bytes(k)), inputs_(kernel_.quantise(x, rows, k)) {}
+          panel_bytes_(kernel_.panel_bytes(k)), inputs_(kernel_.quantise(team, x, rows, k)) {}
 
     // Computes two panels, or one if the numbers are equal.
     void panels(long first, long second) const {
