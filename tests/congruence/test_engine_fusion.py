@@ -109,11 +109,11 @@ def test_its_draft_step_agrees_with_the_general_step(family, options):
     assert (sequence.sampled, sequence.confidence) == (best.indices.item(), pytest.approx(best.values.item(), rel=1e-4))
 
 
-@pytest.mark.parametrize("threads", [1, 7])
-def test_the_tall_attention_tiles_of_a_prefill_give_the_bits_of_decode_steps(threads):
+@pytest.mark.parametrize("min_tiles", [1, 7])
+def test_the_tall_attention_tiles_of_a_prefill_give_the_bits_of_decode_steps(min_tiles):
     kernels_or_skip(torch.bfloat16)
     engine, tokens = tiny_engine(FAMILIES["qwen3"], torch.bfloat16), random_tokens(6, 200)
-    engine._layout = replace(engine.prepared.layout, threads=threads)
+    engine._layout = replace(engine.prepared.layout, min_tiles=min_tiles)
     assert all(engine.reserve(name, 200) for name in "ab")
     rows = [engine.forward(plan(greedy_slice("a", index, (token,)))) for index, token in enumerate(tokens)]
     assert torch.equal(engine.forward(plan(greedy_slice("b", 0, tokens))), torch.cat(rows))

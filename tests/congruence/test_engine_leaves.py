@@ -38,6 +38,23 @@ def test_leaves_have_the_logits_of_chains_and_disturb_nothing(arch, dtype):
         assert torch.equal(engine.forward(plan(Slice("tree", length, (3,), 1, GREEDY, 1))), chain((*text, 3), 1))
 
 
+@pytest.mark.parametrize("min_tiles", [1, 2])
+@pytest.mark.parametrize("arch", ["llama", "gemma3"])
+def test_leaves_that_share_the_reads_of_a_verify_step_have_the_logits_of_chains(arch, min_tiles):
+    engine = tiny_engine(configs()[arch], torch.bfloat16)
+    engine._layout = replace(engine.prepared.layout, min_tiles=min_tiles)
+    assert all(engine.reserve(name, 300) for name in ("tree", "chain"))
+    leaves = tuple(Leaf(position, 7, 0.1) for position in range(10))
+    for start in (205, 250, 254, 255):  # the window or the drafts cross an attention block
+        text = random_tokens(start, start + 11)
+        engine.forward(plan(Slice("tree", 0, text[:start], 1, GREEDY, 1)))
+        logits = engine.forward(plan(Slice("tree", start, text[start:], 11, GREEDY, 1, leaves=leaves)))
+        assert torch.equal(logits[:11], engine.forward(plan(Slice("chain", 0, text, 11, GREEDY, 1))))
+        for leaf in reversed(leaves):
+            (expected,) = engine.forward(plan(Slice("chain", start + 1 + leaf.position, (7,), 1, GREEDY, 1)))
+            assert torch.equal(logits[11 + leaf.position], expected)
+
+
 @pytest.mark.parametrize("sampling", [GREEDY, SAMPLED], ids=["greedy", "sampled"])
 @pytest.mark.parametrize("arch", ["llama", "deepseek"])
 def test_an_accepted_leaf_replaces_its_draft_in_samples_logprobs_cache_and_features(arch, sampling):

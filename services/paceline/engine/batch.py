@@ -21,7 +21,7 @@ from paceline.engine.transfer import index_tensor
 KV_BLOCK = 128  # KV positions per matmul in torch attention
 PAGES_PER_BLOCK = KV_BLOCK // PAGE
 MAX_RAGGED_TILE = 64  # rows
-RAGGED_PAGES = 4  # pages per block in the CPU kernels (attention.cpp)
+RAGGED_PAGES = 4  # pages per block in the CPU kernels (attention_block.h)
 
 
 def padded_blocks(kv_len: int) -> int:
@@ -87,7 +87,7 @@ class Layout:
     max_blocks: int  # (tile, KV block) pairs per bucket, which bounds its memory
     device: torch.device
     ragged: bool = False  # see ``KernelBackend.ragged``
-    threads: int = field(default_factory=torch.get_num_threads)
+    min_tiles: int = 1  # of a long slice, so that every thread has work
 
     def lay_out(self, plan: StepPlan, table: BlockTable) -> Batch:
         """Build the batch for a plan whose sessions are reserved."""
@@ -125,8 +125,8 @@ class Layout:
         for piece in plan.slices:
             for spare, leaf in enumerate(piece.leaves, piece.end):
                 leaves.append((-spare, piece.first_draft_position + leaf.position, len(pages)))
-            # Taller tiles share more of the work on keys and values, but every thread needs one.
-            tile = max(self.query_tile, min(MAX_RAGGED_TILE, -(-len(piece.tokens) // self.threads)))
+            # Taller tiles share more of the work on keys and values, and a verify step reads them only once.
+            tile = max(self.query_tile, min(MAX_RAGGED_TILE, -(-len(piece.tokens) // self.min_tiles)))
             for offset in range(0, len(piece.tokens), tile):
                 count = min(tile, len(piece.tokens) - offset)
                 tiles.append([row + offset, count, piece.start + offset, len(pages)])

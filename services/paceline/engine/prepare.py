@@ -126,7 +126,9 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
     linears = _with_progress(linears, model, progress)
     block_bytes = KV_BLOCK * max(shape.width for shape in trace.shapes) * torch.float32.itemsize
     max_blocks = max(1, _MAX_GATHER_BYTES // block_bytes)
-    layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, ragged=backend.ragged)
+    # An attention task is one tile and one KV head. With two tasks per thread, they finish at about the same time.
+    min_tiles = -(-2 * torch.get_num_threads() // min(shape.kv_heads for shape in trace.shapes))
+    layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, backend.ragged, min_tiles)
     num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
     pack_experts(model, linears, backend.swiglu)
     replace_linears(model, linears)

@@ -132,11 +132,8 @@ template <class W, class T> class Matmul {
           tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
           taller_tiles_(rows % tiles_),
           passes_(taller_tiles_ * passes_of(tile_rows_ + 1) + (tiles_ - taller_tiles_) * passes_of(tile_rows_)) {
-        struct alignas(64) Line {
-            float numbers[LANES];
-        };
         const long padded = (k + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
-        sums_ = (float*)thread_scratch<Line>(rows * (2 * PANEL + padded) / LANES);
+        sums_ = aligned_floats<Matmul>(rows * (2 * PANEL + padded));
         inputs_ = sums_ + rows * 2 * PANEL;
         for (long r = 0; r < rows; r++)
             for (long i = 0; i < k; i += LANES)

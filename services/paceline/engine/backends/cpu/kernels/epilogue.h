@@ -1,9 +1,8 @@
-// The matmul epilogue (bias, residual and rounding), and per-thread scratch memory.
+// The matmul epilogue: bias, residual and rounding.
 #pragma once
 
-#include <vector>
-
 #include "kernels.h"
+#include "scratch.h"
 
 template <class T> struct Out {
     const T* bias;      // [n], or null
@@ -42,11 +41,4 @@ template <class T> INLINE void finish(const Out<T>& o, long row, long column, Re
         store_reg(o.out + at, sum, REGISTER);
     else
         store_reg(o.out + at, sum, count);
-}
-
-// Returns this thread's buffer for element type E. Each type has one, so a second call reuses it.
-template <class E> E* thread_scratch(long count) {
-    static thread_local std::vector<E> scratch;
-    if (long(scratch.size()) < count) scratch.resize(count);
-    return scratch.data();
 }
