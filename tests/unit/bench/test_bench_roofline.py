@@ -60,7 +60,7 @@ needs_compiler = pytest.mark.skipif(shutil.which("c++") is None, reason="the pro
 
 @needs_compiler
 def test_there_is_a_peak_for_every_variant() -> None:
-    assert set(PEAKS) >= {variant.name for variant in VARIANTS}
+    assert set(PEAKS) == {variant.name for variant in VARIANTS}
     probe = Probe(threads=2)
     assert {peak for variant in native.variants() for peak in PEAKS[variant.name]} <= set(probe.names)
     for name in probe.names:

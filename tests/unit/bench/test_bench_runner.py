@@ -23,17 +23,8 @@ def test_the_catalogue_names_exactly_the_modules_that_are_runs():
     files = [file for folder in ("bench", "tests/acceptance", "tools") for file in (ROOT / folder).rglob("*.py")]
     runs = [file for file in files if "benchmark_run(" in file.read_text() and file.parent.name != "lib"]
     names = {name_of(".".join(file.relative_to(ROOT).with_suffix("").parts)) for file in runs}
-    assert names | {
-        "pair",
-        "ahead",
-        "load",
-        "ablation",
-        "advise",
-        "quantised",
-        "pace",
-        "native_peers",
-        "engine",
-    } == set(RUNS)  # these write a report per case
+    report_per_case = {"pair", "ahead", "load", "ablation", "advise", "quantised", "pace", "native_peers", "engine"}
+    assert names | report_per_case == set(RUNS)
     assert all(find_spec(run.module) for run in RUNS.values())
 
 
