@@ -95,7 +95,10 @@ def test_insecure_settings_are_rejected_before_a_model_is_fetched(tmp_path: Path
         ("router.cohorts=3", "router.cohorts: expected 2 at most, got 3"),
         ("verifier.share_prefixes=[]", "verifier.share_prefixes: expected true or false, got []"),
         ("verifier.engine.dtype=int8", "verifier.engine.dtype: expected float32 or bfloat16 or float16, got 'int8'"),
-        ("verifier.engine.numerics=no", "verifier.engine.numerics: expected 'auto', 'native' or 'portable', got "),
+        (
+            "verifier.engine.numerics=no",
+            "verifier.engine.numerics: expected 'auto', 'amx', 'native' or 'portable', got ",
+        ),
         ("verifier.cache=7", "verifier.cache: expected a group of fields, got 7"),
         ("draft.drafters=ngram", "draft.drafters: expected a list, got 'ngram'"),
     ],
