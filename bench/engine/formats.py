@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import statistics
 from argparse import ArgumentTypeError, Namespace
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -96,7 +97,9 @@ def judge(name: str, rows: int, samples: Sequence[tuple[float, float, float]]) -
     label = f"{name}, {rows}-row step"
     floors = f"memory floor {stats.millis(memory_s)}, compute floor {stats.millis(compute_s)}"
     print(f"{label}: ms {stats.millis(step_s)}, {floors}")
-    ratio = stats.ratio(step_s, [max(pair) for pair in zip(memory_s, compute_s, strict=True)])
+    floors_s = [max(pair) for pair in zip(memory_s, compute_s, strict=True)]
+    typical_s = statistics.median(floors_s)  # a disturbed probe raises a floor, which would hide a miss
+    ratio = stats.ratio(step_s, [min(floor_s, typical_s) for floor_s in floors_s])
     if rows in ROWS_WITH_BAR:
         return stats.at_most(f"{label} / floor", ratio, BAR)
     print(f"{label} / floor: {ratio}", flush=True)

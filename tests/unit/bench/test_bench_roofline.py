@@ -55,6 +55,10 @@ def test_a_step_is_judged_by_its_larger_floor():
     assert [rows for rows in ROWS if not judge("", rows, [(1.4, 1.0, 1.0)] * 5)] == [1, 8, 16]
 
 
+def test_a_disturbed_probe_hides_no_miss():
+    assert not judge("", 16, [(1.4, 1.0, 1.0)] * 4 + [(1.4, 2.0, 3.5)])
+
+
 needs_compiler = pytest.mark.skipif(shutil.which("c++") is None, reason="the probe is compiled where it runs")
 
 
