@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.audit.reading import find_responses
 from paceline.cli.provenance.replay import replay
 from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
@@ -18,7 +17,7 @@ from tests.congruence.engine_tiny import random_tokens, tiny_engine
 from tests.congruence.test_engine_fusion import FAMILIES
 from tests.congruence.test_engine_native import kernels_or_skip
 from tests.unit.cli.cli_scripted import Scripted
-from tests.unit.provenance.kit import run, watched
+from tests.unit.provenance.kit import ended, run, watched
 
 FORMATS = Path(__file__).parent / "formats"
 
@@ -48,7 +47,7 @@ async def test_a_released_log_names_the_class_that_it_needs(release, version, tm
 async def test_replay_names_another_class_even_if_nothing_diverges(classes, changes, expected, tmp_path):
     async with watched(tmp_path) as env:
         await env.client.generate("abc", max_tokens=2, request_id="r", speculation=Speculation("off"))
-        (response,) = find_responses(tmp_path, "r")
+        (response,) = await ended(tmp_path, "r")
         response.request |= changes
         rounds = zip(response.rounds, classes, strict=True)
         response.rounds = [(record, pairing | {"numerics_class": name}) for (record, pairing), name in rounds]

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from click.testing import CliRunner, Result
+from paceline.audit.reading import AuditedResponse, find_responses
 from paceline.cli.main import paceline
 from paceline.config.common import Telemetry
 from paceline.config.router import AuditConfig
@@ -18,12 +19,13 @@ from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
+from paceline.types.errors import NotFound
 from paceline_client import AsyncClient
 
 from tests.unit.router.router_kit import cluster
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
 from tests.unit.telemetry.telemetry_collector import Collector, collecting
-from tests.waiting import FOREVER_S, PATIENCE_S
+from tests.waiting import FOREVER_S, PATIENCE_S, until
 
 
 @dataclass
@@ -53,6 +55,19 @@ async def watched(
             finally:
                 await server.stop(0)
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
+
+
+async def ended(folder: Path, request_id: str) -> list[AuditedResponse]:
+    """Return a request's responses from a running router's log. It writes their last record after it has answered."""
+
+    def finished() -> list[AuditedResponse]:
+        try:
+            return [response for response in find_responses(folder, request_id) if response.end]
+        except NotFound:
+            return []
+
+    await until(finished, f"the end of {request_id}")
+    return finished()
 
 
 async def run(line: str) -> Result:

@@ -26,7 +26,7 @@ from paceline.types.requests import REPLAY_CONTENT, Request
 from paceline_client import Client, InvalidRequestError, Speculation
 
 from tests.pki import Authority
-from tests.unit.provenance.kit import run, watched
+from tests.unit.provenance.kit import ended, run, watched
 from tests.unit.provenance.test_audit_log import ROUND, findings
 from tests.unit.router.router_kit import ask, collect
 from tests.waiting import FOREVER_S, PATIENCE_S
@@ -170,7 +170,7 @@ async def test_replay_resends_a_refused_drafter_and_compares_tokens_that_the_log
             await env.client.generate("abc", request_id="refused", speculation=Speculation(drafter="zz"))
         await env.client.generate("abc", max_tokens=9, request_id="r", speculation=Speculation("off"))
         refused = await run(f"replay refused --folder {tmp_path} --address {env.address}")
-        (response,) = find_responses(tmp_path, "r")
+        (response,) = await ended(tmp_path, "r")
         del response.rounds[3]
         with Client(env.address) as client:
             assert (await asyncio.to_thread(replay, client, response))[0]
@@ -187,6 +187,7 @@ async def test_generate_and_replay_connect_over_mutual_tls(tmp_path):
         options = f"--address 127.0.0.1:{await server.start()} --ca-file {files.ca_file}"
         options += f" --cert-file {files.cert_file} --key-file {files.key_file}"
         generated = json.loads((await run(f"generate abc --raw --max-tokens 3 --json {options}")).stdout)
+        await ended(tmp_path, generated["request_id"])
         replayed = await run(f"replay {generated['request_id']} --folder {tmp_path} {options}")
         wrong = await run(f"generate abc {options} --ca-file {files.key_file}")
         await server.stop(0)

@@ -23,7 +23,7 @@ from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 
 from tests.unit.cli.cli_scripted import Scripted
-from tests.unit.provenance.kit import run, watched
+from tests.unit.provenance.kit import ended, run, watched
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 
 FIXED = Speculation("fixed", 3)
@@ -70,6 +70,7 @@ async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_pa
         await env.client.generate("PROMPT", max_tokens=8, request_id="r", stop=["STOP"])
         with pytest.raises(InvalidRequestError):
             await env.client.generate("PROMPT", speculation=Speculation(drafter="QUOTED"))
+        await ended(tmp_path, "r")
         replayed = await run(f"replay r --folder {tmp_path} --address {env.address}")
     allowed = {"hashes": "", "ids": "QUOTED", "text": "QUOTED PROMPT"}
     log = b"".join(line for path in list_log_files(tmp_path).values() for line in read_log_lines(path)).decode()
@@ -97,7 +98,7 @@ async def test_a_resumed_request_is_one_logged_response_that_other_tenants_canno
 async def test_replay_reports_the_divergence_and_the_changed_fingerprint(tmp_path: Path) -> None:
     async with watched(tmp_path) as env:
         await env.client.generate("abc", max_tokens=9, request_id="r", speculation=Speculation("off"))
-        (response,) = find_responses(tmp_path, "r")
+        (response,) = await ended(tmp_path, "r")
         record, pairing = response.rounds[5]
         record["ids"], pairing["fingerprint"] = [1], "older"
         with Client(env.address) as client:
