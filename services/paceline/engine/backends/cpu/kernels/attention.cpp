@@ -157,10 +157,9 @@ template <class T> struct Tile {
                 const Block<float> wide = widen_keys(current, next, l.key_dim);
                 return score_block(queries, wide, wide, count, scores);
             }
-        for (; count > 0; count -= QUERIES, queries += QUERIES, scores += QUERIES * BLOCK)
-            with_query_count(count, [&](auto number) {
-                score<S, decltype(number)::value, std::is_same_v<S, T>>(queries, current, next, l.key_dim, scores);
-            });
+        for_each_pass(count, [&](auto number, long q, Share share) {
+            score<S, decltype(number)::value, std::is_same_v<S, T>>(queries + q, current, next, share, l.key_dim, scores + q * BLOCK);
+        });
     }
 
     template <class S>
@@ -171,15 +170,15 @@ template <class T> struct Tile {
                 const Block<float> wide = widen_values(current, next, l.value_dim);
                 return accumulate_block(sums, stride, rescale, weights, wide, wide, begin, end, count);
             }
-        for (; count > 0; count -= QUERIES, sums += QUERIES * stride, rescale += QUERIES, weights += QUERIES * BLOCK)
-            with_query_count(count, [&](auto number) {
-                accumulate_all_values<S, decltype(number)::value, std::is_same_v<S, T>>(
-                    sums, stride, rescale, weights, current, next, begin, end, l.value_dim);
-            });
+        for_each_pass(count, [&](auto number, long q, Share share) {
+            accumulate_all_values<S, decltype(number)::value, std::is_same_v<S, T>>(
+                sums + q * stride, stride, rescale + q, weights + q * BLOCK, current, next, share, begin, end, l.value_dim);
+        });
     }
 
-    void finish(const float* sums, long stride, const float* total, long groups) const {
+    void finish(float* sums, long stride, const float* total, long groups) const {
         for (long q = 0; q < (rows + num_leaves) * groups; q++) {
+            interleave(sums + q * stride, split_dims<T>(l.value_dim));
             T* out = (T*)in.out + (row_of(q / groups) * l.heads + head * groups + q % groups) * l.value_dim;
             for (long d = 0; d < l.value_dim; d += LANES)
                 store(out + d, l.value_dim - d, load(sums + q * stride + d) / vector(total[q]));

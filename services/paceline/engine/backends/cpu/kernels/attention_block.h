@@ -2,6 +2,7 @@
 #pragma once
 
 #include "kv_pages.h"
+#include "prefetch.h"
 #include "scratch.h"
 
 namespace {
@@ -24,27 +25,64 @@ template <class T> struct Block {
     const T *keys[PAGES], *values[PAGES];
 };
 
-// Pages are scattered, so the hardware cannot prefetch them. The two functions below prefetch one cache line of the
-// next block for each line that they read.
-template <class T> INLINE void fetch(const T* line) { __builtin_prefetch(line); }
+// Pages are scattered, so the hardware cannot prefetch them. Each pass over a block prefetches an equal share of the next
+// one: if the first pass fetched it all, that pass would wait for memory and the others would leave it idle.
+struct Share {
+    long pass, passes;
+
+    // Where to start, for a loop that begins at `offset` in a page of `bytes`.
+    long begin(long bytes, long offset = 0) const { return (pass * bytes + offset) / passes; }
+    long stride(long bytes) const { return (bytes + passes - 1) / passes; }
+};
+
+// Splits `count` queries into passes of nearly equal size, and calls call(their number, the first, its share) for each.
+template <class Call> INLINE void for_each_pass(long count, Call call) {
+    const long passes = (count + QUERIES - 1) / QUERIES, least = count / passes, larger = count % passes;
+    for (long pass = 0; pass < passes; pass++)
+        with_query_count(least + (pass < larger),
+                         [&](auto number) { call(number, pass * least + std::min(pass, larger), Share{pass, passes}); });
+}
+
+INLINE void fetch(const void* page, long offset) { __builtin_prefetch((const uint8_t*)page + offset); }
+
+// Two registers of bfloat16 values convert fastest into their even and their odd dimensions, so the sums keep that
+// order until the end. This returns how many leading dimensions have it.
+template <class T> long split_dims(long dim) { return std::is_same_v<T, bf16> ? dim - dim % (2 * REGISTER) : 0; }
+
+// Restores the natural order of a query's sums.
+INLINE void interleave(float* sums, long dims) {
+    for (float* pair = sums; pair < sums + dims; pair += 2 * REGISTER) {
+        const Reg even = load_reg(pair), odd = load_reg(pair + REGISTER);
+        for (int i = 0; i < REGISTER; i++) pair[2 * i] = even[i], pair[2 * i + 1] = odd[i];
+    }
+}
+
+// Returns one of COLUMNS registers of a position's values, in the order of the sums.
+template <int COLUMNS, class T> INLINE Reg load_values(const T* values, int column) {
+    if constexpr (std::is_same_v<T, bf16> && COLUMNS > 1)
+        return Bfloat16Weights{}.unpack((const uint8_t*)values, column % 2, column / 2);
+    return load_reg(values + column * REGISTER);
+}
 
 // Computes scores [COUNT][BLOCK] of COUNT queries against a block of keys, for as many pages at once as fit in registers.
 template <class T, int COUNT, bool PREFETCH>
-void score(const typename Keys<T>::Element* const* queries, const Block<T>& block, const Block<T>& next, long dim,
-           float* scores) {
+__attribute__((noinline))  // inlined into the loop over passes, this and accumulate_values are slower
+void score(const typename Keys<T>::Element* const* queries, const Block<T>& block, const Block<T>& next, Share share,
+           long dim, float* scores) {
     constexpr int PAGES_PER_TILE = REGISTER == 16 ? PAGES : COUNT <= FEW_QUERIES ? 2 : 1;
     constexpr int COLUMNS = PAGES_PER_TILE * REGISTERS;
     const Keys<T> unpacker{};
+    const long first_byte = share.begin(dim * PAGE * sizeof(T)), byte_stride = share.stride(CACHE_LINE);
     for (long page = 0; page < PAGES; page += PAGES_PER_TILE) {
         Reg sums[COUNT][COLUMNS];
 #pragma GCC unroll 6
         for (int q = 0; q < COUNT; q++)
 #pragma GCC unroll 8
             for (int c = 0; c < COLUMNS; c++) sums[q][c] = Reg{};
-        for (long d = 0; d < dim; d += UNIT<T>) {
+        for (long d = 0, ahead = first_byte; d < dim; d += UNIT<T>, ahead += byte_stride) {
 #pragma GCC unroll 4
             for (int p = 0; p < PAGES_PER_TILE; p++)
-                if (PREFETCH) fetch(next.keys[page + p] + d * PAGE);
+                if (PREFETCH) fetch(next.keys[page + p], ahead);
 #pragma GCC unroll 2
             for (int s = 0; s < Keys<T>::STEPS; s++) {
                 typename Keys<T>::Weight w[COLUMNS];
@@ -69,10 +107,11 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
 // sums[q] = sums[q] · rescale[q] + Σ weights[q][i] · values[i] over positions [begin, end), for COUNT queries that share
 // that span, and for COLUMNS registers of dimensions starting at `from`.
 template <int COUNT, int COLUMNS, bool PREFETCH, class T>
+__attribute__((noinline))
 void accumulate_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
-                       const Block<T>& next, long begin, long end, long dim, long from) {
-    constexpr long LINE = 64 / sizeof(T), LINES = std::max(1L, COLUMNS * REGISTER / LINE);
-    const bool starts_line = from % LINE == 0;  // otherwise an earlier call prefetched this line
+                       const Block<T>& next, Share share, long begin, long end, long dim, long from) {
+    constexpr long BYTES = COLUMNS * REGISTER * sizeof(T);  // of a position
+    const long first_byte = share.begin(dim * PAGE * sizeof(T), from * PAGE * sizeof(T)), byte_stride = share.stride(BYTES);
     Reg s[COUNT][COLUMNS];
 #pragma GCC unroll 6
     for (int q = 0; q < COUNT; q++)
@@ -81,21 +120,22 @@ void accumulate_values(float* sums, long stride, const float* rescale, const flo
             s[q][c] = load_reg(sums + q * stride + from + c * REGISTER) * broadcast(rescale[q]);
     for (long at = begin, page = begin / PAGE; at < end; page++) {
         const long offset = (at - page * PAGE) * dim + from, page_end = std::min(end, (page + 1) * PAGE);
-        const T *value = block.values[page] + offset, *ahead = next.values[page] + offset;
+        const T* value = block.values[page] + offset;
+        const uint8_t* ahead = (const uint8_t*)next.values[page] + first_byte;
         do {
-            if (PREFETCH && starts_line)
 #pragma GCC unroll 8
-                for (long line = 0; line < LINES; line++) fetch(ahead + line * LINE);
+            for (long line = 0; line < BYTES; line += CACHE_LINE)
+                if (PREFETCH) fetch(ahead, line);
             Reg x[COLUMNS];
 #pragma GCC unroll 8
-            for (int c = 0; c < COLUMNS; c++) x[c] = load_reg(value + c * REGISTER);
+            for (int c = 0; c < COLUMNS; c++) x[c] = load_values<COLUMNS>(value, c);
 #pragma GCC unroll 6
             for (int q = 0; q < COUNT; q++) {
                 const Reg weight = broadcast(weights[q * BLOCK + at]);
 #pragma GCC unroll 8
                 for (int c = 0; c < COLUMNS; c++) s[q][c] = fma(weight, x[c], s[q][c]);
             }
-            value += dim, ahead += dim;
+            value += dim, ahead += byte_stride;
         } while (++at < page_end);
     }
 #pragma GCC unroll 6
@@ -106,14 +146,18 @@ void accumulate_values(float* sums, long stride, const float* rescale, const flo
 
 // The same over all dimensions.
 template <class T, int COUNT, bool PREFETCH>
-void accumulate_all_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
-                           const Block<T>& next, long begin, long end, long dim) {
+INLINE void accumulate_all_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
+                           const Block<T>& next, Share share, long begin, long end, long dim) {
     constexpr int TILE_COLUMNS = REGISTER == 8 && COUNT > FEW_QUERIES ? 2 : 4;  // so that all accumulators fit
     long from = 0;
-    for (; dim - from >= TILE_COLUMNS * REGISTER; from += TILE_COLUMNS * REGISTER)
-        accumulate_values<COUNT, TILE_COLUMNS, PREFETCH>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
-    for (; dim - from >= REGISTER; from += REGISTER)
-        accumulate_values<COUNT, 1, PREFETCH>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
+    const auto take = [&](auto columns) {
+        constexpr int COLUMNS = decltype(columns)::value;
+        for (; dim - from >= COLUMNS * REGISTER; from += COLUMNS * REGISTER)
+            accumulate_values<COUNT, COLUMNS, PREFETCH>(sums, stride, rescale, weights, block, next, share, begin, end, dim, from);
+    };
+    take(std::integral_constant<int, TILE_COLUMNS>{});
+    take(std::integral_constant<int, 2>{});
+    take(std::integral_constant<int, 1>{});
     for (; from < dim; from++)
         for (int q = 0; q < COUNT; q++) {
             float& sum = sums[q * stride + from] *= rescale[q];
@@ -147,9 +191,15 @@ Block<float> float_block(long dim) {
 Block<float> widen_values(const Block<bf16>& block, const Block<bf16>& next, long dim) {
     const Block<float> out = float_block(dim);
     for (long p = 0; p < PAGES; p++)
-        for (long i = 0; i < PAGE * dim; i += LANES) {
-            if (i % (2 * LANES) == 0) __builtin_prefetch(next.values[p] + i, 0, 2);
-            store((float*)out.values[p] + i, load(block.values[p] + i));
+        for (long row = 0; row < PAGE * dim; row += dim) {
+            const bf16 *values = block.values[p] + row, *ahead = next.values[p] + row;
+            float* wide = (float*)out.values[p] + row;
+            long d = 0;
+            for (; d < split_dims<bf16>(dim); d += 2 * REGISTER) {
+                __builtin_prefetch(ahead + d, 0, 2);
+                for (int c = 0; c < 2; c++) store_reg(wide + d + c * REGISTER, load_values<2>(values + d, c));
+            }
+            for (; d < dim; d++) wide[d] = to_float(values[d]);
         }
     return out;
 }
