@@ -1,4 +1,4 @@
-// Matmuls on AMX tiles, for bfloat16 activations and at least one row. Every thread arranges all input rows for itself.
+// Matmuls on AMX tiles, for bfloat16 activations and at least one row.
 #pragma once
 
 #include "amx_tiles.h"
@@ -9,7 +9,7 @@ namespace amx {
 
 constexpr long PREFETCH_BYTES = 4096;  // how far ahead a stream of weights is fetched
 
-// For bfloat16 and per-output int8 weights; see amx_dense.cpp.
+// For bfloat16 and per-output int8 weights; see amx_dense.cpp. Every thread arranges all input rows for itself.
 class DenseMatmul {
   public:
     static constexpr long MAX_PAIRS = 4;
@@ -40,7 +40,7 @@ class DenseMatmul {
     ConfiguredTiles tiles_;
 };
 
-// For block-quantised weights; see amx_blocks.cpp.
+// For block-quantised weights; see amx_blocks.cpp. The team constructs it together, as it does quantised::Matmul.
 class BlockMatmul {
   public:
     struct Kernel;
@@ -48,7 +48,7 @@ class BlockMatmul {
     // Whether the self-test found tiles faster than the vector kernel, whose results are the same.
     static bool is_faster(const Linear& linear, long rows);
 
-    BlockMatmul(const bf16* x, const Linear& linear, const Out<bf16>& out, long rows, long k);
+    BlockMatmul(const bf16* x, const Linear& linear, const Out<bf16>& out, long rows, long k, Barrier& team);
 
     // Computes two panels, or one if the numbers are equal.
     void panels(long first, long second) const;

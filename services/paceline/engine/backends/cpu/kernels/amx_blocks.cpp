@@ -7,13 +7,14 @@
 
 #include "amx.h"
 #include "block_formats.h"
+#include "quantised.h"
 
 namespace amx {
 
 struct BlockMatmul::Kernel {
     long group_inputs;
     long (*panel_bytes)(long k);
-    const void* (*quantise)(const bf16* x, long rows, long k, long tiles, long tile_rows);
+    const void* (*quantise)(Barrier& team, const bf16* x, long rows, long k, long tiles, long tile_rows);
     void (*multiply)(const void* inputs, long first_tile, long tiles, long tile_rows, long k, const uint8_t* panel, float* sums);
 };
 
@@ -30,19 +31,20 @@ template <int QUADS> struct alignas(64) InputTile {
 };
 
 // Returns [tiles][groups], padded with rows of zeros.
-template <class F> const void* quantise(const bf16* x, long rows, long k, long tiles, long tile_rows) {
+template <class F> const void* quantise(Barrier& team, const bf16* x, long rows, long k, long tiles, long tile_rows) {
     const long groups = F::blocks(k) * F::GROUPS;
-    auto* inputs = thread_scratch<InputTile<F::QUADS>>(tiles * groups);
-    for (long row = 0; row < tiles * tile_rows; row++) {
-        auto* tile = inputs + row / tile_rows * groups;
-        for (long g = 0, r = row % tile_rows; g < groups; g++, tile++) {
-            quantised::Input<F::QUADS> input{};
-            if (row < rows) quantised::quantise_group<F>(x + row * k + g * F::GROUP, k - g * F::GROUP, input);
-            std::memcpy(tile->quads[r], input.quads, sizeof input.quads);
-            tile->corrections[r] = input.correction, tile->scales[r] = input.scale, tile->sums[r] = input.sum;
+    const auto fill = [=](auto* inputs, long begin, long end) {
+        for (long row = 0; row < tiles * tile_rows; row++) {
+            auto* tile = inputs + row / tile_rows * groups + begin;
+            for (long g = begin, r = row % tile_rows; g < end; g++, tile++) {
+                quantised::Input<F::QUADS> input{};
+                if (row < rows) quantised::quantise_group<F>(x + row * k + g * F::GROUP, k - g * F::GROUP, input);
+                std::memcpy(tile->quads[r], input.quads, sizeof input.quads);
+                tile->corrections[r] = input.correction, tile->scales[r] = input.scale, tile->sums[r] = input.sum;
+            }
         }
-    }
-    return inputs;
+    };
+    return quantised::quantise_on_team<InputTile<F::QUADS>>(team, rows, groups, tiles * groups, fill);
 }
 
 // One group of a panel, with a byte per weight.
@@ -140,10 +142,10 @@ bool BlockMatmul::is_faster(const Linear& linear, long rows) {
     return least && rows >= least;
 }
 
-BlockMatmul::BlockMatmul(const bf16* x, const Linear& linear, const Out<bf16>& out, long rows, long k)
+BlockMatmul::BlockMatmul(const bf16* x, const Linear& linear, const Out<bf16>& out, long rows, long k, Barrier& team)
     : kernel_(KERNELS[linear.block_format - 1]), weights_((const uint8_t*)linear.weights), out_(out), rows_(rows), k_(k),
       row_tiles_(ceil_div(rows, TILE_ROWS)), tile_rows_(ceil_div(rows, row_tiles_)),
-      inputs_(kernel_.quantise(x, rows, k, row_tiles_, tile_rows_)), tiles_(tile_rows_, kernel_.group_inputs) {}
+      inputs_(kernel_.quantise(team, x, rows, k, row_tiles_, tile_rows_)), tiles_(tile_rows_, kernel_.group_inputs) {}
 
 void BlockMatmul::panels(long first, long second) const {
     alignas(64) float sums[PASS_TILES * TILE_ROWS * PANEL];
@@ -151,9 +153,7 @@ void BlockMatmul::panels(long first, long second) const {
         const long tiles = std::min(PASS_TILES, row_tiles_ - tile), row = tile * tile_rows_;
         for (const long panel : {first, second}) {
             kernel_.multiply(inputs_, tile, tiles, tile_rows_, k_, weights_ + panel * kernel_.panel_bytes(k_), sums);
-            for (long r = 0; r < std::min(tiles * tile_rows_, rows_ - row); r++)
-                for (long output = 0; output < PANEL; output += REGISTER)
-                    finish(out_, row + r, panel * PANEL + output, load_reg(sums + r * PANEL + output));
+            finish_panel(out_, panel, row, std::min(tiles * tile_rows_, rows_ - row), sums);
             if (second == first) break;
         }
     }

@@ -168,12 +168,7 @@ void DenseMatmul::add_chunk(long panel, long first_step, long steps, long first_
 }
 
 void DenseMatmul::write_out(long panel, long first_row, long rows, const float* sums) const {
-    for (long r = 0; r < std::min(rows, rows_ - first_row); r++)
-        for (long output = 0; output < PANEL; output += REGISTER) {
-            Reg sum = load_reg(sums + r * PANEL + output);
-            if (linear_.scales) sum = fma(sum, load_reg(linear_.scales + panel * PANEL + output), Reg{});
-            finish(out_, first_row + r, panel * PANEL + output, sum);
-        }
+    finish_panel(out_, panel, first_row, std::min(rows, rows_ - first_row), sums, linear_.scales);
 }
 
 }  // namespace amx

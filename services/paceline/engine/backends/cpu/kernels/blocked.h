@@ -19,11 +19,13 @@ namespace blocked {
 constexpr long CHUNK_INPUTS = 128;
 constexpr long PREFETCH_BYTES = 768;
 constexpr long UNPACK_ONCE_ROWS = 24;  // from here on, converting a chunk to float once beats converting it in each pass
-constexpr int MAX_TILE_ROWS = REGISTER == 16 ? 12 : REGISTER == 1 ? 1 : 6;
+
+// A tall tile shares each conversion of weights among more rows. If they are unpacked, a wide one needs fewer loads.
+constexpr int max_tile_rows(bool unpacked) { return REGISTER == 16 && !unpacked ? 12 : REGISTER == 1 ? 1 : 6; }
 
 // Registers of outputs in a tile. Few rows take more, so that there are enough accumulators to hide the FMA latency.
-constexpr int tile_columns(int rows) {
-    if (rows == 1 && REGISTER >= 8) return 2 * COLUMNS;
+constexpr int tile_columns(int rows, bool unpacked) {
+    if ((rows == 1 && REGISTER >= 8) || (unpacked && REGISTER == 16)) return 2 * COLUMNS;
     return REGISTER == 16 ? 2 : REGISTER == 8 ? (rows <= 2 ? 4 : 2) : REGISTER == 4 ? (rows <= 3 ? 8 : 4) : 8;
 }
 
@@ -76,8 +78,9 @@ struct Chunk {
 
 // Adds a chunk to the accumulators [ROWS][2 * PANEL]. x: [ROWS][CHUNK_INPUTS].
 template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float* accumulators) {
-    constexpr int COUNT = tile_columns(ROWS);
     constexpr bool UNPACKED = std::is_same_v<W, Unpacked>;
+    constexpr int COUNT = tile_columns(ROWS, UNPACKED);
+    constexpr int NEXT_INPUTS = UNPACKED ? ROWS * W::STEPS * COUNT / (2 * COLUMNS) : 0;  // prefetched per iteration
     constexpr int PREFETCHED = UNPACKED ? 1 : W::BYTES * COUNT / (2 * COLUMNS);
     const uint8_t* ahead = chunk.prefetch;
     const long gap = chunk.gap, ahead_gap = chunk.prefetch_gap, stride = chunk.prefetch_stride;
@@ -95,11 +98,12 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
         // With many rows the inputs no longer fit the L2 cache.
         const float* next_input = x + ROWS * CHUNK_INPUTS;
         do {
-            for (int line = 0; line < PREFETCHED; line += 64) {
-                __builtin_prefetch(ahead + line);
-                __builtin_prefetch(ahead + ahead_gap + line);
+            for (int line = 0; line < PREFETCHED; line += 64) {  // an unpacked chunk leaves no room in the L1 cache
+                __builtin_prefetch(ahead + line, 0, UNPACKED ? 2 : 3);
+                __builtin_prefetch(ahead + ahead_gap + line, 0, UNPACKED ? 2 : 3);
             }
-            if (UNPACKED) __builtin_prefetch(next_input + column * ROWS * CHUNK_INPUTS / (2 * COLUMNS));
+            for (int i = 0; i < NEXT_INPUTS; i += LANES)
+                __builtin_prefetch(next_input + column * ROWS * CHUNK_INPUTS / (2 * COLUMNS) + i);
 #pragma GCC unroll 4
             for (int s = 0; s < W::STEPS; s++) {
                 // Hides that both steps read the same words: kept in registers, they would spill accumulators.
@@ -107,7 +111,7 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
                 multiply_add(sums, input + s, [&](int c) { return W{}.unpack(weights + c / COLUMNS * gap, s, c % COLUMNS); });
             }
             input += W::STEPS, weights += W::BYTES, ahead += stride;
-            next_input += ROWS * W::STEPS * COUNT / (2 * COLUMNS);
+            next_input += NEXT_INPUTS;
         } while (input < end);
 #pragma GCC unroll 12
         for (int r = 0; r < ROWS; r++)
@@ -117,7 +121,7 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
     chunk.prefetch = ahead;
 }
 
-template <class W, int ROWS = MAX_TILE_ROWS>
+template <class W, int ROWS = max_tile_rows(std::is_same_v<W, Unpacked>)>
 INLINE void accumulate_rows(long rows, const float* x, Chunk& chunk, float* sums) {
     if constexpr (ROWS > 1)
         if (rows < ROWS) return accumulate_rows<W, ROWS - 1>(rows, x, chunk, sums);
@@ -128,8 +132,8 @@ INLINE void accumulate_rows(long rows, const float* x, Chunk& chunk, float* sums
 template <class W, class T> class Matmul {
   public:
     Matmul(const T* x, const Linear& linear, const Out<T>& out, long rows, long k)
-        : linear_(linear), out_(out), rows_(rows), k_(k),
-          tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
+        : linear_(linear), out_(out), rows_(rows), k_(k), unpack_once_(rows >= UNPACK_ONCE_ROWS && k % Unpacked::STEPS == 0),
+          tiles_(std::max(0L, rows - 1) / max_tile_rows(unpack_once_) + 1), tile_rows_(rows / tiles_),
           taller_tiles_(rows % tiles_),
           passes_(taller_tiles_ * passes_of(tile_rows_ + 1) + (tiles_ - taller_tiles_) * passes_of(tile_rows_)) {
         const long padded = (k + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
@@ -146,15 +150,14 @@ template <class W, class T> class Matmul {
         const uint8_t* weights = (const uint8_t*)linear_.weights + first * k_ * INPUT_BYTES;
         const long gap = (second - first) * k_ * INPUT_BYTES;
         const long lead = PREFETCH_BYTES + (passes_ > 1 ? CHUNK_INPUTS * INPUT_BYTES : 0);
-        const bool unpack_once = rows_ >= UNPACK_ONCE_ROWS && k_ % Unpacked::STEPS == 0;
         const long passes = gap ? passes_ : (passes_ + 1) / 2;
-        const long stride = ((unpack_once ? Unpacked::STEPS : W::STEPS) * INPUT_BYTES + passes - 1) / passes;
+        const long stride = ((unpack_once_ ? Unpacked::STEPS : W::STEPS) * INPUT_BYTES + passes - 1) / passes;
         const long chunk_inputs = passes_ > 1 ? CHUNK_INPUTS : k_;
         std::memset(sums_, 0, rows_ * 2 * PANEL * sizeof(float));
         for (long begin = 0; begin < k_; begin += chunk_inputs) {
             const uint8_t* packed = weights + begin * INPUT_BYTES;
             Chunk chunk{packed, gap, std::min(chunk_inputs, k_ - begin), packed + lead, gap, stride};
-            if (unpack_once) {
+            if (unpack_once_) {
                 alignas(64) float unpacked[2][CHUNK_INPUTS * PANEL];
                 unpack(packed, chunk.inputs, unpacked[0]);
                 if (gap) unpack(packed + gap, chunk.inputs, unpacked[1]);
@@ -164,23 +167,15 @@ template <class W, class T> class Matmul {
                 all_tiles<W>(chunk, begin);
             }
         }
-        write_out(first, sums_);
-        if (gap) write_out(second, sums_ + PANEL);
+        const bf16* scales = W::SCALES ? linear_.scales : nullptr;
+        finish_panel(out_, first, 0, rows_, sums_, scales, 2 * PANEL);
+        if (gap) finish_panel(out_, second, 0, rows_, sums_ + PANEL, scales, 2 * PANEL);
     }
 
   private:
     static constexpr long INPUT_BYTES = W::BYTES / W::STEPS;  // of one input's weights in a panel
 
-    static long passes_of(int rows) { return 2 * COLUMNS / tile_columns(rows); }
-
-    void write_out(long panel, const float* sums) const {
-        for (long r = 0; r < rows_; r++)
-            for (long output = 0; output < PANEL; output += REGISTER) {
-                Reg sum = load_reg(sums + r * 2 * PANEL + output);
-                if constexpr (W::SCALES) sum = fma(sum, load_reg(linear_.scales + panel * PANEL + output), Reg{});
-                finish(out_, r, panel * PANEL + output, sum);
-            }
-    }
+    long passes_of(int rows) const { return 2 * COLUMNS / tile_columns(rows, unpack_once_); }
 
     static void unpack(const uint8_t* chunk, long count, float* out) {
         for (long i = 0; i < count; i += W::STEPS, chunk += W::BYTES)
@@ -200,6 +195,7 @@ template <class W, class T> class Matmul {
     const Linear& linear_;
     Out<T> out_;
     long rows_, k_;
+    bool unpack_once_;
     long tiles_, tile_rows_, taller_tiles_;  // the first `taller_tiles_` have one more row
     long passes_;                            // over each chunk
     float* sums_;                            // [rows][2 * PANEL]

@@ -3,6 +3,7 @@
 
 #include "kernels.h"
 #include "scratch.h"
+#include "weights.h"
 
 template <class T> struct Out {
     const T* bias;      // [n], or null
@@ -41,4 +42,16 @@ template <class T> INLINE void finish(const Out<T>& o, long row, long column, Re
         store_reg(o.out + at, sum, REGISTER);
     else
         store_reg(o.out + at, sum, count);
+}
+
+// Finishes one panel's sums [rows][stride]. scales: [n], or null.
+template <class T>
+INLINE void finish_panel(const Out<T>& o, long panel, long first_row, long rows, const float* sums,
+                         const bf16* scales = nullptr, long stride = PANEL) {
+    for (long r = 0; r < rows; r++)
+        for (long output = 0; output < PANEL; output += REGISTER) {
+            Reg sum = load_reg(sums + r * stride + output);
+            if (scales) sum = fma(sum, load_reg(scales + panel * PANEL + output), Reg{});
+            finish(o, first_row + r, panel * PANEL + output, sum);
+        }
 }

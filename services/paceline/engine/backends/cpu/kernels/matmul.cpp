@@ -36,7 +36,7 @@ template <class T, class Visit>
 void with_matmul(Barrier& team, const T* x, const Linear& l, const Out<T>& out, long rows, long k, Visit visit) {
 #ifdef PACELINE_AMX
     if constexpr (sizeof(T) == sizeof(bf16))
-        if (l.block_format && amx::BlockMatmul::is_faster(l, rows)) return visit(amx::BlockMatmul(x, l, out, rows, k));
+        if (l.block_format && amx::BlockMatmul::is_faster(l, rows)) return visit(amx::BlockMatmul(x, l, out, rows, k, team));
 #endif
     if (l.block_format) return visit(quantised::Matmul<T>(x, l, out, rows, k, team));
     if constexpr (sizeof(T) == sizeof(float)) {

@@ -16,23 +16,17 @@ namespace {
 constexpr int HELD_COLUMNS = REGISTER == 16 || REGISTER == 4 ? 2 : 1;  // registers of outputs; these have 32 registers
 constexpr int TILE_ROWS = REGISTER == 16 ? 4 : 2;                      // enough independent sums to hide the latency
 constexpr long PREFETCH_BYTES = 2048;
-constexpr long MIN_SHARED_ROWS = 32;  // with fewer, each thread quantises all rows for itself, which needs no barrier
 
 // Returns [passes of up to MAX_ROWS rows][groups][rows of the pass].
 template <class F, class T> const void* quantise(Barrier& team, const T* x, long rows, long k) {
-    using Group = Input<F::QUADS>;
-    const bool is_shared = rows >= MIN_SHARED_ROWS;
     const long groups = F::blocks(k) * F::GROUPS;
-    const long part = is_shared ? omp_get_thread_num() : 0, parts = is_shared ? omp_get_num_threads() : 1;
-    Group* inputs = part == 0 ? thread_scratch<Group>(rows * groups) : nullptr;
-    if (is_shared) inputs = (Group*)team.from_first_thread(inputs);
-    for (long r = 0; r < rows; r++) {
-        const long first = r / MAX_ROWS * MAX_ROWS, count = std::min(MAX_ROWS, rows - first);
-        for (long g = groups * part / parts, end = groups * (part + 1) / parts; g < end; g++)
-            quantise_group<F>(x + r * k + g * F::GROUP, k - g * F::GROUP, inputs[first * groups + g * count + r - first]);
-    }
-    if (is_shared) team.wait();
-    return inputs;
+    return quantise_on_team<Input<F::QUADS>>(team, rows, groups, rows * groups, [=](auto* inputs, long begin, long end) {
+        for (long r = 0; r < rows; r++) {
+            const long first = r / MAX_ROWS * MAX_ROWS, count = std::min(MAX_ROWS, rows - first);
+            for (long g = begin; g < end; g++)
+                quantise_group<F>(x + r * k + g * F::GROUP, k - g * F::GROUP, inputs[first * groups + g * count + r - first]);
+        }
+    });
 }
 
 // Adds one group of ROWS rows to their sums [ROWS][PANEL].

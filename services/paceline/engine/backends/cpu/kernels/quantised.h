@@ -9,6 +9,18 @@
 namespace quantised {
 
 constexpr long MAX_ROWS = 64;  // per pass over a panel, so that their float32 sums stay in the L1 cache
+constexpr long MIN_SHARED_ROWS = 32;  // with fewer, each thread quantises all rows for itself, which needs no barrier
+
+// Returns scratch memory for `count` elements, after fill(memory, begin, end) has quantised all groups of inputs.
+template <class E, class Fill> INLINE const E* quantise_on_team(Barrier& team, long rows, long groups, long count, Fill fill) {
+    const bool is_shared = rows >= MIN_SHARED_ROWS;
+    const long part = is_shared ? omp_get_thread_num() : 0, parts = is_shared ? omp_get_num_threads() : 1;
+    E* inputs = part == 0 ? thread_scratch<E>(count) : nullptr;
+    if (is_shared) inputs = (E*)team.from_first_thread(inputs);
+    fill(inputs, groups * part / parts, groups * (part + 1) / parts);
+    if (is_shared) team.wait();
+    return inputs;
+}
 
 // The functions for one weight format.
 struct Kernel {
@@ -40,18 +52,12 @@ template <class T> class Matmul {
         for (long row = 0; row < rows_; row += MAX_ROWS) {
             const long count = std::min(MAX_ROWS, rows_ - row);
             kernel_.multiply(inputs_, row, count, k_, weights_ + first * panel_bytes_, other, sums[0]);
-            write_out(first, row, count, sums[0]);
-            if (other) write_out(second, row, count, sums[1]);
+            finish_panel(out_, first, row, count, sums[0]);
+            if (other) finish_panel(out_, second, row, count, sums[1]);
         }
     }
 
   private:
-    void write_out(long panel, long row, long count, const float* sums) const {
-        for (long r = 0; r < count; r++)
-            for (long output = 0; output < PANEL; output += REGISTER)
-                finish(out_, row + r, panel * PANEL + output, load_reg(sums + r * PANEL + output));
-    }
-
     const Kernel& kernel_;
     const uint8_t* weights_;
     Out<T> out_;
