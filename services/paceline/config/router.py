@@ -197,6 +197,8 @@ class RouterConfig(ServiceConfig):
     guardrails_state_folder: str = ""
     """Folder that keeps the last valid guardrail rules and their state over a restart. Defaults to one for each rules
     file under `$PACELINE_HOME/guardrails`."""
+    learn_folder: str = ""
+    """The learner's folder. The router records the traffic of tenants that opted in there, and serves its versions."""
     routes_file: str = ""
     """YAML file that maps aliases to models and fallbacks, reloaded when it changes."""
     routes_state_folder: str = ""

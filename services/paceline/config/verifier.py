@@ -110,6 +110,8 @@ class VerifierConfig(WorkerConfig):
     0 means three times the latency without prefill. Native engine only."""
     projectors: tuple[str, ...] = ()
     """Checkpoint folders of the hidden-state drafters for which context features are kept for draft workers."""
+    initial_projector: bool = False
+    """Also keep context features for a first drafter that the learner has yet to train."""
     share_prefixes: bool = True
     """Enable prefix caching between the sessions of a tenant. Disable it to benchmark prefill."""
     max_draft_tokens: int = Field(64, ge=0, le=64)

@@ -1,0 +1,38 @@
+"""Configuration of the learner."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field
+
+from paceline.config.base import StrictConfig
+from paceline.config.common import EngineConfig
+
+
+class LearnerConfig(StrictConfig):
+    """The learner trains new versions of the hidden-state drafter on a cluster's traffic."""
+
+    never_blank = ("max_bytes",)
+
+    folder: str = ""
+    """Folder for recorded traffic, training data and versions. Routers and draft workers have it as `learn_folder`."""
+    tenants: tuple[Annotated[str, Field(pattern=r"^([A-Za-z0-9._-]{1,64}|\*)$")], ...] = ()
+    """Tenants that opted in; `*` matches all. Removing one deletes the data and versions that include it."""
+    share_drafter: bool = False
+    """Serve learned versions to all tenants, although their timing can reveal the text that they were trained on."""
+    checkpoint: str = ""
+    """The DSpark or DFlash drafter that the cluster serves. If empty, a first drafter is trained, and verifiers need
+    `initial_projector`."""
+    engine: EngineConfig = EngineConfig()
+    """The target, under the verifiers' model id. It recomputes hidden states, and training uses the same device."""
+    max_bytes: int = Field(20 << 30, ge=1 << 24)
+    """Maximum size of the folder. The oldest training data is deleted first."""
+    min_new_tokens: int = Field(20_000, ge=1, le=1_000_000)
+    """New output tokens that start a training cycle. After a drift alert, a quarter of them do."""
+    epochs: float = Field(2.0, gt=0, le=100)
+    """Positions that a cycle trains on, as a multiple of its new output tokens."""
+    min_gain: float = Field(0.02, ge=0)
+    """Relative gain in accepted length on held-out requests that a version needs to become a canary."""
+    canary_share: float = Field(0.5, gt=0, lt=1)
+    """Fraction of its tenants' sessions that a canary serves."""
