@@ -123,3 +123,32 @@ async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page() ->
         await page.get_by_role("button", name="Statistics").click()
         await page.get_by_text("The cluster map requires an admin key.").wait_for()
         assert await page.locator("#map li").count() == 0, "only admins may see the workers"
+
+
+async def test_learned_versions_are_shown_as_text() -> None:
+    old = {"model_id": "v1", "state": "rolled_back", "tenants": ["*"], "held_out_tau": 2, "reason": "<i>slower</i>"}
+    old |= {"served_tau": None, "workers": 0}
+    serving = old | {"model_id": "v2", "state": "serving", "reason": "", "served_tau": 2.2, "workers": 1}
+    canary = old | {"model_id": "<b>v3</b>", "state": "canary", "tenants": ["a", "<b>"], "reason": ""}
+    learning = {"message": "<b>waiting</b>", "pinned": "v2", "canary": "2.1 vs 1.8", "versions": [old, serving, canary]}
+
+    async def add_learning(route: Any) -> None:
+        status = await (await route.fetch()).json()
+        status["stats"]["learning"] = learning
+        await route.fulfill(json=status)
+
+    async with cluster([ScriptedVerifier()]) as router, open_page(router) as page:
+        await page.route("**/internal/status", add_learning)
+        panel = page.get_by_role("region", name="Learning")
+        for text in ("Learner: <b>waiting</b>", "Pinned to v2", "Canary: 2.1 vs 1.8"):
+            await panel.get_by_text(text).wait_for()
+        newest, *others = await panel.get_by_role("listitem").all_text_contents()
+        assert newest.startswith("<b>v3</b> canaryτ 2.00 held out · tenants a, <b>No draft worker has loaded it.")
+        assert others == [
+            "v2 servingτ 2.00 held out, 2.20 served · all tenants · 1 draft worker",
+            "v1 rolled backτ 2.00 held out · all tenants<i>slower</i>",
+        ]
+        learning["versions"] = []
+        await panel.get_by_text("No learned versions yet.").wait_for()
+        await page.unroute_all(behavior="wait")
+        await panel.wait_for(state="hidden")

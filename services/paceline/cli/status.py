@@ -14,8 +14,10 @@ from paceline_client import Client, RetryPolicy
 from paceline_client import PacelineError as ClientError
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from paceline.cli.ingress_tls import IngressTls, tls_options
+from paceline.cli.learning_status import learning_lines
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.speculation_stats import SpeculationStats
@@ -238,6 +240,12 @@ def guardrail_lines(counters: Any) -> Iterator[str]:
                 yield f"  canary {canary['candidate']} {_state(canary)}, {split}: {canary['message']}"
 
 
+def _learning_section(counters: Any) -> Iterator[str]:
+    match counters:
+        case {"stats": {"learning": dict(learning)}}:
+            yield from learning_lines(learning)
+
+
 def _state(guardrail: Mapping[str, Any]) -> str:
     return f"{guardrail['state'].replace('_', ' ')}{' (dry run)' * guardrail['dry_run']}"
 
@@ -275,9 +283,9 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
     counters = status["router"]
-    sections = chat_format_lines, audit_lines, guardrail_lines, route_and_budget_lines
+    sections = chat_format_lines, audit_lines, guardrail_lines, _learning_section, route_and_budget_lines
     for line in (line for section in sections for line in section(counters)):
-        click.echo(line)
+        click.echo(printable(line, "\n"))
     for key in ("health", "router"):
         if details and status[key] is not None:
             console.print(_table(key, status[key]))
@@ -323,7 +331,7 @@ def _table(title: str, values: Any) -> Table:
     table.add_column("value", overflow="fold")
     for field, value in _flatten("", values):
         if not field.startswith("models["):  # already printed from ListModels
-            table.add_row(field, value)
+            table.add_row(Text(printable(field)), Text(printable(value)))  # Rich parses a str as markup
     return table
 
 

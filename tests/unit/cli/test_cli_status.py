@@ -215,3 +215,13 @@ def test_an_unwritable_audit_log_is_reported_with_its_losses() -> None:
     [line] = audit_lines({"stats": {"audit_failure": "No space left on device", "oversight": counts}})
     assert line == "audit log: CANNOT BE WRITTEN: No space left on device; 3 records dropped, 2 responses unaudited"
     assert not audit_lines({"stats": {"oversight": counts}})
+
+
+def test_learning_is_shown_as_text_in_the_summary_and_the_details(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    learning = {"message": "[/tmp] \x1b[2J", "pinned": "", "canary": "", "versions": []}
+    monkeypatch.setitem(RESPONSES, STATUS_PATH, {"stats": {"learning": learning}})
+    with Scripted() as server:
+        result = status(server.address, web, "--details")
+    assert result.exit_code == 0
+    assert "\nlearning: [/tmp]" in result.stdout
+    assert result.stdout.count(r"[/tmp] \x1b[2J") == 2

@@ -37,8 +37,13 @@ export const apiKey = {
  *   canaries: {candidate: string, incumbent: string, state: string, share: number, message: string, dry_run: boolean}[],
  * }} Guardrails
  * @typedef {{
+ *   model_id: string, state: "serving" | "canary" | "superseded" | "rolled_back" | "corrupt", tenants: string[],
+ *   held_out_tau: number, reason: string, served_tau: number | null, workers: number,
+ * }} LearnedVersion
+ * @typedef {{message: string, pinned: string, canary: string, versions: LearnedVersion[]}} Learning
+ * @typedef {{
  *   under_way: number, waiting: number, workers: Worker[], leases: Lease[], rounds: {committed_tokens: number},
- *   uptime_s: number, guardrails: Guardrails | null,
+ *   uptime_s: number, guardrails: Guardrails | null, learning?: Learning,
  * }} Stats
  * @typedef {{models: Model[], pid?: number, stats?: Partial<Stats>}} Status only admin keys get pid and stats
  *

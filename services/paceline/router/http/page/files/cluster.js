@@ -2,6 +2,7 @@
 
 import { byId, el, pluralise, setText } from "./dom.js";
 import { showGuardrails } from "./guardrails.js";
+import { showLearning } from "./learning.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const ROW_HEIGHT = 100; // height of a worker's row in SVG units
@@ -40,6 +41,7 @@ export function showCluster({ models, pid = 0, stats }) {
   );
   showWorkerErrors(cluster.workers.filter(({ up }) => !up));
   showGuardrails(stats.guardrails ?? null);
+  showLearning(stats.learning ?? null);
 }
 
 /**
@@ -51,6 +53,7 @@ export function showClusterMessage(message) {
   byId("map", HTMLElement).replaceChildren();
   showWorkerErrors([]);
   showGuardrails(null);
+  showLearning(null);
 }
 
 /** @param {Worker[]} down */

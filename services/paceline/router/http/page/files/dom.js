@@ -38,6 +38,21 @@ export function setText(element, text) {
 }
 
 /**
+ * Replaces an element's children only if their text differs, so that the user's selection is kept.
+ * @param {Element} element
+ * @param {Element[]} children
+ */
+export function setChildren(element, children) {
+  const text = children.map(({ textContent }) => textContent).join("");
+  if (element.textContent !== text) element.replaceChildren(...children);
+}
+
+/** @param {string} text */
+export function warning(text) {
+  return el("p", { "data-warning": "" }, text);
+}
+
+/**
  * Formats a count, such as "1 lease" or "2 leases".
  * @param {number} count
  * @param {string} noun

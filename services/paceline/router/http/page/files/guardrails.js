@@ -1,6 +1,6 @@
 // The guardrails panel: the rules in force, the rules that have fired and the canaries.
 
-import { byId, el, pluralise } from "./dom.js";
+import { byId, el, pluralise, setChildren, warning } from "./dom.js";
 
 const STORE_FAILURES = {
   redis: "Redis is unavailable, so this router decides alone.",
@@ -27,14 +27,7 @@ export function showGuardrails(guardrails) {
       return canary.state === "rolled_back" ? warning(text) : el("p", {}, text);
     }),
   ];
-  // Replacing unchanged lines would clear the user's selection.
-  const list = byId("guardrail-lines", HTMLElement);
-  if (list.textContent !== lines.map(({ textContent }) => textContent).join("")) list.replaceChildren(...lines);
-}
-
-/** @param {string} text */
-function warning(text) {
-  return el("p", { "data-warning": "" }, text);
+  setChildren(byId("guardrail-lines", HTMLElement), lines);
 }
 
 /** @param {{state: string, dry_run: boolean}} guardrail */
