@@ -352,7 +352,10 @@ def test_startup_and_liveness_probes_are_lenient_and_readiness_is_strict() -> No
 
 ALL_ON: Object = {
     "existingSecret": "the-same-each-time",
-    "verifiers": {"scaled": {"scaling": {"owner": "keda"}}, "ours": {"scaling": {"owner": "autoscaler"}}},
+    "verifiers": {
+        "scaled": {"scaling": {"owner": "keda"}},
+        "ours": {"scaling": {"owner": "autoscaler"}, "models": {"claim": "m"}},
+    },
     "pool": {"drafter": {"checkpoint": "/drafter"}},
     "tls": {"mode": "certManager"},
     "redis": {"mode": "trial"},
@@ -372,11 +375,13 @@ PREREQUISITES |= {
     "router.ray.protectHead": ("router.mode", "rayservice"),
     "router.ray.redisSecret": ("router", {"mode": "rayservice", "ray": {"redisAddress": "redis:6379"}}),
 }
+PREREQUISITES |= {f"learn.{name}": ("learn.enabled", True) for (name,), *_ in chart.fields(chart.Learn)}
 ALTERNATIVES: Object = {
     "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
     "guardrails": {"version": "1"}, "routes": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
+    "learn.config": {"tenants": ["other"]}, "learn.pool": "ours",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal
 from paceline.config.aliases import CONFIG_KEYS
 from paceline.config.base import StrictConfig
 from paceline.config.draft import DraftConfig
+from paceline.config.learner import LearnerConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
@@ -23,6 +24,7 @@ from pydantic.alias_generators import to_camel
 
 Native = dict[str, Any]  # a Kubernetes object, validated by the API server
 PoolName = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,14}[a-z0-9])?$")]
+Digest = Annotated[str, Field(pattern=r"^(sha256:[0-9a-f]{64})?$")]
 Pinned = Annotated[str, Field(json_schema_extra={"not": {"pattern": "(^|:)latest"}})]
 
 
@@ -77,7 +79,7 @@ class Scheduling(Group):
 
 
 class Pods(Scheduling):
-    digest: str = Field("", pattern=r"^(sha256:[0-9a-f]{64})?$")
+    digest: Digest = ""
     """Image digest, which overrides the tag."""
     scaling: Scaling = Scaling()
     strategy: Native = Field({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}})
@@ -196,6 +198,31 @@ class Autoscaler(Scheduling):
     """The autoscaler's `profile` and `goals`, as written by `paceline simulate --values`."""
 
 
+class Learn(Scheduling):
+    enabled: bool = False
+    """Run a learner, which trains the drafter on the traffic of `config.tenants`; see docs/guides/learn.md."""
+    pool: str = ""
+    """Verifier pool to learn for. Needed if the pools differ in their target or drafter."""
+    claim: str = ""
+    """Existing PersistentVolumeClaim that routers, draft workers and the learner share. By default the chart creates a
+    ReadWriteMany claim."""
+    gib: int = Field(25, ge=1)
+    """Size of that volume. `config.max_bytes` defaults to 80% of it."""
+    storage_class: str = ""
+    """Defaults to the cluster's default StorageClass."""
+    device: str = ""
+    """Device resource, such as nvidia.com/gpu. Empty trains on CPUs."""
+    runtime_class_name: str = ""
+    """RuntimeClass of the pod."""
+    digest: Digest = ""
+    """Digest of the native verifier image, which the learner runs. It overrides the tag."""
+    resources: Native = Field({"requests": {"cpu": "100m"}})
+    """Container resources other than the device. The low CPU request makes training yield to serving. Memory defaults
+    to the verifier pool's."""
+    config: LearnerConfig = LearnerConfig()
+    """Any learner setting of docs/configuration.md, such as `tenants`. Overrides what the chart sets."""
+
+
 class ChartTls(Group):
     mode: Literal["none", "certManager", "secrets"] = "none"
     """Mutual TLS between the services. With `none` they authenticate with the cluster token only."""
@@ -290,6 +317,7 @@ class Values(Group):
     """Defaults for all pools."""
     router: Router = Router()
     autoscaler: Autoscaler = Autoscaler()
+    learn: Learn = Learn()
     registry: Literal["kubernetes", "redis"] = "kubernetes"
     """How routers discover workers."""
     existing_secret: str = ""

@@ -9,6 +9,7 @@ from typing import Any
 
 from paceline.config.base import StrictConfig
 from paceline.config.draft import DraftConfig
+from paceline.config.learner import LearnerConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
@@ -19,6 +20,7 @@ SERVICES: dict[str, type[StrictConfig]] = {
     "verifier": VerifierConfig,
     "draft": DraftConfig,
     "router": RouterConfig,
+    "learner": LearnerConfig,
     "autoscaler": AutoscalerConfig,
 }
 _INTRODUCTION = """\

@@ -189,6 +189,40 @@ autoscaler:
   # The autoscaler's `profile` and `goals`, as written by `paceline simulate --values`.
   config: {}
 
+learn:
+  # Node selector of the pods.
+  nodeSelector: {}
+  # Tolerations of the pods.
+  tolerations: []
+  # Affinity rules of the pods.
+  affinity: {}
+  # Spread constraints. One without a labelSelector selects these pods.
+  topologySpreadConstraints: []
+  # PriorityClass of the pods.
+  priorityClassName: ""
+  # Run a learner, which trains the drafter on the traffic of `config.tenants`; see docs/guides/learn.md.
+  enabled: false
+  # Verifier pool to learn for. Needed if the pools differ in their target or drafter.
+  pool: ""
+  # Existing PersistentVolumeClaim that routers, draft workers and the learner share. By default the chart creates a
+  # ReadWriteMany claim.
+  claim: ""
+  # Size of that volume. `config.max_bytes` defaults to 80% of it.
+  gib: 25
+  # Defaults to the cluster's default StorageClass.
+  storageClass: ""
+  # Device resource, such as nvidia.com/gpu. Empty trains on CPUs.
+  device: ""
+  # RuntimeClass of the pod.
+  runtimeClassName: ""
+  # Digest of the native verifier image, which the learner runs. It overrides the tag.
+  digest: ""
+  # Container resources other than the device. The low CPU request makes training yield to serving. Memory defaults to
+  # the verifier pool's.
+  resources: {"requests": {"cpu": "100m"}}
+  # Any learner setting of docs/configuration.md, such as `tenants`. Overrides what the chart sets.
+  config: {}
+
 # How routers discover workers.
 registry: "kubernetes"
 

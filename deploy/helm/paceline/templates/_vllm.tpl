@@ -17,6 +17,11 @@
 {{ $ranks }}
 {{- end }}
 
+{{/* Not empty if vLLM's arguments ask for a head that drafts inside the verifier. */}}
+{{- define "paceline.vllm.hasHead" -}}
+{{ dig "engine" "vllm" "args" list .values.config | join " " | regexFind `(^| )(-sc\b|--speculative[-_]c|--spec[-_]m)` }}
+{{- end }}
+
 {{/* An estimate of the least memory that can start: 2 GiB for the verifier, 4 GiB for each rank, and the host memory tier. */}}
 {{- define "paceline.vllm.minGib" -}}
 {{ divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil | add 2 (mul 4 .devices) }}
@@ -26,7 +31,7 @@
 {{- define "paceline.vllm.featureWarning" -}}
 {{- $limit := (.values.resources.limits).memory -}}
 {{- $advisedGib := include "paceline.vllm.minGib" . | add (mul 8 .devices) -}}
-{{- if and $limit (or .values.drafter.checkpoint .values.config.projectors) -}}
+{{- if and $limit (or .values.drafter.checkpoint .values.config.projectors .values.config.initial_projector) -}}
 {{- if lt (include "paceline.bytes" $limit | float64) (mulf $advisedGib 1073741824) -}}
 verifiers.{{ .pool }} keeps its drafter's context features in host memory, an estimated 8Gi per GPU once the KV cache is full.
 Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.

@@ -22,6 +22,9 @@ redis:
 jaeger:
   - {from: [{{ $release }}], ports: [{port: 4317}]}
 {{- end }}
+{{- if (.Values.learn).enabled }}
+learner: []
+{{- end }}
 autoscaler:
   - {from: {{ $scrapers }}, ports: [{port: 9001}]}
 router:

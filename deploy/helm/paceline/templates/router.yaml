@@ -23,6 +23,9 @@ guardrails_state_folder: /tmp/guardrails  # outlives a container restart; a new 
 routes_file: /etc/paceline/config/routes.yaml
 routes_state_folder: /tmp/routes  # outlives a container restart; a new pod reads the last valid routes from Redis
 {{- end }}
+{{- with include "paceline.learn.plan" .root | fromJson }}
+learn_folder: {{ quote .config.folder }}
+{{- end }}
 budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
 {{- if .values.previousClusterToken }}
 previous_cluster_token_file: /etc/paceline/secrets/previous-cluster-token
@@ -123,6 +126,7 @@ containers:
 {{- /* A surge pod could not mount the claim until the old pod, which waits for it, is gone. */}}
 {{- $_ = set .values "strategy" (dict "type" "RollingUpdate" "rollingUpdate" (dict "maxSurge" 0 "maxUnavailable" 1)) }}
 {{- end }}
+{{- if ($.Values.learn).enabled }}{{ include "paceline.learn.mount" . }}{{ end }}
 {{- $_ = set . "rules" (include "paceline.router.rules" $ | fromYamlArray) }}
 {{- $_ = set . "config" (mergeOverwrite (include "paceline.router.config" . | fromYaml) .values.config) }}
 {{- if and .config.shared_rate_limits (not (or .config.affinity_redis (dig "registry" "redis" "" .config))) }}

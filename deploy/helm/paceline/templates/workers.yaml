@@ -39,30 +39,43 @@ hidden: {checkpoint: {{ quote . }}, target: {{ quote $.values.model }}, device: 
 {{- end }}
 {{- end }}
 
+{{- define "paceline.worker.modelEnv" -}}
+{{- $models := .values.models -}}
+- {name: HF_HOME, value: /models/huggingface}
+{{- if $models.fetch }}
+- {name: PACELINE_HOME, value: /models/paceline}
+{{- else }}
+- {name: HF_HUB_OFFLINE, value: "1"}
+- {name: PACELINE_PREPARED_HOME, value: /models/paceline}  # PACELINE_HOME must stay writable, for compiled kernels
+{{- end }}
+{{- if and .vllm $models.claim $models.fetch }}
+{{- include "paceline.vllm.cacheEnv" . | trim | nindent 0 }}
+{{- end }}
+{{- with $models.tokenSecret }}
+- name: HF_TOKEN
+  valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
+{{- end }}
+{{- end }}
+
+{{- define "paceline.worker.modelVolume" -}}
+- name: models
+  {{- with .values.models.claim }}
+  persistentVolumeClaim: {claimName: {{ . }}}
+  {{- else }}
+  emptyDir: {}
+  {{- end }}
+{{- end }}
+
 {{/* Fields common to a worker's container and the init containers that fetch its models. */}}
 {{- define "paceline.worker.container" -}}
-{{- $models := .values.models -}}
 {{ include "paceline.container" . }}
 env:
   - name: CPUS  # otherwise the worker starts a thread for each of the node's cores
     valueFrom: {resourceFieldRef: {resource: requests.cpu}}
-  - {name: HF_HOME, value: /models/huggingface}
-  {{- if $models.fetch }}
-  - {name: PACELINE_HOME, value: /models/paceline}
-  {{- else }}
-  - {name: HF_HUB_OFFLINE, value: "1"}
-  - {name: PACELINE_PREPARED_HOME, value: /models/paceline}  # PACELINE_HOME must stay writable, for compiled kernels
-  {{- end }}
-  {{- if and .vllm $models.claim $models.fetch }}
-  {{- include "paceline.vllm.cacheEnv" . | trim | nindent 2 }}
-  {{- end }}
-  {{- with $models.tokenSecret }}
-  - name: HF_TOKEN
-    valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
-  {{- end }}
+  {{- include "paceline.worker.modelEnv" . | nindent 2 }}
   {{- include "paceline.env" . | nindent 2 }}
 volumeMounts:
-  - {name: models, mountPath: /models, readOnly: {{ not $models.fetch }}}
+  - {name: models, mountPath: /models, readOnly: {{ not .values.models.fetch }}}
   {{- if .blobs }}
   - {name: blobs, mountPath: /blobs}
   {{- end }}
@@ -81,11 +94,14 @@ storageClassName: {{ quote . }}
 {{- end }}
 
 {{ include "paceline.account" (dict "root" $) }}
+{{- $plan := include "paceline.learn.plan" . | fromJson }}
 {{- range include "paceline.pools" . | fromJsonArray }}
 {{- $_ := set . "root" $ }}
 {{- $_ = set . "metric" "paceline_sessions" }}
 {{- $_ = set . "blobs" (and (eq .component "verifier") $.Values.blobs.gib) }}
-{{- $unit := set . "config" (mergeOverwrite (include "paceline.worker.config" . | fromYaml) .values.config) }}
+{{- $learning := dig "overrides" .name dict $plan }}
+{{- if $learning.learn_folder }}{{ include "paceline.learn.mount" . }}{{ end }}
+{{- $unit := set . "config" (mergeOverwrite (include "paceline.worker.config" . | fromYaml) $learning .values.config) }}
 ---
 {{ include "paceline.deployment" . }}
     spec:
@@ -113,12 +129,7 @@ storageClassName: {{ quote . }}
           {{- include "paceline.worker.container" . | nindent 10 }}
           {{- include "paceline.probes" . | nindent 10 }}
       volumes:
-        - name: models
-          {{- with .values.models.claim }}
-          persistentVolumeClaim: {claimName: {{ . }}}
-          {{- else }}
-          emptyDir: {}
-          {{- end }}
+        {{- include "paceline.worker.modelVolume" . | nindent 8 }}
         {{- if and .blobs $.Values.blobs.shared }}
         - {name: blobs, persistentVolumeClaim: {claimName: {{ .name }}}}
         {{- else if .blobs }}
