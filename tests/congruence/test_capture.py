@@ -15,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 from paceline.config.router import RouterConfig
 from paceline.datasets import TargetCache
+from paceline.datasets.completions import load
 from paceline.datasets.journal import journals
 from paceline.datasets.journal import load as load_journal
 from paceline.datasets.verify import verify
@@ -23,7 +24,6 @@ from paceline.engine.loader.resolver import fetch
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.tenants.auth import OPEN
 from paceline.training.capture.__main__ import main
-from paceline.training.capture.completions import load
 from paceline.training.capture.conversations import Conversation
 from paceline_client import AsyncClient
 from torch import Tensor

@@ -55,6 +55,10 @@ def _recipe_option(flag: str, text: str) -> Callable[[Callable[..., int]], Calla
     metavar="LAYER...",
     help="Target layers to copy, one per drafter layer.  [default: the last ones]",
 )
+@click.option(
+    "--freeze-projection", is_flag=True, help="Do not train the projection, so that verifiers need no new one."
+)
+@_recipe_option("--extend-vocab", "When fine-tuning, add the cache's tokens to the draft vocabulary, up to this size.")
 @click.option("--steps", type=int, help="Number of training steps. The result is the same if the run is resumed.")
 @click.option("--minutes", type=float, help="Wall-clock training time, instead of --steps.  [default: 20; --quick: 13]")
 @_recipe_option("--batch-size", "Samples per step, summed over all processes.")

@@ -59,14 +59,21 @@ class AcceptanceStats:
 
 
 @torch.no_grad()
-def measure_acceptance(drafter: HiddenDrafter, samples: Iterable[SampleBlocks]) -> AcceptanceStats:
-    """Replay samples, each of which must have a block at every possible anchor."""
+def measure_acceptance(
+    drafter: HiddenDrafter, samples: Iterable[SampleBlocks], *, sampled: bool = True
+) -> AcceptanceStats:
+    """Replay samples, each of which must have a block at every possible anchor.
+
+    With ``sampled``, also compute ``tau_sampled``, which needs blocks that were made for this drafter's vocabulary.
+    """
     stats = AcceptanceStats(drafter.config.draft_tokens)
     for blocks in samples:
         hidden = forward(drafter, [blocks])
         drafts, _ = drafter.greedy(hidden.to(drafter.lm_head.dtype), blocks.anchors.to(hidden.device))
         matches = (drafts.cpu() == blocks.labels) & blocks.loss_mask
         stats.add_greedy_session(blocks, matches.int().cumprod(1).sum(1).numpy())
+        if not sampled:
+            continue
         result = BatchLoss(drafter, [blocks], hidden, LossWeights())
         overlap = torch.zeros(result.mask.shape, device=hidden.device)
         overlap[result.mask] = result.output.overlap

@@ -8,60 +8,27 @@ of a randomly initialised one for as long as we trained either.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import replace
 
 import torch
 from torch import Tensor, nn
 
-from paceline.drafters.hidden.config import DSPARK, HiddenConfig, rope_theta
+from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
+from paceline.drafters.hidden.untrained import count_layers
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.training.recipe import DrafterShape
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest
 
 _MARKOV_STD = 0.1
+_MIN_NEW_TOKEN_COUNT = 2
 _COPIED_MODULES = (
     *(f"self_attn.{name}_proj" for name in "qkvo"),
     *(f"mlp.{name}_proj" for name in ("gate", "up", "down")),
     "input_layernorm",
     "post_attention_layernorm",
 )
-
-
-def config_for(target: LocalModel, shape: DrafterShape, layer_ids: Sequence[int], mask_token_id: int) -> HiddenConfig:
-    """Build the drafter's config. Raises Unsupported if the target's activation is not SiLU."""
-    hf_config: dict[str, Any] = TargetWeights(target.folder).config()
-    num_heads = int(hf_config["num_attention_heads"])
-    is_dspark = shape.drafter == DSPARK
-    if hf_config.get("hidden_act", "silu") != "silu":
-        raise Unsupported("target.hidden_act", got=hf_config["hidden_act"], hint="use a target with SiLU activations")
-    return HiddenConfig(
-        drafter=shape.drafter,
-        hidden_size=int(hf_config["hidden_size"]),
-        intermediate_size=int(hf_config["intermediate_size"]),
-        num_hidden_layers=shape.layers,
-        num_attention_heads=num_heads,
-        num_key_value_heads=int(hf_config.get("num_key_value_heads") or num_heads),
-        head_dim=int(hf_config.get("head_dim") or hf_config["hidden_size"] // num_heads),
-        rms_norm_eps=float(hf_config.get("rms_norm_eps", 1e-6)),
-        rope_theta=rope_theta(hf_config),
-        vocab_size=int(hf_config["vocab_size"]),
-        draft_vocab_size=min(shape.draft_vocab, int(hf_config["vocab_size"])),
-        block_size=shape.block_size,
-        target_layer_ids=tuple(layer_ids),
-        mask_token_id=mask_token_id,
-        markov_rank=shape.markov_rank if is_dspark else 0,
-        enable_confidence_head=is_dspark,
-        confidence_head_with_markov=is_dspark,
-        sample_from_anchor=is_dspark,
-        max_position_embeddings=int(hf_config.get("max_position_embeddings", 8192)),
-        target_model=target.model_id,
-        target_architecture=str(next(iter(hf_config.get("architectures") or []), "")),
-        target_fingerprint=fingerprint(target.folder, target.layers),
-    )
 
 
 @torch.no_grad()
@@ -87,6 +54,31 @@ def init_drafter(
     if copied is not None:
         _init_from_target(drafter, weights, copied)
     return drafter
+
+
+@torch.no_grad()
+def extend_vocabulary(drafter: HiddenDrafter, counts: Tensor, max_size: int, target: LocalModel) -> HiddenDrafter:
+    """Return a copy that can also draft the most frequent tokens of ``counts`` [V] that it lacks."""
+    known = drafter.vocabulary
+    counts = counts.index_fill(0, known.target_ids, int(counts.max()) + _MIN_NEW_TOKEN_COUNT)
+    size = min(max_size, int((counts >= _MIN_NEW_TOKEN_COUNT).sum()))
+    if size <= known.size:
+        return drafter
+    vocabulary, weights = DraftVocabulary.by_frequency(counts, size), drafter.state_dict()
+    if drafter.markov_head is not None:
+        old = drafter.markov_head.markov_w2.weight
+        rows = old.mean(0).repeat(size, 1)
+        weights["markov_head.markov_w2.weight"] = rows.index_copy(0, vocabulary.draft_ids[known.target_ids], old)
+    head = TargetWeights(target.folder).head().to(drafter.lm_head.dtype)
+    extended = HiddenDrafter(replace(drafter.config, draft_vocab_size=size), vocabulary, drafter.embed_tokens, head)
+    extended.load_state_dict(weights)
+    return extended
+
+
+def has_copyable_layers(target: LocalModel) -> bool:
+    """Whether the target's last layer has separate, dense projections, as a drafter's have."""
+    weights, layer = TargetWeights(target.folder), count_layers(target) - 1
+    return all(weights.find_tensor(f"layers.{layer}.{name}.weight") is not None for name in _COPIED_MODULES)
 
 
 def _init_from_target(drafter: HiddenDrafter, weights: TargetWeights, copied: Sequence[int]) -> None:

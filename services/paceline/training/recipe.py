@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from paceline.drafters.hidden.shape import DrafterShape
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
@@ -21,17 +22,6 @@ _STORED_KEYS = {  # fields that have another name in recipe.json
     "max_grad_norm": "clip",
     "backprop_confidence": "confidence_teaches",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class DrafterShape:
-    """The dimensions of a drafter that the target does not determine."""
-
-    drafter: str = "dspark"
-    block_size: int = 5
-    layers: int = 2
-    draft_vocab: int = 12288
-    markov_rank: int = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +51,8 @@ class Recipe(DrafterShape):
     confidence: float = 1.0
     backprop_confidence: bool = False  # whether the confidence loss also trains the layers below its head
     gamma: float = 4.0
+    freeze_projection: bool = False  # so that verifiers need no new projector
+    extend_vocab: int = 0  # with an ``init`` folder: the size up to which the samples' tokens join its vocabulary
 
     def __post_init__(self) -> None:
         if (self.steps is None) == (self.minutes is None):

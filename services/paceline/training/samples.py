@@ -24,12 +24,14 @@ class SampleSet:
     """The samples of several caches of one target, split into training and held-out samples.
 
     The split uses a checksum of the cache's index and the sample's id, so it is the same in every run on these caches.
+    If ``held_out`` names further caches, exactly their samples are held out instead.
     """
 
-    def __init__(self, folders: Sequence[Path]) -> None:
+    def __init__(self, folders: Sequence[Path], held_out: Sequence[Path] = ()) -> None:
         """Raises InvalidRequest if there are too few samples, or if the caches differ in layers or target."""
         if not folders:
             raise InvalidRequest("cache", expected="at least one folder", got=[])
+        num_training_caches, folders = len(folders), [*folders, *held_out]
         self.caches = [TargetCache.open(folder) for folder in folders]
         self.manifest = self.caches[0].manifest
         for folder, cache in zip(folders, self.caches, strict=True):
@@ -49,7 +51,8 @@ class SampleSet:
         self.training: list[int] = []
         for index, (cache_index, sample_id) in enumerate(self._locations):
             checksum = zlib.crc32(f"{cache_index}:{sample_id}".encode())
-            (self.training if checksum % _HELD_OUT_EVERY else self.held_out).append(index)
+            is_training = cache_index < num_training_caches if held_out else checksum % _HELD_OUT_EVERY
+            (self.training if is_training else self.held_out).append(index)
         if not self.training or not self.held_out:
             raise InvalidRequest("cache", expected=f"about {_HELD_OUT_EVERY} samples or more", got=len(self))
 

@@ -13,13 +13,14 @@ from paceline.config.common import WEIGHTS
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
+from paceline.drafters.hidden.untrained import config_for, count_layers, initial_projection
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.layers.quantisation import RETIRED_DESCRIPTIONS, scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.runtime.command import Progress
 from paceline.training.distributed import ProcessGroup
-from paceline.training.initialisation import config_for, init_drafter
+from paceline.training.initialisation import extend_vocabulary, init_drafter
 from paceline.training.precision import compute_dtype
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet
@@ -37,6 +38,7 @@ class RunContext:
     device: torch.device
     group: ProcessGroup
     log: Progress
+    held_out: Sequence[Path] = ()  # see SampleSet
 
 
 def start_run(recipe: Recipe, context: RunContext) -> Trainer:
@@ -45,7 +47,7 @@ def start_run(recipe: Recipe, context: RunContext) -> Trainer:
     if (out / DRAFTER_FOLDER).exists():
         raise InvalidRequest("out", expected="an empty folder", got=str(out), hint="pass --resume to continue that run")
     target = resolver.resolve(recipe.model, context.log)
-    samples = SampleSet(context.caches)
+    samples = SampleSet(context.caches, context.held_out)
     for stale in out.glob("targets*"):  # left over from a run whose drafter folder was deleted
         stale.unlink()
     if recipe.init_folder is None:
@@ -53,6 +55,9 @@ def start_run(recipe: Recipe, context: RunContext) -> Trainer:
     else:
         drafter = _load_drafter(recipe.init_folder, target)
     _check_caches(samples, drafter, target)
+    if recipe.init_folder is not None and recipe.extend_vocab:
+        counts = _count_completion_tokens(samples, samples.training, drafter.config.vocab_size)
+        drafter = extend_vocabulary(drafter, counts, recipe.extend_vocab, target)
     if context.group.is_leader:
         recipe.save(out)
     return _build_trainer(context, recipe, drafter, samples, target)
@@ -69,7 +74,9 @@ def resume_run(context: RunContext, model: str | None = None) -> Trainer:
     folder = context.out / DRAFTER_FOLDER
     trained_on = checkpoint.read_config(folder).target_fingerprint
     target = legacy_demo.find(model, trained_on) or resolver.resolve(model, context.log)
-    trainer = _build_trainer(context, recipe, _load_drafter(folder, target), SampleSet(context.caches), target)
+    trainer = _build_trainer(
+        context, recipe, _load_drafter(folder, target), SampleSet(context.caches, context.held_out), target
+    )
     trainer.resume()
     context.log(f"resuming after step {trainer.step}")
     return trainer
@@ -88,8 +95,11 @@ def _new_drafter(recipe: Recipe, samples: SampleSet, target: resolver.LocalModel
         f"{int(counts.sum()):,} completion tokens; "
         f"a draft vocabulary of {vocabulary.size:,} covers {coverage:.2%} of the held-out tokens"
     )
-    num_layers = target.layers or int(str(TargetWeights(target.folder).config()["num_hidden_layers"]))
-    return init_drafter(config, vocabulary, target, copied=recipe.copied_layers(num_layers), seed=recipe.seed)
+    copied = recipe.copied_layers(count_layers(target))
+    drafter = init_drafter(config, vocabulary, target, copied=copied, seed=recipe.seed)
+    if recipe.freeze_projection:
+        drafter.load_state_dict(initial_projection(config), strict=False)
+    return drafter
 
 
 def _count_completion_tokens(samples: SampleSet, indices: Sequence[int], vocab_size: int) -> torch.Tensor:
@@ -133,6 +143,8 @@ def _build_trainer(
     context: RunContext, recipe: Recipe, drafter: HiddenDrafter, samples: SampleSet, target: resolver.LocalModel
 ) -> Trainer:
     drafter.to(context.device)
+    for frozen in checkpoint.PROJECTION if recipe.freeze_projection else ():
+        drafter.get_parameter(frozen).requires_grad_(False)
     dtype = compute_dtype(context.device)
     drafter.lm_head = drafter.lm_head.to(dtype)
     head = TargetWeights(target.folder).head().to(context.device, dtype)

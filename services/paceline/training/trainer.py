@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -129,7 +129,8 @@ class Trainer:
             caches=[len(cache) for cache in self.samples.caches],
         )
         state.save(self.out, current)
-        checkpoint.save(self.out / DRAFTER_FOLDER, self.drafter)
+        frozen = checkpoint.PROJECTION if self.recipe.freeze_projection else ()  # rounding would change its fingerprint
+        checkpoint.save(self.out / DRAFTER_FOLDER, self.drafter, exact=frozen)
 
     def evaluate(self) -> AcceptanceStats:
         self.drafter.eval()
@@ -138,6 +139,12 @@ class Trainer:
             stats = measure_acceptance(self.drafter, filter(None, blocks))
         self.drafter.train()
         return stats
+
+    def greedy_tau(self, drafter: HiddenDrafter, indices: Sequence[int]) -> float:
+        """Return the accepted length on these samples of any drafter with the same layers and block size."""
+        blocks = (self._blocks(index, None, None) for index in indices)
+        with self._autocast():
+            return measure_acceptance(drafter, filter(None, blocks), sampled=False).tau
 
     def _train_step(self, progress: float) -> TrainingReport:
         learning_rate = self.recipe.learning_rate_at(self.step, progress)

@@ -7,10 +7,12 @@ import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.drafters.hidden.loading import read_projector
+from paceline.drafters.hidden.untrained import write_initial_projector
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
@@ -57,6 +59,14 @@ LoadedTarget = LoadedEngine | LoadedRoundEngine
 
 def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     """Load the target model and its projectors. Raise InvalidRequest if one, or the tokenizer, does not match it."""
+    if not config.initial_projector:
+        return _load(config, progress)
+    with TemporaryDirectory(prefix="paceline-projector-") as folder:  # vLLM's processes read projectors from files
+        write_initial_projector(Path(folder), resolver.resolve(config.engine.model, progress))
+        return _load(config.model_copy(update={"projectors": (*config.projectors, folder)}), progress)
+
+
+def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     projectors = [_load_projector(folder) for folder in config.projectors]
     if len({projector.fingerprint for projector in projectors}) < len(projectors):
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
@@ -81,7 +91,8 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
 def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[Projector]) -> LoadedRoundEngine:
     release.require_supported(release.installed_release())  # before the download
     if config.capture.folder:
-        raise Unsupported("capture.folder", got=config.capture.folder, hint="only the native engine captures traffic")
+        hint = "only the native engine captures traffic; `paceline learn` works with both"
+        raise Unsupported("capture.folder", got=config.capture.folder, hint=hint)
     model = resolver.expanded(resolver.resolve(config.engine.model, progress), progress)
     if model.layers is not None:
         raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")

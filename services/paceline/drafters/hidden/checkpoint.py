@@ -32,6 +32,7 @@ from paceline.engine.loader.weights import Weights, as_invalid_request, load_pic
 from paceline.types.errors import InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"
+PROJECTION = ("fc.weight", "hidden_norm.weight")  # the tensors of a block drafter that run on verifiers
 _SCALE_SUFFIX = ".int8_scale"  # float32 [rows], for an int8 matrix [rows, columns]
 _MIN_QUANTISED_ELEMENTS = 1 << 16  # smaller tensors save too little
 
@@ -158,12 +159,22 @@ def _load_weights(drafter: nn.Module, tensors: dict[str, Tensor], dtype: torch.d
 
 
 def save(
-    folder: Path, drafter: HiddenDrafter | EagleDrafter, *, dtype: torch.dtype = torch.bfloat16, int8: bool = False
+    folder: Path,
+    drafter: HiddenDrafter | EagleDrafter,
+    *,
+    dtype: torch.dtype = torch.bfloat16,
+    int8: bool = False,
+    exact: Collection[str] = (),
 ) -> None:
-    """Write a checkpoint in ``dtype``. With ``int8``, large matrices take half the space of bfloat16."""
+    """Write a checkpoint in ``dtype``. With ``int8``, large matrices take half the space of bfloat16.
+
+    The tensors named in ``exact`` are not rounded.
+    """
     tensors = checkpoint_tensors(drafter, dtype)
     for name, tensor in drafter.state_dict().items():
-        if int8 and tensor.dim() == 2 and tensor.numel() >= _MIN_QUANTISED_ELEMENTS:
+        if name in exact:
+            tensors[name] = tensor.contiguous()
+        elif int8 and tensor.dim() == 2 and tensor.numel() >= _MIN_QUANTISED_ELEMENTS:
             matrix = tensor.float()
             scale = matrix.abs().amax(1).clamp_min(1e-12) / 127
             tensors[name] = (matrix / scale[:, None]).round().to(torch.int8).contiguous()

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from paceline.datasets.completions import CapturedCompletion
 from paceline.text.codec import TextCodec
-from paceline.training.capture.completions import CapturedCompletion
 from paceline.training.capture.conversations import Conversation
 from paceline.training.capture.recipe import CaptureRecipe
 from paceline.types.params import SamplingParams

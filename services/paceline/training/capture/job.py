@@ -7,13 +7,13 @@ from dataclasses import asdict
 from pathlib import Path
 
 from paceline.datasets import CacheSpec, TargetCacheWriter, seal
+from paceline.datasets.completions import CapturedCompletion, CompletionLog, load
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, EngineInfo
 from paceline.runtime.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
-from paceline.training.capture.completions import CapturedCompletion, CompletionLog, load
 from paceline.training.capture.conversations import Conversations, read_conversations
 from paceline.training.capture.dialogue import Dialogue, TurnRequest
 from paceline.training.capture.hidden_states import HiddenStateExtractor, build_sequences
