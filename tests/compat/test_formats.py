@@ -15,7 +15,7 @@ from paceline.audit.chain import list_log_files, read_log_lines
 from paceline.audit.reading import find_responses
 from paceline.audit.records import hash_tokens
 from paceline.audit.verification import verify
-from paceline.datasets import TargetCache
+from paceline.datasets import TargetCache, completions
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.loader import resolver
@@ -25,7 +25,6 @@ from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.tenants.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train
-from paceline.training.capture import completions
 from paceline.training.capture.conversations import read_conversations
 from paceline.training.recipe import Recipe
 from paceline.types.errors import InvalidRequest, Unauthenticated

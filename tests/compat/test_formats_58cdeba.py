@@ -11,12 +11,12 @@ from paceline.audit.chain import list_log_files
 from paceline.audit.reading import find_responses
 from paceline.audit.verification import verify
 from paceline.config.router import RouterConfig
+from paceline.datasets import completions
 from paceline.discovery.kube import connected
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.budgets.redis_store import redis_stores
-from paceline.training.capture import completions
 from paceline.training.capture.conversations import read_conversations
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget

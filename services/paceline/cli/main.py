@@ -25,6 +25,7 @@ COMMANDS = {
     "cache": "Inspect, verify, size and warm the prefix cache.",
     "dataset": "Capture, size and verify target caches (drafter training data).",
     "train": "Train a drafter on a target cache.",
+    "learn": "Train the drafter on a cluster's own traffic; pin or roll back its versions.",
     "drafter": "Convert drafters to and from vLLM speculators and DeepSpec; import EAGLE-3.",
     "audit": "Show which model produced each token of a request; verify the audit log.",
     "replay": "Rerun an audited request and compare the output.",

@@ -72,6 +72,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     metavar="FOLDER",
     help="Hidden-state drafter checkpoint for the target, or `none`. [default: the bundled one for the demo model]",
 )
+@click.option("--learn", is_flag=True, help="Record requests, train the drafter on them, and roll out faster versions.")
 @click.option(
     "--dtype", type=click.Choice(["float32", "bfloat16", "float16"]), help="Data type of the target and draft models."
 )
@@ -95,7 +96,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option("--http-port", default=8000, show_default=True, help="HTTP port; 0 picks a free port.")
 @click.option("--grpc-port", default=9000, show_default=True, help="gRPC port; 0 picks a free port.")
 @click.option(
-    "--config", metavar="FILE", help="YAML configuration file with verifier, draft, router and cache sections."
+    "--config", metavar="FILE", help="YAML configuration file with verifier, draft, router, cache and learner sections."
 )
 @click.option(
     "--set", "settings", multiple=True, metavar="SECTION.KEY=VALUE", help="Override a configuration key. Repeatable."

@@ -42,7 +42,8 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.workers import CacheTier, DraftInfo, LinkCounters, Release, Side, VerifierInfo
+from paceline.types.wire.draft import from_drafter
+from paceline.types.workers import CacheTier, DrafterInfo, DraftInfo, LinkCounters, Release, Side, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc
@@ -396,7 +397,13 @@ def _outdated(worker: str, description: Any, old_service: str, service: str) -> 
 class DraftAdapter:
     side = Side.DRAFT
 
-    def __init__(self, on_drafts: OnDrafts, on_redis: Callable[[str, CacheTier], None] | None = None) -> None:
+    def __init__(
+        self,
+        on_drafts: OnDrafts,
+        on_redis: Callable[[str, CacheTier], None] | None = None,
+        on_versions: Callable[[str, tuple[DrafterInfo, ...]], None] = lambda *_: None,
+    ) -> None:
+        self._on_versions = on_versions
         self._on_redis = on_redis
         self._on_drafts = on_drafts
         self._warn = RateLimitedLogger(log)
@@ -419,6 +426,9 @@ class DraftAdapter:
     def receive(self, address: str, message: Any, start: float) -> int:
         if self._on_redis is not None and message.HasField("redis"):
             self._on_redis(address, CacheTier("continuations", message.redis.place, message.redis.trouble))
+            return 0
+        if message.HasField("versions"):
+            self._on_versions(address, tuple(from_drafter(each, is_learned=True) for each in message.versions.drafters))
             return 0
         results = from_draft_results(message, self._warn)
         self._on_drafts(address, results, start)

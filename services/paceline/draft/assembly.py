@@ -17,7 +17,7 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.drafters.selection import auto_model, default_drafter, draft_window_tokens, drafter_names
+from paceline.drafters.selection import auto_model, checkpoint_kind, default_drafter, draft_window_tokens, drafter_names
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -29,7 +29,7 @@ from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
-from paceline.types.workers import CacheTier, ComputeResources
+from paceline.types.workers import CacheTier, ComputeResources, unversioned, versioned
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
@@ -76,6 +76,20 @@ def assemble(config: DraftConfig, progress: Progress) -> list[OfferedDrafter]:
             raise InvalidRequest(field, expected=f"one of the drafters offered ({', '.join(names)})", got=name)
     offered = [_FACTORIES[name](config, progress) for name in names if name != AUTO]
     return _with_auto(config, offered) if AUTO in names else offered
+
+
+def assemble_version(config: DraftConfig, offered: list[OfferedDrafter], folder: Path, target: str) -> OfferedDrafter:
+    """Load a learned version, with an ``auto`` of its own. Raises what ``assemble`` does."""
+    hidden = config.hidden.model_copy(update={"checkpoint": str(folder), "target": target})
+    kind = checkpoint_kind(folder, "learn_folder")
+    entry = _build_hidden(kind, config.model_copy(update={"hidden": hidden}), lambda _: None)
+    auto = create_auto_drafter(entry.drafter, *_lookups(config, offered))
+    auto.name, auto.extra_names = versioned(AUTO, auto.model_id), {versioned(kind, auto.model_id): auto.model_id}
+    return replace(entry, drafter=auto)
+
+
+def describe_version(config: DraftConfig, version: OfferedDrafter) -> list[pb.DrafterDescription]:
+    return [_describe_drafter(config, unversioned(name), version) for name in _served_names(version.drafter)]
 
 
 def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: str) -> pb.DraftDescription:
@@ -130,23 +144,19 @@ def _served_names(drafter: Drafter) -> Iterator[str]:
         yield from drafter.extra_names
 
 
+def _lookups(config: DraftConfig, offered: list[OfferedDrafter]) -> list[LookupDrafter]:
+    """Create the lookups of an ``auto``. Each drafter runs in its own thread, so only the history is shared."""
+    histories = [entry.drafter.history for entry in offered if isinstance(entry.drafter, ContinuationDrafter)]
+    return [NgramDrafter(config.ngram_min, config.ngram_max), *map(ContinuationDrafter, histories), PredictionDrafter()]
+
+
 def _with_auto(config: DraftConfig, offered: list[OfferedDrafter]) -> list[OfferedDrafter]:
     """Add ``auto``, which combines the lookups with at most one model."""
-    histories = [entry.drafter.history for entry in offered if isinstance(entry.drafter, ContinuationDrafter)]
-
-    def lookups() -> list[LookupDrafter]:
-        # Each drafter runs in its own thread, so only the completion history is shared.
-        return [
-            NgramDrafter(config.ngram_min, config.ngram_max),
-            *map(ContinuationDrafter, histories),
-            PredictionDrafter(),
-        ]
-
-    lookups_only = create_auto_drafter(None, *lookups())
+    lookups_only = create_auto_drafter(None, *_lookups(config, offered))
     models = [entry for entry in offered if not isinstance(entry.drafter, NgramDrafter | ContinuationDrafter)]
     if models:
         best = next(entry for entry in models if entry.drafter.name == auto_model(config))
-        auto = replace(best, drafter=create_auto_drafter(best.drafter, *lookups()))
+        auto = replace(best, drafter=create_auto_drafter(best.drafter, *_lookups(config, offered)))
         offered = [auto if entry is best else entry for entry in offered]
         lookups_only.name = FALLBACK
     return [*offered, OfferedDrafter(lookups_only, common.ModelDescription(model_id=lookups_only.model_id))]

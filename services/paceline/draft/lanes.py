@@ -26,6 +26,7 @@ from paceline.drafters.interface import (
 from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
 from paceline.types.params import SamplingParams
+from paceline.types.workers import unversioned
 
 RoutedResult = tuple[str, DraftResult]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task
@@ -267,4 +268,4 @@ def _probe(drafter: Drafter) -> None:
 
 
 def empty_proposal(drafter: Drafter) -> Proposal:
-    return Proposal((), drafter.name, drafter.model_id)
+    return Proposal((), unversioned(drafter.name), drafter.model_id)

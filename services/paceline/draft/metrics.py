@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from importlib import metadata
 
 from paceline.draft.worker import DraftWorker
@@ -19,14 +20,15 @@ class DraftMetrics:
         registry = self._registry = MetricRegistry()
         self._sessions = registry.scalar(metrics.SESSIONS)
         self._kv_tokens = registry.scalar(metrics.DRAFT_KV_TOKENS)
-        self._runs = {
-            name: (
+        self._runs = cache(
+            lambda name: (
                 registry.histogram(metrics.DRAFT_RUNS, name),
                 registry.scalar(metrics.PROPOSED_TOKENS, name),
                 registry.scalar(metrics.FAILED_DRAFT_RUNS, name),
             )
-            for name in worker.drafters
-        }
+        )
+        for name in worker.drafters:  # a learned version may add `auto` later
+            self._runs(name)
         self._ahead = {
             name: (registry.scalar(metrics.AHEAD_TIME, name), registry.scalar(metrics.AHEAD_CANDIDATES, name))
             for name in worker.drafters
@@ -34,7 +36,7 @@ class DraftMetrics:
         registry.scalar(metrics.BUILD_INFO, "draft", metadata.version("paceline")).set(1)
 
     def run_ended(self, run: DraftRun) -> None:
-        duration_s, proposed, failed = self._runs[run.drafter]
+        duration_s, proposed, failed = self._runs(run.drafter)
         proposed.inc(sum(part.drafted for part in run.parts))
         if run.ahead:  # counted separately, because the autoscaler reads the others as demand
             seconds, candidates = self._ahead[run.drafter]

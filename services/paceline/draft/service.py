@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import Any
 
 import grpc
@@ -27,7 +27,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun
 from paceline.types.messages import DraftResult, Proposal
 from paceline.types.wire import from_chunk, to_want
-from paceline.types.workers import CacheTier
+from paceline.types.workers import CacheTier, unversioned
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceServicer_to_server
@@ -49,19 +49,24 @@ class DraftStream(RouterStream):
 class DraftStreams(Streams):
     def __init__(self) -> None:
         super().__init__(DraftStream, pb.DraftBatchResult(leaving=True))
-        self._redis_report: pb.DraftBatchResult | None = None
+        self._reports: dict[str, pb.DraftBatchResult] = {}
 
     def add(self) -> RouterStream:
         stream = super().add()
-        if self._redis_report is not None:
-            stream.send(self._redis_report)
+        for report in self._reports.values():
+            stream.send(report)
         return stream
 
     def report_redis(self, state: CacheTier) -> None:
-        """Send the state of Redis to all current and future streams, if it has changed."""
-        report = pb.DraftBatchResult(redis=pb.RedisState(place=state.place, trouble=state.trouble))
-        if report != self._redis_report:
-            self._redis_report = report
+        self._report("redis", pb.DraftBatchResult(redis=pb.RedisState(place=state.place, trouble=state.trouble)))
+
+    def report_versions(self, drafters: Iterable[pb.DrafterDescription]) -> None:
+        self._report("versions", pb.DraftBatchResult(versions=pb.DrafterVersions(drafters=drafters)))
+
+    def _report(self, subject: str, report: pb.DraftBatchResult) -> None:
+        """Send a report to all current and future streams, if it has changed."""
+        if report != self._reports.get(subject):
+            self._reports[subject] = report
             for stream in self._open:
                 stream.send(report)
 
@@ -261,7 +266,7 @@ class LaneRunner:
 def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int, error: Exception | None) -> DraftRun:
     lengths = [len(proposal.tokens) for proposal in outcome.proposals] if outcome else [0] * len(batch.requests)
     return DraftRun(
-        drafter=batch.drafter.name,
+        drafter=unversioned(batch.drafter.name),
         model_id=batch.drafter.model_id,
         start_ns=start_ns,
         end_ns=time.time_ns(),
@@ -328,23 +333,40 @@ class DraftService(WorkerService, DraftServiceServicer):
             streams.deliver(results)
             self._features.wake()  # the run may have freed credit
 
+        self._new_lane = partial(
+            LaneRunner, worker, deliver=deliver, observe=observe, clock=clock, run_limit_s=run_limit_s
+        )
         lanes = [
-            LaneRunner(
-                worker,
-                name,
-                threads.get(name) or ComputeThread(f"drafter-{name}"),
-                deliver=deliver,
-                observe=observe,
-                clock=clock,
-                run_limit_s=run_limit_s,
-            )
-            for name in worker.drafters
+            self._new_lane(name, threads.get(name) or ComputeThread(f"drafter-{name}")) for name in worker.drafters
         ]
         super().__init__(
             "draft worker", worker, description, streams, [*lanes, *background_tasks], log=log, clock=clock
         )
         self._worker = worker
         self._lanes = lanes
+        self._report_versions = streams.report_versions
+        self._versions: dict[str, Sequence[pb.DrafterDescription]] = {}  # by lane
+
+    def add_runner(self, runner: Runner) -> None:
+        """Call this before ``start``."""
+        self._runners = [*self._runners, runner]
+
+    async def serve_version(
+        self, drafter: Drafter, descriptions: Sequence[pb.DrafterDescription], thread: ComputeThread
+    ) -> None:
+        """Offer a learned version to routers until cancelled. Raises DrafterFailed."""
+        self._worker.add(drafter)
+        self._lanes.append(lane := self._new_lane(drafter.name, thread))
+        self._versions[drafter.name] = descriptions
+        self._report_versions(chain(*self._versions.values()))
+        try:
+            await lane.run()
+        finally:
+            del self._versions[drafter.name]
+            self._report_versions(chain(*self._versions.values()))
+            self._lanes.remove(lane)
+            self._worker.remove(drafter.name)
+            self._features.wake()
 
     async def _open(self, request: common.SessionOpen) -> str:
         opening = wire.from_open(request)

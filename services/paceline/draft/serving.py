@@ -12,6 +12,7 @@ from paceline.draft.assembly import assemble, background_tasks_of, compilers_of,
 from paceline.draft.grammars import DraftGrammars
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
+from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
 from paceline.runtime.command import Progress, loading
@@ -32,7 +33,8 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
     with loading():
         offered = await thread.run(partial(assemble, config, progress))
     incarnation = uuid.uuid4().hex
-    grammars = DraftGrammars(compilers_of(offered), max_sessions=config.max_sessions)
+    compilers = compilers_of(offered)
+    grammars = DraftGrammars(compilers, max_sessions=config.max_sessions)
     worker = DraftWorker(
         [entry.drafter for entry in offered],
         default_drafter(config),
@@ -58,6 +60,8 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         redis_state=redis_state_of(offered),
         observe=spans if metrics is None else combine_observers(spans, metrics.run_ended),
     )
+    if config.learn_folder:
+        service.add_runner(VersionLoader(config, offered, service, thread, compilers))
     trust = load_worker_trust(config)
     server = create_worker_server(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     with closing(grammars):

@@ -60,13 +60,11 @@ class DraftWorker:
         feature_wait_s: float = WAIT_S,
         compile_grammar: Callable[[DraftSession], CompiledGrammar | None] = lambda _: None,
     ) -> None:
-        self._lanes = {drafter.name: Lane(drafter, feature_wait_s) for drafter in drafters}
+        self._feature_wait_s = feature_wait_s
+        self._lanes: dict[str, Lane] = {}
         self._extra_names: dict[str, tuple[str, str]] = {}  # extra name -> (lane name, model id)
         for drafter in drafters:
-            if isinstance(drafter, SharedDrafter):
-                self._extra_names |= {name: (drafter.name, model_id) for name, model_id in drafter.extra_names.items()}
-        if len(self._lanes) != len(drafters) or not self._extra_names.keys().isdisjoint(self._lanes):
-            raise InvalidRequest("drafters", expected="unique names", got=[drafter.name for drafter in drafters])
+            self.add(drafter)
         self.default = default
         self._lane(default, "default_drafter")
         self.incarnation = incarnation
@@ -79,6 +77,23 @@ class DraftWorker:
         self._sessions: dict[str, LeasedSession] = {}
         self.intake = FeatureIntake(incarnation)
         self.on_candidate_used: Callable[[Drafter, PendingTask, Proposal], None] | None = None
+
+    def add(self, drafter: Drafter) -> None:
+        """Offer another drafter. Raises InvalidRequest if one of its names is taken."""
+        extra_names = drafter.extra_names if isinstance(drafter, SharedDrafter) else {}
+        if not {drafter.name, *extra_names}.isdisjoint(self.names):
+            raise InvalidRequest("drafters", expected="unique names", got=[*self._lanes, drafter.name])
+        self._lanes[drafter.name] = Lane(drafter, self._feature_wait_s)
+        self._extra_names |= {name: (drafter.name, model_id) for name, model_id in extra_names.items()}
+
+    def remove(self, drafter: str) -> None:
+        """Withdraw a drafter and close its sessions. Any running batch must not be completed."""
+        lane = self._lanes[drafter]
+        self._drop_all(leased for leased in self._sessions.values() if self._lane(leased.session.drafter) is lane)
+        if lane.running is not None:
+            self.intake.release(lane.running.features)
+        del self._lanes[drafter]
+        self._extra_names = {name: entry for name, entry in self._extra_names.items() if entry[0] != drafter}
 
     @property
     def drafters(self) -> tuple[str, ...]:

@@ -32,8 +32,8 @@ from paceline.guardrails.state import (
     canary_key,
     rule_key,
 )
-from paceline.guardrails.trial import Trial
-from paceline.speculation.steering import ANY, CanaryStatus, FiredRule, Restriction, Scope, Steering
+from paceline.guardrails.trial import Trial, VersionTrial
+from paceline.speculation.steering import ANY, CanaryStatus, FiredRule, Restriction, Scope, Steering, VersionOffer
 
 _DRAFT_SIGNALS = frozenset({"acceptance", "drift", "calibration"})
 _VERIFIER_SIGNALS = frozenset({"error_rate", "latency"})  # A verifier alone can violate these.
@@ -77,6 +77,8 @@ class Guardrails:
     def __init__(self, replica: str = "") -> None:
         self.book = RuleBook()
         self.label = self.book.label
+        self.version_trial: VersionTrial | None = None  # Its state is shared through the learner's folder.
+        self._versions: tuple[VersionOffer, ...] = ()
         self._replica = replica
         self._rules: dict[str, Rule] = {}  # By state key.
         self._trials: dict[str, Trial] = {}  # By state key.
@@ -96,6 +98,17 @@ class Guardrails:
         message = f"{self.label}: rules {len(book.rules)}, canaries {len(book.canaries)}"
         return [GuardrailDecision("guardrails", "loaded", Scope(), message, self.label, book.dry_run)]
 
+    def offer(self, versions: tuple[VersionOffer, ...], canary: VersionOffer | None, share: float) -> None:
+        """Switch to the learner's versions, of which ``canary`` is on trial."""
+        self._versions, trial = versions, self.version_trial
+        if trial is None or (trial.offer, trial.canary.share) != (canary, share):
+            self.version_trial = None if canary is None else VersionTrial(canary, share, self._replica)
+
+    def _all_trials(self) -> Iterator[Trial]:
+        yield from self._trials.values()
+        if self.version_trial is not None:
+            yield self.version_trial
+
     @property
     def steering(self) -> Steering:
         restrictions = tuple(
@@ -105,7 +118,7 @@ class Guardrails:
             and monitor.rule.action in {"cap_k", "other_drafter", "off"}
             and not self._dry(monitor.rule)
         )
-        return Steering(restrictions, tuple(trial.split for trial in self._trials.values()))
+        return Steering(restrictions, tuple(trial.split for trial in self._all_trials()), self._versions)
 
     def drifted(self, session: Scope, proposer: str) -> bool:
         """Return whether a draft-signal rule on this proposer covers the session, has fired and has not recovered."""
@@ -134,11 +147,11 @@ class Guardrails:
                 # Dated when it was due, so that it never supersedes the result of another replica's earlier probe.
                 monitor.enter(Transition(time=last.time + reprobe_s, phase="probing", message=last.message))
                 decisions.append(self._decision(monitor, "probing", f"{reprobe_s:g} s have passed"))
-        for trial in self._trials.values():
+        for trial in self._all_trials():
             if (verdict := trial.add(reading)) is not None:
                 outcome = Outcome(event="rolled_back" if verdict.bad else "promoted", message=verdict.message)
                 trial.settle(outcome)
-                decisions.append(self._canary_decision(trial, outcome, dry_run=self.book.dry_run))
+                decisions.append(self._canary_decision(trial, outcome, dry_run=trial.dry_run))
         for rule in self.book.rules:
             for monitor in self._monitors_of(rule, reading):
                 decisions += self._evaluate(monitor, reading, now)
@@ -217,7 +230,7 @@ class Guardrails:
 
     def _roll_back(self, monitor: _Monitor) -> Iterator[GuardrailDecision]:
         rule = monitor.rule
-        for trial in self._trials.values():
+        for trial in self._all_trials():
             covered = trial.split.share and monitor.scope.drafter in (ANY, trial.canary.candidate)
             if covered and (rule.signal not in _VERIFIER_SIGNALS or trial.is_to_blame(rule)):
                 outcome = Outcome(event="rolled_back", message=f"by the rule {rule.name}")
@@ -236,12 +249,10 @@ class Guardrails:
         return GuardrailDecision("canary", outcome.event, scope, outcome.message, self.label, dry_run)
 
     def _canary_status(self, trial: Trial) -> CanaryStatus:
-        new, old = trial.totals()
         if trial.outcome is not None:
             state, message = str(trial.outcome.event), trial.outcome.message
         elif trial.running:
-            state = "running"
-            message = f"τ {new.tau.mean:.3g} vs {old.tau.mean:.3g}; from {new.tau.count} and {old.tau.count} sessions"
+            state, message = "running", trial.summary()
         else:
             state, message = "fixed", "the share is set in the file"
         split = trial.split

@@ -17,7 +17,8 @@ from typing import NamedTuple
 from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Canary, Rule
 from paceline.guardrails.state import Arm, Outcome, Sample, TrialState
-from paceline.speculation.steering import CanarySplit
+from paceline.speculation.steering import ANY, CanarySplit, VersionOffer
+from paceline.types.workers import AUTO, TRAINABLE_DRAFTERS
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions
@@ -51,7 +52,7 @@ class Trial:
         self.split = CanarySplit(canary.candidate, canary.incumbent, canary.share)
         self.outcome: Outcome | None = None
         self._replica = replica
-        self._dry_run = dry_run
+        self.dry_run = dry_run
         self._arms: dict[str, tuple[Arm, Arm]] = {}  # By replica.
         self._sessions: dict[str, tuple[int, int, float]] = {}  # Running sessions: rounds, tokens, seconds.
         self._recent: deque[_Ended] = deque(maxlen=RECENT_SESSIONS)
@@ -65,6 +66,10 @@ class Trial:
         arms = self._arms.values()
         return sum((new for new, _ in arms), Arm()), sum((old for _, old in arms), Arm())
 
+    def summary(self) -> str:
+        new, old = self.totals()
+        return f"τ {new.tau.mean:.3g} vs {old.tau.mean:.3g}; from {new.tau.count} and {old.tau.count} sessions"
+
     def add(self, reading: Reading) -> Finding | None:
         """Return the trial's result once it is decided; ``bad`` means that the candidate lost."""
         rounds, tokens, seconds = self._sessions.pop(reading.session, (0, 0, 0.0))
@@ -76,8 +81,7 @@ class Trial:
             return None
         on_candidate = self.split.deprioritised(reading.session) == self.canary.incumbent
         self._recent.append(_Ended(on_candidate, reading.failed, 1e3 * seconds / max(1, tokens)))
-        assigned = self.canary.candidate if on_candidate else self.canary.incumbent
-        if reading.failed or rounds < MIN_SESSION_ROUNDS or reading.scope.drafter != assigned:
+        if reading.failed or rounds < MIN_SESSION_ROUNDS or not self._is_in_arm(reading, on_candidate=on_candidate):
             return None
         session = Arm(tau=Sample(count=1, mean=tokens / rounds), speed=Sample(count=1, mean=tokens / seconds))
         new, old = self._arms.get(self._replica, (Arm(), Arm()))
@@ -102,7 +106,7 @@ class Trial:
 
     def settle(self, outcome: Outcome) -> None:
         self.outcome = outcome
-        if not self._dry_run:
+        if not self.dry_run:
             self.split = CanarySplit(self.canary.candidate, self.canary.incumbent, float(outcome.event == "promoted"))
 
     def export(self) -> TrialState:
@@ -124,12 +128,39 @@ class Trial:
             return None
         pairs = {"τ": (new.tau, old.tau), "tokens/s": (new.speed, old.speed)}
         tau, speed = intervals = [_difference(*pair, canary.alpha) for pair in pairs.values()]
-        worse = tau[1] < 0 or speed[1] < 0
-        if not (worse or tau[0] > 0 or new.tau.count >= canary.max_sessions):
+        better, worse = self._compare(tau, speed)
+        if not (worse or better or new.tau.count >= canary.max_sessions):
             return None
         summaries = [
             f"{name} {ours.mean:.3g} vs {theirs.mean:.3g}, difference [{low:+.3g}, {high:+.3g}]"
             for (name, (ours, theirs)), (low, high) in zip(pairs.items(), intervals, strict=True)
         ]
         message = f"{'; '.join(summaries)}; from {new.tau.count} and {old.tau.count} sessions"
-        return Finding(worse or tau[0] <= 0, message)
+        return Finding(worse or not better, message)
+
+    def _is_in_arm(self, reading: Reading, *, on_candidate: bool) -> bool:
+        return reading.scope.drafter == (self.canary.candidate if on_candidate else self.canary.incumbent)
+
+    def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:
+        """Return whether the intervals of the differences show the candidate to be better, and to be worse."""
+        return tau[0] > 0, tau[1] < 0 or speed[1] < 0
+
+
+class VersionTrial(Trial):
+    """Tries a learned version against whatever else drafts for its tenants.
+
+    That may be a draft model, whose rounds are longer but slower, so speed decides. Speed also varies with load, so a
+    significant difference in τ is enough if the speed differs in the same direction.
+    """
+
+    def __init__(self, offer: VersionOffer, share: float, replica: str) -> None:
+        super().__init__(Canary(candidate=offer.model_id, incumbent=ANY, share=share), replica, dry_run=False)
+        self.offer = offer
+
+    def _is_in_arm(self, reading: Reading, *, on_candidate: bool) -> bool:
+        could_use_it = self.offer.covers(reading.scope) and reading.drafter in (AUTO, *TRAINABLE_DRAFTERS)
+        return could_use_it and on_candidate == (reading.scope.drafter == self.canary.candidate)
+
+    def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:
+        is_faster = sum(speed) > 0
+        return speed[0] > 0 or (tau[0] > 0 and is_faster), speed[1] < 0 or (tau[1] < 0 and not is_faster)

@@ -89,7 +89,8 @@ def _choose_head(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
     vllm = configs.verifier.engine.vllm
     if configures_head(vllm.args):
         return DraftChoice(plain, "the head that vLLM's arguments name, and lookups")
-    if not configs.uses_vllm or configs.verifier.projectors or (head := find_own_head(target.folder)) is None:
+    needs_features = configs.verifier.projectors or configs.verifier.initial_projector or plain.learn
+    if not configs.uses_vllm or needs_features or (head := find_own_head(target.folder)) is None:
         return None
     key = "engine.vllm.num_speculative_tokens"
     length = () if configs.overrides("verifier", key) else (f"verifier.{key}={head.num_tokens}",)

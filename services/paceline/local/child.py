@@ -132,7 +132,7 @@ class Child:
 
     async def wait_for_address(self) -> str:
         """Wait until the child has bound its port. Run this concurrently with ``start``, which reports failures."""
-        while not self.address:
+        while not self.address and self.ready is None:  # a learner has no port
             await self._wait_for_change()
         return self.address
 

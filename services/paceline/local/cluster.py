@@ -29,6 +29,7 @@ from paceline.local import vllm_launch
 from paceline.local.auto_draft import choose_draft, is_choice_open, without_draft_model
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
+from paceline.local.learning import learning_defaults
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
@@ -44,7 +45,7 @@ __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
 _SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
 _VLLM_START_S = 1800.0  # whatever the model's size, a first start compiles kernels and captures CUDA graphs
-_STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
+_STOP_STAGES = {"router": 0, "learner": 0, "draft": 1, "verifier": 2}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,7 @@ class LocalWorkers:
         self._environments: dict[str, dict[str, str]] = {}  # by process name
         self._draft_values: dict[str, Any] = {}  # their devices, as numbered in their environment
         self._drafts_start_first = False
+        self._learning: dict[str, dict[str, Any]] = {}  # default settings, by service
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -97,6 +99,7 @@ class LocalWorkers:
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
+        self._plan_learning(progress)
         self._place_draft_model(progress)
         requested = self.spec
         if is_choice_open(requested):
@@ -114,6 +117,11 @@ class LocalWorkers:
             fetched = self._fetch_models(self.spec, progress)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
+
+    def _plan_learning(self, progress: Progress) -> None:
+        if self.spec.learn and not self._learning:
+            self._learning = learning_defaults(self._configurations)
+            progress(f"learning: requests are recorded in {self._learning['learner']['folder']}; see `paceline status`")
 
     def _use(self, spec: ClusterSpec) -> None:
         configurations = Configurations(spec)
@@ -181,6 +189,7 @@ class LocalWorkers:
             StartFailed: a process did not become ready; the others are stopped.
         """
         self._configurations.check()
+        await asyncio.to_thread(self._plan_learning, lambda line: None)
         if self.spec.has_auto_draft:
             await asyncio.to_thread(self.prepare, lambda line: None)
         elif self._configurations.uses_vllm and not self._environments:
@@ -284,6 +293,8 @@ class LocalWorkers:
         await self._cache.start()
         verifiers = [self._process_spec(f"verifier-{index}", {}) for index in range(self.spec.verifiers)]
         drafts = [self._process_spec(f"draft-{index}", self._draft_values) for index in range(self.spec.drafts)]
+        if self._learning:  # first, so that the others never see the tenants of an earlier run
+            await self._supervisor.start(self._process_spec("learner", {}))
         if self._drafts_start_first:
             await self._supervisor.start(*drafts)
             return verifiers
@@ -293,6 +304,7 @@ class LocalWorkers:
         service = name.partition("-")[0]
         cache_defaults = {} if self._cache is None else self._cache.defaults(service)
         defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._memory.get(service, {})}
+        defaults = ({} if service == "learner" else defaults) | self._learning.get(service, {})
         path = self._create_private_file(f"{name}.yaml")  # a Redis URL may contain a password
         path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
         return ProcessSpec(

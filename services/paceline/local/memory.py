@@ -76,7 +76,8 @@ def _pools(spec: ClusterSpec, configs: Configurations, sizes: Mapping[str, Footp
     for service, size in sizes.items():
         count = spec.drafts if service == "draft" else spec.verifiers
         projectors = () if service == "draft" else configs.verifier.projectors
-        token_bytes = size.kv_per_token + len(projectors) * size.features_per_token
+        has_initial = service == "verifier" and (configs.verifier.initial_projector or (spec.learn and not projectors))
+        token_bytes = size.kv_per_token + (len(projectors) + has_initial) * size.features_per_token
         pools.append(_Pool(service, count, engines[service], size.weights, token_bytes))
     return pools
 

@@ -14,6 +14,7 @@ from paceline.config.aliases import rename_keys, rename_overrides
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig, DraftEngineConfig
+from paceline.config.learner import LearnerConfig
 from paceline.config.loading import COMMAND_LINE, build, parse_override, read_config
 from paceline.config.router import RouterConfig
 from paceline.config.values import Override, flatten
@@ -33,7 +34,7 @@ KINDS: dict[str, type[StrictConfig]] = {
     "draft": DraftConfig,
     "router": RouterConfig,
 }
-SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection}
+SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection, "learner": LearnerConfig}
 NO_MODEL = NO_CACHE = "none"
 SELF = "self"
 """As the draft model: a 4-bit copy of the target."""
@@ -75,7 +76,7 @@ class ClusterSpec:
     grpc_port: int = 0
     """0 picks a free port."""
     config: str | None = None
-    """YAML file with the sections verifier, draft, router and cache; wins over the fields above."""
+    """YAML file with the sections verifier, draft, router, cache and learner; wins over the fields above."""
     settings: tuple[str, ...] = ()
     """SECTION.KEY=VALUE; wins over the file."""
     restart: Restart = field(default_factory=Restart)
@@ -88,7 +89,7 @@ class ClusterSpec:
     log_dir: Path | None = None
     """Logs and effective configurations; by default a temporary folder, removed after a run without failures."""
     commands: Mapping[str, tuple[str, ...]] = field(
-        default_factory=lambda: {service: ("-m", f"paceline.{service}") for service in KINDS}
+        default_factory=lambda: {service: ("-m", f"paceline.{service}") for service in (*KINDS, "learner")}
     )
     """Python arguments that start each service. Tests replace them."""
     engine: str = NATIVE
@@ -97,6 +98,8 @@ class ClusterSpec:
     """vLLM's own engine arguments. They follow any in ``verifier.engine.vllm.args``, and so win over them."""
     draft_model_is_default: bool = False
     """The user did not ask for `auto`, so it downloads nothing for a local target, and never means a folder."""
+    learn: bool = False
+    """Also run a learner, which trains the drafter on the cluster's traffic."""
 
     @property
     def has_auto_draft(self) -> bool:
@@ -107,6 +110,8 @@ class ClusterSpec:
             count = getattr(self, name)
             if not minimum <= count <= 64:
                 raise InvalidRequest(name, expected=f"a whole number, {minimum} to 64", got=count)
+        if self.learn and not self.drafts:
+            raise InvalidRequest("--drafts", expected="at least 1 with --learn", got=self.drafts)
         if self.engine == VLLM and self.weights:
             hint = "use a quantised checkpoint, or pass vLLM's own argument: -- --quantization=fp8"
             raise InvalidRequest("--weights", expected="it unset with --engine vllm", got=self.weights, hint=hint)
@@ -141,7 +146,7 @@ class Configurations:
         for setting in self._settings:
             service, dot, _ = setting.partition(".")
             if not dot or service not in SECTIONS:
-                expected = "verifier.KEY=VALUE, draft.…, router.… or cache.…"
+                expected = "verifier.KEY=VALUE, draft.…, router.…, cache.… or learner.…"
                 raise InvalidRequest("--set", expected=expected, got=setting)
         for service in SECTIONS:
             self.of(service, {})
@@ -255,6 +260,8 @@ class Configurations:
         spec = self._spec
         if service == "cache":
             return {"redis": "", "folder": ""} if spec.cache == NO_CACHE else {"redis": spec.cache}
+        if service == "learner":
+            return {}
         if service == "router":
             ports = {"http_port": spec.http_port, "grpc_port": spec.grpc_port}
             # Overlapping draft and verify steps on the same cores only slows both down.
@@ -340,3 +347,4 @@ class _Sections(StrictConfig):
     draft: dict[str, Any] = Field(default_factory=dict)
     router: dict[str, Any] = Field(default_factory=dict)
     cache: dict[str, Any] = Field(default_factory=dict)
+    learner: dict[str, Any] = Field(default_factory=dict)

@@ -26,7 +26,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport
 from paceline.types.requests import Event
-from paceline.types.workers import CacheTier, Release, Side, UnusedDrafter, VerifierInfo
+from paceline.types.workers import CacheTier, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Driver:
         verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
         self._adapters: dict[Side, WorkerAdapter[Any]] = {
             Side.VERIFIER: verifiers,
-            Side.DRAFT: DraftAdapter(self._on_drafts, self._continuations.__setitem__),
+            Side.DRAFT: DraftAdapter(self._on_drafts, self._continuations.__setitem__, self._on_versions),
         }
         self._config = config
         self._trust = Trust.of(config)
@@ -214,6 +214,10 @@ class Driver:
         self._rounds.on_drafts(address, results, self._clock())
         self.flush()
         self._rounds.record_router_time([result.fence.session_id for result in results], start)
+
+    def _on_versions(self, address: str, versions: tuple[DrafterInfo, ...]) -> None:
+        self._rounds.draft_versions_changed(address, versions, self._clock())
+        self.flush()
 
     def _on_verdicts(self, address: str, steps: Sequence[StepResults], start: float) -> None:
         for results, step in steps:

@@ -80,7 +80,7 @@ class GuardrailMonitor:
         self._loaded_at = 0.0  # when the rules in force were read from a file, by any replica; 0 if there are none
         self._refusal = ""  # why the file is invalid
         self._webhook = ""
-        shared = redis_stores(config, "guardrails")
+        shared = redis_stores(config, "guardrails") if self._path else []
         self._redis = shared[0] if shared else None
         self._stores: list[Store] = [_folder_store(config), *shared]
         self._stored_keys: dict[Store, set[str]] = {}  # the entries to delete once they leave the rules
@@ -92,6 +92,8 @@ class GuardrailMonitor:
 
     async def start(self) -> None:
         """Load the file, or else the last valid rules, and restore their state."""
+        if not self._path:  # it only tries the learner's canaries
+            return
         reloader = Reloader([self._path], lambda: read_rules(self._path))
         invalid = None
         try:
@@ -173,9 +175,9 @@ class GuardrailMonitor:
                 except asyncio.QueueFull:
                     self.counts["guardrails", "alert_lost"] += 1
         if decisions:
-            self._schedule_steering()
+            self.schedule_steering()
 
-    def _schedule_steering(self) -> None:
+    def schedule_steering(self) -> None:
         asyncio.get_running_loop().call_soon(self._steer, self.guardrails.steering)
 
     # The rules file ---------------------------------------------------------------------------------------------------
@@ -259,7 +261,7 @@ class GuardrailMonitor:
         for decision in adopted:
             log.log(_ALERT_LEVELS.get(decision.event, logging.INFO), "from shared state: %s", decision)
         if adopted:
-            self._schedule_steering()
+            self.schedule_steering()
 
     # Alerts -----------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Passes request events to the audit log and the guardrails, if they are configured."""
+"""Passes request events to the audit log, the guardrails and the learner, if they are configured."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.router.audit import Auditor, config_hash, file_header
 from paceline.router.guardrail_monitor import GuardrailMonitor
+from paceline.router.learning import LearningMonitor
 from paceline.router.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.router.spans import RouterSpans
 from paceline.speculation.steering import Steering
@@ -34,20 +35,26 @@ class Monitors:
             writer = AuditWriter(config.audit, file_header(config, router_id))
             self.auditor = Auditor(writer, self.versions, blocking=config.audit.on_write_error == "block")
         self._guard: GuardrailMonitor | None = None
-        if config.guardrails_file:
+        self._has_rules = bool(config.guardrails_file)
+        self.learning: LearningMonitor | None = None
+        if config.guardrails_file or config.learn_folder:
             self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision)
-        self._monitors = [monitor for monitor in (self.auditor, self._guard) if monitor is not None]
+            if config.learn_folder:
+                self.learning = LearningMonitor(config.learn_folder, router_id, self._guard)
+        self._controls = [monitor for monitor in (self._guard, self.learning) if monitor is not None]
+        self._monitors = [monitor for monitor in (self.auditor, self._guard, self.learning) if monitor is not None]
         self.observers = [self._round_ended] if self._monitors else []
 
     async def start(self) -> None:
-        if self._guard is not None:
-            await self._guard.start()
+        for control in self._controls:
+            await control.start()
 
     def guardrail_status(self) -> GuardrailStatus | None:
-        return None if self._guard is None else self._guard.status()
+        return self._guard.status() if self._guard and self._has_rules else None
 
     def versions(self) -> dict[str, str]:
-        return {"config": self._config_hash, "guardrails": "" if self._guard is None else self._guard.guardrails.label}
+        label = self._guard.guardrails.label if self._guard and self._has_rules else ""
+        return {"config": self._config_hash, "guardrails": label}
 
     def session_started(self, fact: RequestFact, codec: TextCodec | None) -> None:
         """Raises Unavailable if the request must be audited and cannot be."""
@@ -56,12 +63,12 @@ class Monitors:
             if codec is not None and fact.request.content == "text":
                 detokenize = codec.detokenizer(fact.prompt + (resume.committed if resume else ()), special=True).feed
             self.auditor.session_started(fact, detokenize)
-        if self._guard is not None:
-            self._guard.session_started(fact)
+        for control in self._controls:
+            control.session_started(fact)
 
     def request_ended(self, fact: RequestFact) -> None:
-        if self._guard is not None:
-            self._guard.request_ended(fact)
+        for control in self._controls:
+            control.request_ended(fact)
 
     def record_end(self, fact: RequestFact) -> None:
         """Write a request's end to the audit log, once its count is final. For a session, only the first call does."""
@@ -75,8 +82,8 @@ class Monitors:
         return OversightCounters(*audited, self._spans.lost, decisions)
 
     async def close(self) -> None:
-        if self._guard is not None:
-            await self._guard.close()
+        for control in self._controls:
+            await control.close()
         if self.auditor is not None:
             await self.auditor.writer.close()
 
@@ -87,5 +94,7 @@ class Monitors:
 
     def _on_decision(self, decision: GuardrailDecision, session_id: str) -> None:
         self._spans.record_decision(session_id, str(decision), decision.guardrails)
+        if self.learning is not None:
+            self.learning.on_decision(decision)
         if self.auditor is not None:
             self.auditor.record_decision(decision)

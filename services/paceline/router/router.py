@@ -289,6 +289,9 @@ class Router:
         stats = asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
         if self._routes is not None:
             stats["routes"] = self._routes.status()
+        if self._monitors.learning is not None:
+            drafts = self._workers.draft_workers.values()
+            stats["learning"] = self._monitors.learning.status(worker.info for worker in drafts if worker.up)
         served = (self._workers.resolve(model.model_id) for model in self._workers.models() if model.verifiers)
         formats = {info.model_id: self._driver.chat_format(info) for info in served}
         stats["chat_formats"] = format_status(formats, self.config)

@@ -71,11 +71,28 @@ class CanarySplit:
 
 
 @dataclass(frozen=True, slots=True)
+class VersionOffer:
+    """A learned version of the drafter, and the sessions that may use it."""
+
+    model_id: str
+    target: str
+    tenants: frozenset[str]
+
+    def covers(self, session: Scope) -> bool:
+        return session.model == self.target and not self.tenants.isdisjoint((ANY, session.tenant))
+
+
+@dataclass(frozen=True, slots=True)
 class Steering:
     """All restrictions and canary splits currently in force."""
 
     restrictions: tuple[Restriction, ...] = ()
     splits: tuple[CanarySplit, ...] = ()
+    versions: tuple[VersionOffer, ...] = ()  # in order of preference
+
+    def versions_for(self, session_id: str, session: Scope) -> list[str]:
+        excluded = self.deprioritised(session_id)
+        return [offer.model_id for offer in self.versions if offer.covers(session) and offer.model_id not in excluded]
 
     def strictest(self, session: Scope) -> Restriction | None:
         covering = (limit for limit in self.restrictions if limit.scope.covers(session))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -10,7 +11,17 @@ from paceline.types.messages import HEAD
 from paceline.types.vocabulary import VocabularyDigest
 
 AUTO = "auto"  # the drafter that combines lookups and a model
+TRAINABLE_DRAFTERS = ("dspark", "dflash")
 MAX_MEMBERS = 4096  # per registry update; further entries are ignored
+
+
+def versioned(name: str, model_id: str) -> str:
+    """Return the name under which a draft worker serves a learned version of a drafter."""
+    return f"{name}@{model_id}"
+
+
+def unversioned(name: str) -> str:
+    return name.partition("@")[0]
 
 
 class Side(Enum):
@@ -90,6 +101,7 @@ class DrafterInfo:
     fingerprint: str = ""  # of its weights; lookups have none
     vocabulary: VocabularyDigest | None = None
     drafts_ahead: bool = False
+    is_learned: bool = False
 
     def tokenizer_mismatch(self, verifier: VerifierInfo) -> str:
         """Why it cannot read the target's token ids; empty if it can."""
@@ -125,6 +137,13 @@ class DraftInfo:
     fallback_drafter: str = ""  # `auto` without its model; older workers have none
     resources: ComputeResources | None = None  # None if not reported
     takes_cache_salt: bool = False
+    versions: tuple[DrafterInfo, ...] = ()  # learned ones, which come and go
+
+    def version_of(self, drafter: DrafterInfo, model_ids: Iterable[str], verifier: VerifierInfo) -> DrafterInfo:
+        """Return the first of these versions that is loaded and can replace the drafter, or else the drafter."""
+        name = AUTO if self.has_lookups(drafter) else drafter.name
+        fitting = {each.model_id: each for each in self.versions if each.name == name and each.fits(verifier)}
+        return next((fitting[model_id] for model_id in model_ids if model_id in fitting), drafter)
 
     def has_lookups(self, drafter: DrafterInfo) -> bool:
         """Whether a drafter is `auto`, with or without its model."""

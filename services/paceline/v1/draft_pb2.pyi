@@ -164,14 +164,22 @@ class DraftResult(_message.Message):
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
-    __slots__ = ("results", "leaving", "redis")
+    __slots__ = ("results", "leaving", "redis", "versions")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     REDIS_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[DraftResult]
     leaving: bool
     redis: RedisState
-    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ...) -> None: ...
+    versions: DrafterVersions
+    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ...) -> None: ...
+
+class DrafterVersions(_message.Message):
+    __slots__ = ("drafters",)
+    DRAFTERS_FIELD_NUMBER: _ClassVar[int]
+    drafters: _containers.RepeatedCompositeFieldContainer[DrafterDescription]
+    def __init__(self, drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ...) -> None: ...
 
 class RedisState(_message.Message):
     __slots__ = ("place", "trouble")

@@ -12,10 +12,11 @@ from typing import Any
 import torch
 import transformers
 from paceline.drafters.hidden import checkpoint
+from paceline.drafters.hidden.shape import DrafterShape
+from paceline.drafters.hidden.untrained import config_for
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.loader import resolver
-from paceline.training.initialisation import config_for, init_drafter
-from paceline.training.recipe import DrafterShape
+from paceline.training.initialisation import init_drafter
 
 _FEATURE_LAYERS = (-1, 0, 1)
 _SHAPE = {

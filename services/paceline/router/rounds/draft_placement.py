@@ -6,6 +6,7 @@ Sessions leave a draining draft worker immediately, and a round that was waiting
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 
 from paceline.router.rounds.draft_prefill import defers_prefill
 from paceline.router.rounds.heads import DraftSources, draft_sources
@@ -16,11 +17,11 @@ from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker
 from paceline.speculation.controller import DrafterStats, SpeculationController
 from paceline.speculation.head import HeadAcceptance, shared_acceptance
-from paceline.speculation.steering import DraftLimits, Scope, Steering
+from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
 from paceline.types.features import Feed
 from paceline.types.messages import EMPTY_PROPOSAL, HEAD
 from paceline.types.moving_average import Ema
-from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side
+from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
 
 
 class DraftPlacement:
@@ -51,6 +52,16 @@ class DraftPlacement:
         for session_id in sorted(worker.sessions):
             self.switch(self._state.sessions[session_id], now, release=True)
 
+    def versions_changed(self, address: str, versions: tuple[DrafterInfo, ...], now: float) -> None:
+        """New versions serve new sessions. Those of an unloaded version move to the next best drafter."""
+        worker = self._state.workers.draft_workers[address]
+        unloaded = set(worker.info.versions) - set(versions)
+        worker.info = replace(worker.info, versions=versions)
+        self._drafter_stats = {key: stats for key, stats in self._drafter_stats.items() if key[1] not in unloaded}
+        for session in [self._state.sessions[session_id] for session_id in sorted(worker.sessions)]:
+            if session.draft is not None and session.draft.drafter in unloaded:
+                self.switch(session, now, release=True)
+
     def place(self, session: Session, now: float) -> None:
         """Open the session on a draft worker if it needs one. If none is available, retry later."""
         session.remote_drafter = self._sources(session).remote_drafter
@@ -68,7 +79,8 @@ class DraftPlacement:
             session.controller = SpeculationController(stats)
         session.pending_draft = PendingDraft()
         deferred = defers_prefill(session, worker.address, self._state.cohorts, self._state.workers)
-        session.draft = self._leases.open(session, worker, drafter.name, defer_prefill=deferred)
+        name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
+        session.draft = self._leases.open(session, worker, name, defer_prefill=deferred)
         session.draft.drafter = drafter
         session.draft.is_fallback = fallback is not None
         session.draft.limits = self._limits(session, worker.address, drafter)
@@ -111,7 +123,8 @@ class DraftPlacement:
             if lease is not None and lease.drafter is not None:
                 lease.limits = self._limits(session, lease.worker, lease.drafter)
                 deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
-                if lease.is_fallback or deprioritised or lease.limits.fallback:
+                withdrawn = lease.drafter.is_learned and lease.drafter.model_id not in self._versions(session)
+                if lease.is_fallback or withdrawn or deprioritised or lease.limits.fallback:
                     self.switch(session, now, release=True)
             self._review_sources(session, now)
 
@@ -142,7 +155,15 @@ class DraftPlacement:
     def _select_drafter(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)
         salted = bool(session.spec.cache_salt)
-        return self._state.workers.select_drafter(self._state.model_of(session), name, deprioritised, salted=salted)
+        verifier = self._state.model_of(session)
+        found = self._state.workers.select_drafter(verifier, name, deprioritised, salted=salted)
+        if found is None or not self._steering.versions:
+            return found
+        worker, drafter = found
+        return worker, worker.info.version_of(drafter, self._versions(session), verifier)
+
+    def _versions(self, session: Session) -> list[str]:
+        return self._steering.versions_for(session.session_id, Scope(ANY, session.model.model_id, session.spec.tenant))
 
     def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
         scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)

@@ -30,7 +30,7 @@ from paceline.router.rounds.workers import Workers
 from paceline.speculation.steering import Steering
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
-from paceline.types.workers import DraftInfo, Side, VerifierInfo
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 log = logging.getLogger(__name__)
 
@@ -103,6 +103,10 @@ class Rounds:
 
     def draft_worker_draining(self, address: str, now: float) -> None:
         self._drafts.draining(address, now)
+        self._loop.dispatch(now)
+
+    def draft_versions_changed(self, address: str, versions: tuple[DrafterInfo, ...], now: float) -> None:
+        self._drafts.versions_changed(address, versions, now)
         self._loop.dispatch(now)
 
     def steer(self, steering: Steering, now: float) -> None:

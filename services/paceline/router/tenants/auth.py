@@ -39,11 +39,10 @@ from paceline.runtime.ports import is_loopback
 from paceline.runtime.reloader import Reloader
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.types.requests import Quota
+from paceline.types.requests import DEFAULT_TENANT, Quota
 
 log = logging.getLogger(__name__)
 
-DEFAULT_TENANT = "default"
 KEYS_FORMAT_VERSION = 1
 MAX_KEYS = 100_000
 KEYS_FILE_LIMITS = YamlLimits(max_bytes=32 << 20, max_values=1_000_000)

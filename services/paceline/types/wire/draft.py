@@ -149,25 +149,22 @@ def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
     return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions, leaves)
 
 
+def from_drafter(message: draft_pb2.DrafterDescription, *, is_learned: bool = False) -> DrafterInfo:
+    return DrafterInfo(
+        **select(message, ("name", "needs_features", "projector", "drafts_ahead")),
+        **select(message.model, ("tokenizer_fingerprint", "model_id", "fingerprint")),
+        vocabulary=from_vocabulary(message.model.vocabulary),
+        is_learned=is_learned,
+    )
+
+
 def from_draft_description(message: draft_pb2.DraftDescription) -> DraftInfo:
     """Raises Unsupported if the worker speaks another protocol."""
     check_protocol(message.protocol_version)
     return DraftInfo(
         **select(message, ("incarnation", "sampler_version", "fallback_drafter", "takes_cache_salt")),
         **select(message.limits, ("max_sessions", "max_draft_tokens")),
-        drafters=tuple(
-            DrafterInfo(
-                drafter.name,
-                drafter.model.tokenizer_fingerprint,
-                drafter.needs_features,
-                drafter.projector,
-                drafter.model.model_id,
-                drafter.model.fingerprint,
-                from_vocabulary(drafter.model.vocabulary),
-                drafter.drafts_ahead,
-            )
-            for drafter in message.drafters
-        ),
+        drafters=tuple(map(from_drafter, message.drafters)),
         default_drafter=message.preferred_drafter or message.default_drafter,
         resources=from_resources(message.resources),
     )

@@ -1,0 +1,106 @@
+"""``paceline learn``."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+
+import click
+
+from paceline.cli.delegate import exec_module
+from paceline.cli.learning_status import learning_lines
+from paceline.learning.folder import LearningFolder
+from paceline.learning.identity import default_root
+from paceline.learning.state import LearningState
+from paceline.local.spec import SHIPPED
+from paceline.terminal.errors import BadInput, handle_cli_errors
+
+_folder_option = click.option("--folder", help="The learner's folder. [default: that of `paceline up --learn`]")
+
+
+@click.group("learn", invoke_without_command=True)
+@click.option("--folder", help="Folder that routers and draft workers have as `learn_folder`.")
+@click.option("--tenant", "tenants", multiple=True, help="A tenant that opted in, or `*` for all. Repeatable.")
+@click.option("--model", help="The verifiers' model. [default: demo]")
+@click.option(
+    "--drafter-checkpoint",
+    metavar="FOLDER",
+    help="The drafter that the cluster serves, or `none` to train a first one. "
+    "[default: the bundled one for the demo model]",
+)
+@click.option("--config", metavar="FILE", help="YAML file with the learner's settings.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a setting. Repeatable.")
+@handle_cli_errors
+def command(
+    *,
+    folder: str | None,
+    tenants: tuple[str, ...],
+    model: str | None,
+    drafter_checkpoint: str | None,
+    config: str | None,
+    settings: tuple[str, ...],
+) -> None:
+    """Train the drafter on a cluster's traffic, and roll out faster versions, until stopped.
+
+    For a local cluster, `paceline up --learn` does this. The subcommands control a running learner.
+    """
+    if subcommand := click.get_current_context().invoked_subcommand:
+        if any((folder, tenants, model, drafter_checkpoint, config, settings)):
+            raise BadInput(f"put options after the subcommand, as in `paceline learn {subcommand} --folder FOLDER`")
+        return
+    if not (config or settings or (folder and tenants)):
+        raise BadInput(
+            "pass --folder, and a --tenant that opted in (`default` without API keys); "
+            "for a local cluster, run `paceline up --learn` instead"
+        )
+    bundled = None if config else str(SHIPPED.get(model or "demo", ""))
+    checkpoint = "" if drafter_checkpoint == "none" else drafter_checkpoint or bundled
+    given = {"folder": folder, "tenants": tenants or None, "engine.model": model, "checkpoint": checkpoint}
+    overrides = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in given.items() if value is not None]
+    arguments = [f"--set={override}" for override in (*overrides, *settings)]
+    exec_module("paceline.learner", [*arguments, *(["--config", config] if config else [])])
+
+
+@command.command("status")
+@_folder_option
+@handle_cli_errors
+def status(folder: str | None) -> None:
+    """Show what the learner is doing, and its versions."""
+    _show(folder)
+
+
+@command.command("pin")
+@click.argument("version")
+@_folder_option
+@handle_cli_errors
+def pin(version: str, folder: str | None) -> None:
+    """Serve VERSION, or `base` for the original drafter, and pause learning."""
+    _show(folder, lambda state: state.pinned_to(version))
+
+
+@command.command("unpin")
+@_folder_option
+@handle_cli_errors
+def unpin(folder: str | None) -> None:
+    """Resume learning, from the version that is serving."""
+    _show(folder, lambda state: state.changed(pinned="", paused_until=0.0))
+
+
+@command.command("rollback")
+@_folder_option
+@handle_cli_errors
+def rollback(folder: str | None) -> None:
+    """Withdraw the canary, or else the serving version, and pin the version before it."""
+    _show(folder, LearningState.rolled_back)
+
+
+def _show(name: str | None, change: Callable[[LearningState], LearningState] | None = None) -> None:
+    candidates = [LearningFolder(name)] if name else map(LearningFolder, sorted(default_root().glob("*")))
+    found = [folder for folder in candidates if folder.state_file.exists()]
+    if not found:
+        raise BadInput(f"no learner has used {name or default_root()}; pass its --folder, or run `paceline up --learn`")
+    if len(found) > 1:
+        raise BadInput(f"pass one --folder of: {', '.join(f'{each.root} ({each.read().model_id})' for each in found)}")
+    state = found[0].update(change) if change else found[0].read()
+    click.echo("\n".join(learning_lines(state.status(time.time()))))

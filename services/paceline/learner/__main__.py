@@ -1,0 +1,27 @@
+"""``python -m paceline.learner``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+from paceline.config.learner import LearnerConfig
+from paceline.config.loading import load
+from paceline.learner.serving import serve
+from paceline.runtime.command import init_service, report_error
+from paceline.types.errors import PacelineError
+
+DESCRIPTION = "The learner: trains new versions of the drafter on a cluster's traffic."
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = init_service("learner", DESCRIPTION, LearnerConfig, arguments)
+    try:
+        serve(load(LearnerConfig, options.config, options.overrides), supervised=bool(options.parent_pid))
+    except (PacelineError, OSError) as error:
+        return report_error(error)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

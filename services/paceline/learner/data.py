@@ -1,0 +1,120 @@
+"""Turns a cycle's recorded responses into target caches, within the disk limit.
+
+Hidden states are recomputed from tokens. That works for every verifier engine, and costs serving neither its prefix
+cache nor its tree drafts, as live capture would.
+"""
+
+from __future__ import annotations
+
+import shutil
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from paceline.config.learner import LearnerConfig
+from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, completions, seal
+from paceline.datasets.folder import write_atomically
+from paceline.drafters.hidden.config import HiddenConfig
+from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.learner.run import CacheSummary, Run, caches_by_age
+from paceline.learning.state import MAX_VERSIONS, LearningState
+from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS, list_traffic
+from paceline.training.capture.hidden_states import HiddenStateExtractor, SampleTokens
+from paceline.types.errors import InvalidRequest, Unavailable
+
+TRAINING, HELD_OUT = "training", "held-out"
+MAX_DRAFT_VOCAB = 16_384
+_HELD_OUT_EVERY = 8
+_MAX_LENGTH = MAX_PROMPT_TOKENS + MAX_OUTPUT_TOKENS
+_MIN_CYCLES, _MAX_CYCLES = 4, 64  # whose data the folder holds
+_TARGETS_BYTES = 256  # per token: the trainer's table of target distributions, and the indexes
+_RUN_CHECKPOINTS = 14  # weights and two moments in float32, and a checkpoint; each twice while it is replaced
+
+
+def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig) -> None:
+    """Write the caches of the run's newest traffic, unless that is done. Raises InvalidRequest or Unavailable."""
+    if CacheSummary.read(run.cache) is not None:
+        return
+    spec = CacheSpec(drafter.target_layer_ids, drafter.hidden_size, state.model_id)
+    capacity, room = _token_budgets(run, config, state, drafter, spec.shape.token_bytes + _TARGETS_BYTES)
+    splits: dict[str, list[SampleTokens]] = {TRAINING: [], HELD_OUT: []}
+    tenants, num_tokens = set(), 0
+    for tenant, split, sequence in _sequences(run, state, drafter.vocab_size):
+        if num_tokens + len(sequence.tokens) > room:
+            break
+        num_tokens += len(sequence.tokens)
+        tenants.add(tenant)
+        splits[split].append(sequence)
+    shutil.rmtree(run.cache, ignore_errors=True)
+    _keep_newest(run, capacity - num_tokens)
+    engine = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": 2 * _MAX_LENGTH})).engine
+    max_length = min(_MAX_LENGTH, engine.info.context_length)
+    extractor = HiddenStateExtractor(engine, spec.target_layer_ids, step_tokens=256, max_length=max_length)
+    run.cache.mkdir()
+    done = 0
+    for split in (name for name, sequences in splits.items() if sequences):
+        with TargetCacheWriter(run.cache / split, spec) as writer:
+            for sample in extractor.extract(splits[split]):
+                writer.write(sample)
+                done += len(sample.input_ids)
+                run.report(f"computing hidden states: {done / num_tokens:.0%} of {num_tokens:,} tokens")
+        seal(run.cache / split)
+    num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
+    summary = CacheSummary(tenants=tuple(sorted(tenants)), num_tokens=num_tokens, num_trained_tokens=num_trained)
+    write_atomically(run.cache / CacheSummary.file_name, summary.model_dump_json().encode())
+
+
+def readable_caches(run: Run, split: str) -> Iterator[Path]:
+    """Yield the newest first."""
+    for path, _ in caches_by_age(run.folder):
+        try:
+            TargetCache.open(path / split)
+        except InvalidRequest:  # damaged, or that cycle had no such samples
+            continue
+        yield path / split
+
+
+def _sequences(run: Run, state: LearningState, vocab_size: int) -> Iterator[tuple[str, str, SampleTokens]]:
+    """Yield each distinct response with its tenant and split. Responses to one prompt are always in the same split."""
+    seen: set[int] = set()
+    for file in list_traffic(run.path):
+        try:
+            stored = completions.load(file.path).completions if state.opted_in([file.tenant]) else ()
+        except InvalidRequest:
+            continue
+        for completion in reversed(stored):
+            tokens = completion.prompt + completion.tokens
+            if hash(tokens) not in seen and max(tokens) < vocab_size:
+                seen.add(hash(tokens))
+                split = TRAINING if zlib.crc32(repr(completion.prompt).encode()) % _HELD_OUT_EVERY else HELD_OUT
+                yield file.tenant, split, SampleTokens(len(seen), tokens, [range(len(completion.prompt), len(tokens))])
+
+
+def _token_budgets(
+    run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, token_bytes: int
+) -> tuple[int, int]:
+    """Return how many tokens all caches may hold, and how many this cycle's may."""
+    size = _checkpoint_bytes(drafter)
+    reserved = (_RUN_CHECKPOINTS + MAX_VERSIONS) * size + 2 * state.max_traffic_bytes
+    if config.max_bytes < (needed := reserved + _MIN_CYCLES * _MAX_LENGTH * token_bytes):
+        raise InvalidRequest("max_bytes", expected=f"well over {needed:,} for this drafter", got=config.max_bytes)
+    capacity = (config.max_bytes - reserved) // token_bytes
+    # Serving may write to the same disk, so half of what is free stays free.
+    free = (shutil.disk_usage(run.path).free // 2 - _RUN_CHECKPOINTS * size) // token_bytes
+    if free < _MAX_LENGTH:
+        raise Unavailable(f"the disk of {run.folder.root} is nearly full; free some space")
+    return capacity, min(capacity // _MIN_CYCLES, free)
+
+
+def _checkpoint_bytes(drafter: HiddenConfig) -> int:
+    heads = drafter.num_attention_heads + drafter.num_key_value_heads
+    layer = drafter.hidden_size * (3 * drafter.intermediate_size + 2 * heads * drafter.head_dim)
+    markov = drafter.markov_rank * (drafter.vocab_size + max(MAX_DRAFT_VOCAB, drafter.draft_vocab_size))
+    return 2 * (drafter.num_hidden_layers * layer + markov) + 4 * len(drafter.target_layer_ids) * drafter.hidden_size**2
+
+
+def _keep_newest(run: Run, max_tokens: int) -> None:
+    for age, (path, summary) in enumerate(caches_by_age(run.folder), 1):
+        max_tokens -= summary.num_tokens
+        if max_tokens < 0 or age >= _MAX_CYCLES:
+            shutil.rmtree(path)

@@ -1,0 +1,65 @@
+"""The files through which the loop and a cycle's process communicate, and from which a killed cycle resumes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import ClassVar, Self
+
+from paceline.config.base import StrictConfig
+from paceline.learning.folder import LearningFolder
+from paceline.learning.state import Version
+
+
+class _StageRecord(StrictConfig):
+    """Written last by a stage, and so marks it as complete."""
+
+    file_name: ClassVar[str]
+
+    @classmethod
+    def read(cls, folder: Path) -> Self | None:
+        try:
+            return cls.model_validate_json((folder / cls.file_name).read_bytes())
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            return None
+
+
+class CacheSummary(_StageRecord):
+    file_name = "summary.json"
+
+    tenants: tuple[str, ...]
+    num_tokens: int
+    num_trained_tokens: int
+
+
+class CycleResult(_StageRecord):
+    file_name = "result.json"
+
+    message: str
+    version: Version | None = None  # None unless training paid
+    duration_s: float = 0.0
+
+
+class Run:
+    """One cycle. Its folder begins as the traffic folder, which the loop renames."""
+
+    def __init__(self, folder: LearningFolder, cycle: int) -> None:
+        self.folder = folder
+        self.path = folder.runs / f"{cycle:06d}"
+        self.cache = folder.caches / self.path.name
+        self.training = self.path / "training"
+        self.drafter = self.training / "drafter"
+        self._progress = self.path / "progress"
+
+    def report(self, message: str) -> None:
+        staged = self._progress.with_suffix(".part")
+        staged.write_text(message, encoding="utf-8")
+        staged.replace(self._progress)
+
+    def progress(self) -> str:
+        return self._progress.read_text(encoding="utf-8") if self._progress.exists() else "loading the target"
+
+
+def caches_by_age(folder: LearningFolder) -> list[tuple[Path, CacheSummary]]:
+    """Return the complete caches, newest first."""
+    paths = sorted(folder.caches.iterdir(), reverse=True)
+    return [(path, summary) for path in paths if (summary := CacheSummary.read(path)) is not None]

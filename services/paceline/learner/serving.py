@@ -1,0 +1,104 @@
+"""Takes over the folder and runs the loop."""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from paceline.config.learner import LearnerConfig
+from paceline.learner.loop import NO_TENANTS, Learner, remove
+from paceline.learner.run import Run
+from paceline.learning.folder import PRIVATE, LearningFolder
+from paceline.learning.identity import identity
+from paceline.learning.state import LearningState
+from paceline.runtime.compute import limit_openmp_spinning
+from paceline.runtime.process import announce, handled_signals
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest, Unavailable
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S = 1.0
+_TRAFFIC_DIVISOR = 128  # token ids are tiny beside their hidden states
+
+
+def serve(config: LearnerConfig, *, supervised: bool = False) -> None:
+    """Run until SIGINT or SIGTERM. Raises InvalidRequest, Unavailable or OSError only while it starts."""
+    stopping, warn = threading.Event(), RateLimitedLogger(log)
+    for number in handled_signals(signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: stopping.set())
+    learner = Learner(config, partial(_start_cycle, config))
+    with owning(config) as state:
+        if supervised:
+            announce("learner", "", "", state.model_id)
+        log.info("%s", f"learning from the traffic of {', '.join(config.tenants)}" if config.tenants else NO_TENANTS)
+        while not stopping.is_set():
+            try:
+                learner.tick(time.time())
+            except (OSError, InvalidRequest) as error:
+                warn("cannot use %s, and will try again: %s", config.folder, error)
+            time.sleep(INTERVAL_S)
+        learner.stop_cycle()
+        with suppress(OSError):
+            LearningFolder(config.folder).update(lambda last: last.changed(heartbeat_at=0.0))
+
+
+@contextmanager
+def owning(config: LearnerConfig) -> Iterator[LearningState]:
+    """Lock the folder, and publish the settings that routers and draft workers read from it."""
+    folder, (model_id, base) = LearningFolder(config.folder), identity(config)
+    if not config.folder or (
+        not folder.state_file.exists() and {path.name for path in folder.root.glob("[!.]*")} - {"lost+found"}
+    ):
+        raise InvalidRequest("folder", expected="a new or empty folder, or a learner's", got=config.folder)
+
+    def configure(state: LearningState) -> LearningState:
+        if state.model_id and (state.model_id, state.base) != (model_id, base):
+            got = f"one for {state.model_id}{' with another checkpoint' * (state.base != base)}"
+            raise InvalidRequest("folder", expected=f"a new folder, or one for {model_id}", got=got)
+        restricted = state.restricted_to(config.tenants)
+        if not restricted.opted_in(state.tenants):
+            run = Run(folder, state.cycle)
+            remove(run.cache, run.path)
+        settings = config.model_dump(include={"share_drafter", "canary_share"})
+        max_traffic_bytes = config.max_bytes // _TRAFFIC_DIVISOR
+        return restricted.changed(
+            model=config.engine.model, model_id=model_id, base=base, max_traffic_bytes=max_traffic_bytes, **settings
+        )
+
+    folder.root.mkdir(PRIVATE, parents=True, exist_ok=True)
+    with (folder.root / ".learner.lock").open("ab") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Unavailable(f"another learner is using {folder.root}; stop it, or set learner.folder") from None
+        state = folder.update(configure)
+        for path in (folder.trials, folder.runs, folder.caches, folder.versions):
+            path.mkdir(PRIVATE, exist_ok=True)
+        yield state
+
+
+def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:
+    """Start a process that gets only idle CPU time, and is the first to go if memory runs out."""
+    limit_openmp_spinning()
+    command = [sys.executable, "-m", "paceline.learner.cycle", config.model_dump_json(), str(os.getpid())]
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, process.pid, 19)
+        if sys.platform == "linux":
+            os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0))
+    # With autogroups, Linux divides time among sessions first, whatever the priorities within them.
+    for name, value in (("autogroup", "19"), ("oom_score_adj", "1000")):
+        with suppress(OSError):
+            Path(f"/proc/{process.pid}/{name}").write_text(value)
+    return process

@@ -1,0 +1,35 @@
+"""What a learner's folder belongs to: one target and one drafter."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from paceline.config.learner import LearnerConfig
+from paceline.drafters.selection import checkpoint_kind
+from paceline.engine.loader import resolver
+from paceline.learning.folder import checksum
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import TRAINABLE_DRAFTERS
+
+
+def identity(config: LearnerConfig) -> tuple[str, str]:
+    """Return the model id and the checkpoint's checksum. Raises InvalidRequest if they cannot be learned from."""
+    engine, base = config.engine, Path(config.checkpoint).expanduser()
+    if engine.model.partition(":")[0] == "fake":
+        raise InvalidRequest("model", expected="a model with weights to train a drafter for", got=engine.model)
+    if config.checkpoint and (kind := checkpoint_kind(base, "checkpoint")) not in TRAINABLE_DRAFTERS:
+        hint = "leave it empty to train a first drafter"
+        raise InvalidRequest("checkpoint", expected="a dspark or dflash drafter", got=kind, hint=hint)
+    model_id = engine.model_id or resolver.parse(engine.model).model_id + (
+        f"@{engine.weights}" if engine.weights else ""
+    )
+    return model_id, checksum(base) if config.checkpoint else ""
+
+
+def default_root() -> Path:
+    return resolver.cache_root() / "learn"
+
+
+def default_folder(config: LearnerConfig) -> Path:
+    return default_root() / hashlib.sha256(repr(identity(config)).encode()).hexdigest()[:16]
