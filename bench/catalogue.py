@@ -71,6 +71,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "fleet": Run("tests.acceptance.fleet", "No token is lost while a mutual-TLS fleet changes"),
         "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),
         "templates": Run("tests.acceptance.templates", "No text is lost in a folder of real chat templates"),
+        "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),
         "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", "agent-loop"),
