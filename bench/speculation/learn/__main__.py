@@ -1,7 +1,7 @@
 """Checks that `paceline up --learn` adapts the demo model's shipped drafter to new traffic, without an operator.
 
 shift: after 100 requests like those that the drafter was trained on, traffic becomes four C# questions every 8 seconds.
-    All prompts are model-written, one by one. Figures come from prompts that are never recorded, and share no six
+    Those are model-written, one by one. Figures come from prompts that are never recorded, and share no six
     consecutive words with a served one. A tenant that did not opt in keeps the static drafter, and is the baseline.
     Accepted length is the drafter's alone at K = 5. Speed is that of whole uncached requests, one at a time, with
     default settings except that continuations are off.

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from paceline.datasets import TargetCache, completions
+from paceline.learner.data import GENERAL
 from paceline.learning.folder import LearningFolder
 from paceline.learning.traffic import list_traffic
 from paceline_client import AsyncClient, Generation, Speculation
@@ -86,6 +87,7 @@ class LearningCluster:
         stored = [
             tuple(sample.input_ids.tolist())
             for manifest in folder.caches.glob("*/*/manifest.json")
+            if manifest.parent.name != GENERAL  # completions of bundled prompts
             for sample in TargetCache.open(manifest.parent)
         ]
         files = [file for parent in (folder.traffic, *folder.runs.iterdir()) for file in list_traffic(parent)]
@@ -98,14 +100,10 @@ class LearningCluster:
 @asynccontextmanager
 async def learning_cluster(folder: Path, max_tokens: int, *settings: str) -> AsyncIterator[LearningCluster]:
     async with AsyncExitStack() as stack:
-        keys = stack.enter_context(tempfile.NamedTemporaryFile("w", suffix=".yaml"))
-        print(
-            *(f"pk-{tenant}-1234: {{tenant: {tenant}, admin: true}}" for tenant in TENANTS),
-            sep="\n",
-            file=keys,
-            flush=True,
-        )
-        settings += (f"router.api_keys_file={keys.name}", f"learner.tenants=[{LEARNING}]", f"learner.folder={folder}")
+        keys = Path(stack.enter_context(tempfile.TemporaryDirectory()), "keys.yaml")
+        entries = "".join(f"pk-{tenant}-1234: {tenant}\n" for tenant in TENANTS)
+        await asyncio.to_thread(keys.write_text, entries)
+        settings += (f"router.api_keys_file={keys}", f"learner.tenants=[{LEARNING}]", f"learner.folder={folder}")
         running = stack.enter_context(paceline_up(ROOT, ["--learn", *(f"--set={setting}" for setting in settings)]))
         clients = {
             tenant: await stack.enter_async_context(AsyncClient(running.addresses["grpc"], api_key=f"pk-{tenant}-1234"))

@@ -26,7 +26,7 @@ from bench.speculation.learn.cluster import (
     learning_cluster,
 )
 
-PLOT = ROOT / "docs" / "images" / "learn.svg"
+PLOT = ROOT / "docs" / "pictures" / "learn.png"
 MAX_TOKENS = 128
 BURST, BURST_INTERVAL_S = 4, 8.0
 _EARLIER_DOMAINS, _EARLIER_REQUESTS = ("math", "code", "chat", "structured"), 100
@@ -45,7 +45,7 @@ async def run(arguments: Namespace) -> bool:
     held_out, earlier = NEW_DOMAIN["held-out"], mixed(40)
     with tempfile.TemporaryDirectory() as name:
         for domain in _EARLIER_DOMAINS:
-            write_prompts(Path(name, "prompts"), domain, _EARLIER_REQUESTS // len(_EARLIER_DOMAINS), 7)
+            write_prompts(Path(name, "prompts"), domain, _EARLIER_REQUESTS // len(_EARLIER_DOMAINS), 1000)
         async with learning_cluster(Path(name, "learn"), MAX_TOKENS) as cluster:
             await cluster.ask_all(
                 LEARNING, mixed(_EARLIER_REQUESTS, Path(name, "prompts")), salted=False, concurrency=16
@@ -137,7 +137,7 @@ async def _pin(cluster: LearningCluster, model_id: str) -> None:
     cluster.folder.update(lambda state: state.pinned_to(model_id))
     await asyncio.sleep(2)  # for the learner to stop its cycle
     async with asyncio.timeout(120):
-        proposers: set[str] = set()
+        proposers: set[str | None] = set()
         while model_id not in proposers:
             response = await cluster.ask(LEARNING, NEW_DOMAIN["served"][0], DRAFTER_ALONE)
             proposers = {token.proposer_model_id for token in response.tokens}
@@ -180,4 +180,4 @@ def plot(points: Sequence[Point], path: Path) -> None:
         )
     axes.set(xlabel="thousands of output tokens served in the new domain", ylabel="multiple of the static drafter's")
     axes.legend(loc="upper left")
-    figure.savefig(path, metadata={"Date": None})
+    figure.savefig(path, dpi=110)

@@ -51,12 +51,13 @@ def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleRes
     if run.cache / data.TRAINING not in training or not held_out:
         return CycleResult(message="too few distinct prompts to both train and evaluate")
 
+    training += data.readable_caches(run, data.GENERAL)
     rivals = _rivals(run.folder, state, base)
     steps = math.ceil(config.epochs * summaries[run.cache].num_trained_tokens / (_RECIPE.batch_size * _RECIPE.anchors))
     recipe = replace(_RECIPE, model=config.engine.model, steps=steps, seed=state.cycle)
     if rivals:
         recipe = replace(
-            recipe, init=str(rivals[0]), learning_rate=5e-4, distillation=0.3, extend_vocab=data.MAX_DRAFT_VOCAB
+            recipe, init=str(rivals[0]), learning_rate=7e-4, distillation=0.3, extend_vocab=data.MAX_DRAFT_VOCAB
         )
     elif not has_copyable_layers(target):
         recipe = replace(recipe, init="random")

@@ -16,17 +16,20 @@ from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, complet
 from paceline.datasets.folder import write_atomically
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.learner import rehearsal
 from paceline.learner.run import CacheSummary, Run, caches_by_age
 from paceline.learning.state import MAX_VERSIONS, LearningState
 from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS, list_traffic
 from paceline.training.capture.hidden_states import HiddenStateExtractor, SampleTokens
 from paceline.types.errors import InvalidRequest, Unavailable
 
-TRAINING, HELD_OUT = "training", "held-out"
+TRAINING, HELD_OUT, GENERAL = "training", "held-out", "general"
 MAX_DRAFT_VOCAB = 16_384
 _HELD_OUT_EVERY = 8
+_GENERAL_SHARE = 0.5  # tokens of general text, prompts included, per new output token
 _MAX_LENGTH = MAX_PROMPT_TOKENS + MAX_OUTPUT_TOKENS
-_MIN_CYCLES, _MAX_CYCLES = 4, 64  # whose data the folder holds
+_CYCLE_DIVISOR = 6  # of the capacity, so that several cycles fit with their general text
+_MAX_CYCLES = 32  # whose data is kept
 _TARGETS_BYTES = 256  # per token: the trainer's table of target distributions, and the indexes
 _RUN_CHECKPOINTS = 14  # weights and two moments in float32, and a checkpoint; each twice while it is replaced
 
@@ -46,8 +49,15 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
         tenants.add(tenant)
         splits[split].append(sequence)
     shutil.rmtree(run.cache, ignore_errors=True)
+    kv_tokens = rehearsal.CONCURRENCY * rehearsal.MAX_LENGTH
+    loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": kv_tokens}))
+    num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
+    if config.checkpoint:
+        run.report("generating general text")
+        splits[GENERAL] = list(rehearsal.general_sequences(loaded, int(_GENERAL_SHARE * num_trained), state.cycle))
+        num_tokens += sum(len(sequence.tokens) for sequence in splits[GENERAL])
     _keep_newest(run, capacity - num_tokens)
-    engine = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": 2 * _MAX_LENGTH})).engine
+    engine = loaded.engine
     max_length = min(_MAX_LENGTH, engine.info.context_length)
     extractor = HiddenStateExtractor(engine, spec.target_layer_ids, step_tokens=256, max_length=max_length)
     run.cache.mkdir()
@@ -59,7 +69,6 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
                 done += len(sample.input_ids)
                 run.report(f"computing hidden states: {done / num_tokens:.0%} of {num_tokens:,} tokens")
         seal(run.cache / split)
-    num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
     summary = CacheSummary(tenants=tuple(sorted(tenants)), num_tokens=num_tokens, num_trained_tokens=num_trained)
     write_atomically(run.cache / CacheSummary.file_name, summary.model_dump_json().encode())
 
@@ -93,17 +102,17 @@ def _sequences(run: Run, state: LearningState, vocab_size: int) -> Iterator[tupl
 def _token_budgets(
     run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, token_bytes: int
 ) -> tuple[int, int]:
-    """Return how many tokens all caches may hold, and how many this cycle's may."""
+    """Return how many tokens all caches may hold, and how many of them this cycle's traffic may take."""
     size = _checkpoint_bytes(drafter)
     reserved = (_RUN_CHECKPOINTS + MAX_VERSIONS) * size + 2 * state.max_traffic_bytes
-    if config.max_bytes < (needed := reserved + _MIN_CYCLES * _MAX_LENGTH * token_bytes):
+    if config.max_bytes < (needed := reserved + _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes):
         raise InvalidRequest("max_bytes", expected=f"well over {needed:,} for this drafter", got=config.max_bytes)
     capacity = (config.max_bytes - reserved) // token_bytes
-    # Serving may write to the same disk, so half of what is free stays free.
+    # Serving may write to the same disk, so much of what is free stays free.
     free = (shutil.disk_usage(run.path).free // 2 - _RUN_CHECKPOINTS * size) // token_bytes
     if free < _MAX_LENGTH:
         raise Unavailable(f"the disk of {run.folder.root} is nearly full; free some space")
-    return capacity, min(capacity // _MIN_CYCLES, free)
+    return capacity, min(capacity // _CYCLE_DIVISOR, free)
 
 
 def _checkpoint_bytes(drafter: HiddenConfig) -> int:

@@ -76,14 +76,14 @@ def _generate_completions(
         batcher = Batcher(engine, concurrency=options.concurrency, step_tokens=options.step_tokens)
         total = sum(len(conversation.turns) * len(recipe.choices(conversation)) for conversation in conversations)
         with CaptureProgress("completions", total, completed=sum(map(turns_done_by, existing.values()))) as progress:
-            for completion in _run_dialogues(first_requests(existing), batcher):
+            for completion in run_dialogues(first_requests(existing), batcher):
                 file.append(completion)
                 progress.advance(turns_done_by(completion), len(completion.tokens))
     if num_too_long:
         log(f"skipped {num_too_long} prompts that exceed --max-length or the model's context length")
 
 
-def _run_dialogues(first_requests: Iterator[TurnRequest], batcher: Batcher) -> Iterator[CapturedCompletion]:
+def run_dialogues(first_requests: Iterator[TurnRequest], batcher: Batcher) -> Iterator[CapturedCompletion]:
     """Yield completions as they finish. A dialogue's next turn goes to the front of the queue."""
     while True:
         while batcher.has_capacity and (request := next(first_requests, None)):
