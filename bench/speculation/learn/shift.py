@@ -106,6 +106,7 @@ async def _serve(
                 promotions.setdefault(version.model_id, cluster.num_served_tokens)
         if (stage := state.message.partition(":")[0]) in _STAGES and stage not in kept_speeds:
             kept_speeds[stage] = await _kept_speed(cluster, others[:_STAGE_PAIRS])
+            print(f"{elapsed:4.1f} min: speed while {stage}: {kept_speeds[stage]}", flush=True)
         if index % (20 * BURST) == 0:  # text that must not be learned
             await cluster.ask(STATIC, others[index // (20 * BURST)], salted=False)
         await asyncio.gather(

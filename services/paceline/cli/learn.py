@@ -71,12 +71,12 @@ def status(folder: str | None) -> None:
 
 
 @command.command("pin")
-@click.argument("version")
+@click.argument("name", metavar="VERSION")
 @_folder_option
 @handle_cli_errors
-def pin(version: str, folder: str | None) -> None:
+def pin(name: str, folder: str | None) -> None:
     """Serve VERSION, or `base` for the original drafter, and pause learning."""
-    _show(folder, lambda state: state.pinned_to(version))
+    _show(folder, lambda state: state.pinned_to(name))
 
 
 @command.command("unpin")

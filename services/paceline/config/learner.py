@@ -36,3 +36,5 @@ class LearnerConfig(StrictConfig):
     """Relative gain in accepted length on held-out requests that a version needs to become a canary."""
     canary_share: float = Field(0.5, gt=0, lt=1)
     """Fraction of its tenants' sessions that a canary serves."""
+    low_priority: bool = True
+    """Train only in idle CPU time. If false, training also progresses on a busy machine, and slows requests."""

@@ -89,16 +89,21 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
 
 
 def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:
-    """Start a process that gets only idle CPU time, and is the first to go if memory runs out."""
     limit_openmp_spinning()
     command = [sys.executable, "-m", "paceline.learner.cycle", config.model_dump_json(), str(os.getpid())]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603
+    if config.low_priority:
+        _lower_priority(process.pid)
+    return process
+
+
+def _lower_priority(pid: int) -> None:
+    """Give a process only idle CPU time, and make it the first to go if memory runs out."""
     with suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, process.pid, 19)
+        os.setpriority(os.PRIO_PROCESS, pid, 19)
         if sys.platform == "linux":
-            os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0))
+            os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
     # With autogroups, Linux divides time among sessions first, whatever the priorities within them.
     for name, value in (("autogroup", "19"), ("oom_score_adj", "1000")):
         with suppress(OSError):
-            Path(f"/proc/{process.pid}/{name}").write_text(value)
-    return process
+            Path(f"/proc/{pid}/{name}").write_text(value)

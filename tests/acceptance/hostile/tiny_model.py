@@ -30,13 +30,13 @@ _SHAPE = {
 }
 
 
-def create(folder: Path) -> tuple[Path, Path]:
+def create(folder: Path, **changes: Any) -> tuple[Path, Path]:
     """Write the untrained model and drafter, and return their folders."""
     model = folder / "tiny"
     drafter = folder / "tiny-dspark"
     demo = resolver.fetch(resolver.DEMO)
     config: Any = transformers.AutoConfig.from_pretrained(str(demo))
-    config.update(_SHAPE)
+    config.update(_SHAPE | changes)
     torch.manual_seed(0)
     auto: Any = transformers.AutoModelForCausalLM
     auto.from_config(config, dtype=torch.bfloat16).save_pretrained(model)

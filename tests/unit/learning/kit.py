@@ -1,0 +1,18 @@
+"""Versions and traffic for the learner's tests."""
+
+from paceline.datasets.completions import CapturedCompletion
+from paceline.learning.state import Version
+from paceline.learning.traffic import write_traffic
+
+
+def version(number, state="canary", tenants=("a",), checksum=""):
+    return Version(model_id=f"learned-{number}", checksum=checksum, tenants=tenants, held_out_tau=2, state=state)
+
+
+def states(state):
+    return {int(each.model_id.split("-")[1]): each.state for each in state.versions}
+
+
+def record(folder, tenant, *responses):
+    completions = [CapturedCompletion("", 0, 0, True, 0, 0, prompt, output, "stop") for prompt, output in responses]
+    write_traffic(folder, tenant, completions)

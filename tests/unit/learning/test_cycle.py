@@ -1,0 +1,75 @@
+"""A cycle on a tiny model."""
+
+import pytest
+from paceline.config.learner import LearnerConfig
+from paceline.datasets import TargetCache
+from paceline.drafters.hidden import checkpoint
+from paceline.drafters.hidden.loading import read_projector
+from paceline.engine.loader import resolver
+from paceline.learner import data
+from paceline.learner.cycle import judge, run_cycle
+from paceline.learner.run import CacheSummary, Run
+from paceline.learner.serving import owning
+from paceline.learning.folder import LearningFolder
+from paceline.types.errors import InvalidRequest
+
+from tests.acceptance.hostile import tiny_model
+from tests.unit.learning.kit import record
+
+NEW_TOKEN, SECRET_TOKEN = 30_000, 30_001  # beyond the draft vocabulary
+
+
+@pytest.mark.parametrize(
+    ("taus", "expected"),
+    [
+        ([(2.1, 1.95), (2, 2)], True),
+        ([(2.03, 2), (2, 2)], False),
+        ([(3, 1.8), (2, 2)], False),
+        ([(2.1, 2), (1.5, 2), (2.1, 2)], False),
+        ([(1.2, 0)], True),
+        ([(1, 0)], False),
+        ([(0, 0), (0, 0)], False),
+    ],
+)
+def test_a_version_must_beat_every_rival_and_keep_earlier_traffic(taus, expected):
+    assert judge(taus, min_gain=0.02)[1] == expected
+
+
+@pytest.mark.model
+def test_a_cycle_keeps_the_projection_and_the_disk_limit_and_learns_only_consented_tokens(tmp_path):
+    model, base = tiny_model.create(tmp_path)
+    tensors = checkpoint.read_tensors(base)
+    tensors["fc.weight"] = tensors["fc.weight"].float() * 1.001  # as after int8: bfloat16 cannot hold it
+    checkpoint.write(base, checkpoint.read_config_json(base), tensors)
+    folder = LearningFolder(tmp_path / "learn")
+    config = LearnerConfig(
+        folder=str(folder.root),
+        tenants=["a"],
+        checkpoint=str(base),
+        engine={"model": str(model)},
+        max_bytes=1 << 26,
+        epochs=0.1,
+    )
+    with owning(config) as state:
+        old, run = Run(folder, 0), Run(folder, 1)
+        old.cache.mkdir()
+        (old.cache / CacheSummary.file_name).write_text(
+            CacheSummary(tenants=["a"], num_tokens=10**6, num_trained_tokens=1).model_dump_json()
+        )
+        record(run.path, "a", *(((index // 2, 5), (NEW_TOKEN,) * 40 + (index,)) for index in range(400)))
+        record(run.path, "b", ((1, 2), (SECRET_TOKEN,) * 40))
+        (run.path / "9-damaged-1-a.jsonl").write_text("?\n")
+        with pytest.raises(InvalidRequest, match="max_bytes"):
+            run_cycle(config.model_copy(update={"max_bytes": 1 << 24}), run, state)
+        assert run_cycle(config, run, state).message.startswith("held-out τ")
+    assert read_projector(run.drafter).fingerprint == read_projector(base).fingerprint
+    vocabulary = checkpoint.load(run.drafter, resolver.resolve(str(model))).vocabulary.target_ids.tolist()
+    assert {NEW_TOKEN, SECRET_TOKEN, *range(4096)} - set(vocabulary) == {SECRET_TOKEN}
+    training, held_out, general = (
+        {int(sample.input_ids[0]) for sample in TargetCache.open(run.cache / split)}
+        for split in (data.TRAINING, data.HELD_OUT, data.GENERAL)
+    )
+    assert general
+    assert training.isdisjoint(held_out)
+    assert (0 in training | held_out, 199 in training | held_out, old.cache.exists()) == (False, True, False)
+    assert sum(path.stat().st_size for path in folder.root.rglob("*")) < config.max_bytes

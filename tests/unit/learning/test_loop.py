@@ -1,0 +1,152 @@
+"""The loop over a real folder. The tests play the cycle's process and the routers."""
+
+from dataclasses import dataclass
+
+import pytest
+from paceline.config.learner import LearnerConfig
+from paceline.guardrails.state import Outcome, TrialState
+from paceline.learner.loop import NO_TENANTS, Learner
+from paceline.learner.run import CacheSummary, CycleResult, Run
+from paceline.learner.serving import owning
+from paceline.learning.folder import LearningFolder, checksum
+from paceline.types.errors import InvalidRequest, Unavailable
+
+from tests.unit.learning.kit import record, states, version
+
+
+@dataclass
+class Process:
+    exit_code: int | None = None
+
+    def poll(self):
+        return self.exit_code
+
+    wait = poll
+
+    def kill(self):
+        self.exit_code = -9
+
+
+class Loop:
+    def __init__(self, root, tenants=("a", "b"), **settings):
+        self.config = LearnerConfig(folder=str(root), tenants=tenants, min_new_tokens=40, **settings)
+        self.folder, self.cycles = LearningFolder(root), []
+        with owning(self.config):
+            self.learner = Learner(self.config, lambda: self.cycles.append(Process()) or self.cycles[-1])
+
+    def tick(self, now=0, tokens=0):
+        if tokens:
+            record(self.folder.traffic, "a", ((1,), (2,) * tokens))
+        self.learner.tick(now)
+        return self.folder.read()
+
+    def train(self, tenants=("a",), *, gains=True, now=0):
+        """Start a cycle, and leave what its process would."""
+        cycle = self.tick(now, tokens=40).cycle
+        run = Run(self.folder, cycle)
+        assert run.path.exists()
+        run.drafter.mkdir(parents=True)
+        run.cache.mkdir()
+        (run.drafter / "model.safetensors").write_text(f"weights {cycle}")
+        trained = version(cycle, tenants=tenants, checksum=checksum(run.drafter)) if gains else None
+        for folder, content in (
+            (run.cache, CacheSummary(tenants=tenants, num_tokens=1, num_trained_tokens=1)),
+            (run.path, CycleResult(message="", version=trained, duration_s=100)),
+        ):
+            (folder / content.file_name).write_text(content.model_dump_json())
+        return run
+
+    def decide(self, *events):
+        candidate = self.tick().newest("canary").model_id
+        for replica, event in enumerate(events):
+            self.folder.write_trial(
+                candidate, str(replica), TrialState(outcome=Outcome(event=event, message=""), arms={})
+            )
+
+
+def test_it_says_what_it_lacks(tmp_path):
+    assert Loop(tmp_path, tenants=()).tick().message == NO_TENANTS
+    loop = Loop(tmp_path)
+    assert "send requests for SmolLM2-135M-Instruct" in loop.tick().message
+    assert "39 of 40" in loop.tick(tokens=39).message
+    assert not loop.cycles
+    loop.tick(tokens=1)
+    assert len(loop.cycles) == 1
+
+
+@pytest.mark.parametrize(
+    ("events", "is_damaged", "expected"),
+    [
+        (["promoted"], False, {1: "superseded", 2: "serving"}),
+        (["promoted", "rolled_back"], False, {1: "serving", 2: "rolled_back"}),
+        (["promoted"], True, {1: "serving", 2: "corrupt"}),
+    ],
+)
+def test_only_an_intact_version_that_no_router_rejects_is_promoted(tmp_path, events, is_damaged, expected):
+    loop = Loop(tmp_path)
+    for outcomes in (["promoted"], events):
+        loop.train()
+        loop.decide(*outcomes)
+    if is_damaged:
+        (loop.folder.versions / "learned-2/model.safetensors").write_text("other weights")
+    assert states(loop.tick()) == expected
+
+
+def test_training_pauses_ever_longer_while_it_does_not_pay_until_a_drift_alert(tmp_path):
+    loop, now, pauses = Loop(tmp_path), 0, []
+    for _ in range(7):
+        loop.train(gains=False, now=now)
+        pauses.append(loop.tick(now).paused_until - now)
+        now += pauses[-1]
+    assert pauses == [0, 300, 1500, 6300, 25_500, 86_400, 86_400]
+    assert loop.tick(now - 1, tokens=10).message.startswith("paused")
+    loop.folder.drift_alert.touch()
+    loop.tick(now - 1)
+    assert (len(loop.cycles), loop.folder.drift_alert.exists()) == (8, False)
+
+
+def test_a_failed_cycle_is_retried_with_its_traffic_and_a_pin_stops_it(tmp_path):
+    loop = Loop(tmp_path)
+    run = Run(loop.folder, loop.tick(tokens=40).cycle)
+    run.training.mkdir()
+    run.report("No space left")
+    for attempt in range(1, 4):
+        loop.cycles[-1].exit_code = 1
+        assert loop.tick(100 * attempt).message.endswith("retried: No space left")
+        assert (len(loop.cycles), run.training.exists()) == (attempt, attempt < 3)
+        loop.tick(100 * attempt + 50)
+    loop.folder.update(lambda state: state.pinned_to("base"))
+    assert "unpin" in loop.tick(400).message
+    assert (loop.cycles[-1].exit_code, len(list(run.path.glob("*.jsonl")))) == (-9, 1)
+
+
+def test_a_kill_in_the_middle_of_publishing_loses_no_version(tmp_path):
+    run = Loop(tmp_path).train()
+    run.drafter.rename(run.folder.versions / "learned-1")
+    restarted = Loop(tmp_path)
+    restarted.tick()
+    assert (states(restarted.tick()), run.path.exists()) == ({1: "canary"}, False)
+
+
+def test_everything_that_includes_a_withdrawn_tenant_is_deleted(tmp_path):
+    loop = Loop(tmp_path)
+    for tenants in (("a",), ("a", "b")):
+        loop.train(tenants)
+        loop.decide("promoted")
+    loop.train(("a", "b"))
+    record(loop.folder.traffic, "b", ((1,), (2,)))
+    assert states(Loop(tmp_path, tenants=("a",)).tick()) == {1: "serving"}
+    assert {str(path.relative_to(tmp_path)) for path in tmp_path.glob("*/*")} == {"caches/000001", "versions/learned-1"}
+
+
+def test_it_refuses_folders_that_are_not_its_own(tmp_path):
+    loop = Loop(tmp_path / "runs")
+    with owning(loop.config), pytest.raises(Unavailable, match="another learner"):
+        Loop(tmp_path / "runs")
+    for folder, model, message in (
+        ("runs", "org/other", "one for org/other"),
+        (".", "demo", "new or empty"),
+        ("new", "fake:", "with weights"),
+    ):
+        with pytest.raises(InvalidRequest, match=message):
+            Loop(tmp_path / folder, engine={"model": model})
