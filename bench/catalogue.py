@@ -24,6 +24,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
         "training": Run("bench.speculation.training", "Drafter training: gain, resumption and corrupt data"),
+        "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
         "from_nothing": Run("bench.speculation.from_nothing", "Accepted length of a drafter trained from scratch"),
     },
     "Engine": {
@@ -71,7 +72,6 @@ GROUPS: dict[str, dict[str, Run]] = {
         "fleet": Run("tests.acceptance.fleet", "No token is lost while a mutual-TLS fleet changes"),
         "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),
         "templates": Run("tests.acceptance.templates", "No text is lost in a folder of real chat templates"),
-        "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),
         "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", "agent-loop"),

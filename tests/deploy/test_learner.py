@@ -51,7 +51,7 @@ def test_one_value_starts_a_learner_for_a_first_drafter():
     assert draft.hidden.target == learner.engine.model == "demo"
     assert parse(VerifierConfig, config_of(objects, "verifier-main")).initial_projector
     claim = named(objects, "PersistentVolumeClaim")["learner"]
-    assert claim["spec"] == {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "25Gi"}}}
+    assert claim["spec"] == {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "50Gi"}}}
     name = claim["metadata"]["name"]
     assert shared_mounts(objects) == [("draft", name, True), ("learner", name, False), ("router", name, False)]
 
@@ -126,7 +126,7 @@ def test_only_the_pools_of_the_chosen_target_take_part():
         ({"verifiers": TWO_MODELS}, {"pool": "other"}, "a pool with `model: a/two`"),
         ({"verifiers": {"main": {"model": "/models/a"}}}, {}, "drafts.main.models.claim"),
         (values_of("deepseek-v3"), {}, "without a vLLM head"),
-        ({}, {"config": {"max_bytes": 25 << 30}}, "learn.gib: expected more"),
+        ({}, {"config": {"max_bytes": 50 << 30}}, "learn.gib: expected more"),
         ({}, {"config": {"tenant": ["a"]}}, "'tenant' not allowed"),
     ],
 )

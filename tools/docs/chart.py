@@ -206,7 +206,7 @@ class Learn(Scheduling):
     claim: str = ""
     """Existing PersistentVolumeClaim that routers, draft workers and the learner share. By default the chart creates a
     ReadWriteMany claim."""
-    gib: int = Field(25, ge=1)
+    gib: int = Field(50, ge=1)
     """Size of that volume. `config.max_bytes` defaults to 80% of it."""
     storage_class: str = ""
     """Defaults to the cluster's default StorageClass."""

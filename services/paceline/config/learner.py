@@ -26,8 +26,9 @@ class LearnerConfig(StrictConfig):
     `initial_projector`."""
     engine: EngineConfig = EngineConfig()
     """The target, under the verifiers' model id. It recomputes hidden states, and training uses the same device."""
-    max_bytes: int = Field(20 << 30, ge=1 << 24)
-    """Maximum size of the folder. The oldest training data is deleted first."""
+    max_bytes: int = Field(40 << 30, ge=1 << 24)
+    """Maximum size of the folder. It also leaves half of the disk's free space. The oldest training data
+    is deleted first."""
     min_new_tokens: int = Field(20_000, ge=1, le=1_000_000)
     """New output tokens that start a training cycle. After a drift alert, a quarter of them do."""
     epochs: float = Field(2.0, gt=0, le=100)

@@ -29,14 +29,12 @@ from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
-from paceline.types.workers import CacheTier, ComputeResources, unversioned, versioned
+from paceline.types.workers import FALLBACK, CacheTier, ComputeResources, unversioned, versioned
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
 if TYPE_CHECKING:
     from paceline.engine.grammar import Grammars
-
-FALLBACK = "lookup"  # `auto` without its model; routers may select it, requests may not
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import time
 from functools import partial
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
-RETRY_S = 60.0
+FIRST_RETRY_S, MAX_RETRY_S = 10.0, 3600.0
 
 
 class VersionLoader:
@@ -67,18 +68,21 @@ class VersionLoader:
         pass
 
     async def _keep_serving(self, version: Version, target: str) -> None:
+        retry_s = FIRST_RETRY_S
         while True:
             try:
                 await self._serve(version, target)
             except Exception:
-                log.exception("cannot serve %s; trying again in %g s", version.model_id, RETRY_S)
-            await asyncio.sleep(RETRY_S)
+                log.exception("cannot serve %s; trying again in %g s", version.model_id, retry_s)
+            await asyncio.sleep(retry_s)
+            retry_s = min(MAX_RETRY_S, 4 * retry_s)  # each attempt holds up the other drafters
 
     async def _serve(self, version: Version, target: str) -> None:
         folder, started_at = self._folder.versions / version.model_id, time.monotonic()
         if (found := await asyncio.to_thread(checksum, folder)) != version.checksum:
             raise InvalidRequest("checksum", expected=version.checksum, got=found)
         await asyncio.to_thread(resolver.resolve, target)  # a download would hold up the engine thread's drafts
+        await self._thread.run(gc.collect)  # reference cycles keep the GPU memory of unloaded versions
         entry = await self._thread.run(partial(assemble_version, self._config, self._offered, folder, target))
         log.info("loaded %s in %.1f s", version.model_id, time.monotonic() - started_at)
         compilers = compilers_of([entry])

@@ -18,7 +18,7 @@ from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Canary, Rule
 from paceline.guardrails.state import Arm, Outcome, Sample, TrialState
 from paceline.speculation.steering import ANY, CanarySplit, VersionOffer
-from paceline.types.workers import AUTO, TRAINABLE_DRAFTERS
+from paceline.types.workers import AUTO, FALLBACK, TRAINABLE_DRAFTERS
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions
@@ -158,7 +158,7 @@ class VersionTrial(Trial):
         self.offer = offer
 
     def _is_in_arm(self, reading: Reading, *, on_candidate: bool) -> bool:
-        could_use_it = self.offer.covers(reading.scope) and reading.drafter in (AUTO, *TRAINABLE_DRAFTERS)
+        could_use_it = self.offer.covers(reading.scope) and reading.drafter in (AUTO, FALLBACK, *TRAINABLE_DRAFTERS)
         return could_use_it and on_candidate == (reading.scope.drafter == self.canary.candidate)
 
     def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:

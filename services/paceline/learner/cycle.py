@@ -96,7 +96,7 @@ def judge(taus: Sequence[tuple[float, float]], min_gain: float) -> tuple[float, 
 def _rivals(folder: LearningFolder, state: LearningState, base: Path | None) -> list[Path]:
     """Return the drafters to beat. Training continues from the first."""
     rivals = [folder.versions / version.model_id for version in state.live]
-    if base is not None and not state.newest("serving"):
+    if base is not None:  # otherwise each version could forget another 5 %
         rivals.append(base)
     if not rivals and (unripe := state.newest("rolled_back")):  # a first drafter may need many cycles to win
         rivals.append(folder.versions / unripe.model_id)

@@ -38,6 +38,7 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
     """Write the caches of the run's newest traffic, unless that is done. Raises InvalidRequest or Unavailable."""
     if CacheSummary.read(run.cache) is not None:
         return
+    shutil.rmtree(run.cache, ignore_errors=True)
     spec = CacheSpec(drafter.target_layer_ids, drafter.hidden_size, state.model_id)
     capacity, room = _token_budgets(run, config, state, drafter, spec.shape.token_bytes + _TARGETS_BYTES)
     splits: dict[str, list[SampleTokens]] = {TRAINING: [], HELD_OUT: []}
@@ -48,7 +49,6 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
         num_tokens += len(sequence.tokens)
         tenants.add(tenant)
         splits[split].append(sequence)
-    shutil.rmtree(run.cache, ignore_errors=True)
     kv_tokens = rehearsal.CONCURRENCY * rehearsal.MAX_LENGTH
     loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": kv_tokens}))
     num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
@@ -108,11 +108,13 @@ def _token_budgets(
     if config.max_bytes < (needed := reserved + _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes):
         raise InvalidRequest("max_bytes", expected=f"well over {needed:,} for this drafter", got=config.max_bytes)
     capacity = (config.max_bytes - reserved) // token_bytes
-    # Serving may write to the same disk, so much of what is free stays free.
-    free = (shutil.disk_usage(run.path).free // 2 - _RUN_CHECKPOINTS * size) // token_bytes
-    if free < _MAX_LENGTH:
-        raise Unavailable(f"the disk of {run.folder.root} is nearly full; free some space")
-    return capacity, min(capacity // _CYCLE_DIVISOR, free)
+    # Serving may write to the same disk, so the learner takes only half of the space that it could.
+    held = sum(summary.num_tokens for _, summary in caches_by_age(run.folder)) * token_bytes
+    available = (shutil.disk_usage(run.path).free + held) // 2 - _RUN_CHECKPOINTS * size
+    if available < _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes:
+        raise Unavailable(f"the disk of {run.folder.root} has too little free space to train this drafter")
+    capacity = min(capacity, available // token_bytes)
+    return capacity, capacity // _CYCLE_DIVISOR
 
 
 def _checkpoint_bytes(drafter: HiddenConfig) -> int:

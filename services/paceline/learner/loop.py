@@ -129,6 +129,8 @@ class Learner:
         run = Run(self._folder, state.cycle)
         if state.pinned or not state.tenants:
             self.stop_cycle()
+            (run.path / CycleResult.file_name).unlink(missing_ok=True)
+            remove(run.training)  # it may descend from a version that the operator rejected
             return "paused while a version is pinned: run `paceline learn unpin`" if state.pinned else NO_TENANTS
         if not run.path.exists():
             if reason := self._reason_to_wait(state, now):

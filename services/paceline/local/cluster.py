@@ -122,6 +122,9 @@ class LocalWorkers:
         if self.spec.learn and not self._learning:
             self._learning = learning_defaults(self._configurations)
             progress(f"learning: requests are recorded in {self._learning['learner']['folder']}; see `paceline status`")
+            if self._configurations.uses_vllm and not self._configurations.overrides("learner", "engine.device"):
+                devices = "--set learner.engine.device=cuda:N --set draft.hidden.device=cuda:N"
+                progress(f"learning: training loads the whole target on the CPU; for a spare GPU, add {devices}")
 
     def _use(self, spec: ClusterSpec) -> None:
         configurations = Configurations(spec)

@@ -11,6 +11,7 @@ from paceline.types.messages import HEAD
 from paceline.types.vocabulary import VocabularyDigest
 
 AUTO = "auto"  # the drafter that combines lookups and a model
+FALLBACK = "lookup"  # `auto` without its model; routers may select it, requests may not
 TRAINABLE_DRAFTERS = ("dspark", "dflash")
 MAX_MEMBERS = 4096  # per registry update; further entries are ignored
 

@@ -62,7 +62,12 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     if not config.initial_projector:
         return _load(config, progress)
     with TemporaryDirectory(prefix="paceline-projector-") as folder:  # vLLM's processes read projectors from files
-        write_initial_projector(Path(folder), resolver.resolve(config.engine.model, progress))
+        target = resolver.resolve(config.engine.model, progress)
+        try:
+            write_initial_projector(Path(folder), target)
+        except InvalidRequest as error:
+            expected, got = "a target that a drafter can be trained for", f"{error.field}: {error.got}"
+            raise InvalidRequest("initial_projector", expected=expected, got=got, hint="turn learning off") from error
         return _load(config.model_copy(update={"projectors": (*config.projectors, folder)}), progress)
 
 

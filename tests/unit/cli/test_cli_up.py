@@ -179,7 +179,10 @@ async def test_a_demo_without_a_response_fails(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ("--set nonsense", "Error: --set: expected verifier.KEY=VALUE, draft.…, router.… or cache.…, got 'nonsense'"),
+        (
+            "--set nonsense",
+            "Error: --set: expected verifier.KEY=VALUE, draft.…, router.…, cache.… or learner.…, got 'nonsense'",
+        ),
         ("--model fake --draft-weights int8", "Error: draft_weights: expected a draft model"),
         ("--set verifier.engine.dtype=int8 --model fake", "Error: verifier.engine.dtype: expected"),
         ("--verifiers 0", "Error: verifiers: expected a whole number, 1 to 64, got 0"),

@@ -36,6 +36,12 @@ def test_a_version_must_beat_every_rival_and_keep_earlier_traffic(taus, expected
 
 
 @pytest.mark.model
+def test_a_target_with_scaled_rope_gets_a_drafter_with_plain_rope(tmp_path):
+    rope = {"rope_type": "linear", "factor": 2.0, "rope_theta": 5e5}
+    assert checkpoint.read_config(tiny_model.create(tmp_path, rope_parameters=rope)[1]).rope_theta == 5e5
+
+
+@pytest.mark.model
 def test_a_cycle_keeps_the_projection_and_the_disk_limit_and_learns_only_consented_tokens(tmp_path):
     model, base = tiny_model.create(tmp_path)
     tensors = checkpoint.read_tensors(base)

@@ -120,6 +120,15 @@ def test_a_failed_cycle_is_retried_with_its_traffic_and_a_pin_stops_it(tmp_path)
     assert (loop.cycles[-1].exit_code, len(list(run.path.glob("*.jsonl")))) == (-9, 1)
 
 
+def test_nothing_that_was_trained_before_a_pin_is_published_after_it(tmp_path):
+    loop = Loop(tmp_path)
+    run = loop.train()
+    for pinned in ("base", ""):
+        loop.folder.update(lambda state, name=pinned: state.changed(pinned=name))
+        loop.tick()
+    assert (loop.tick().versions, run.training.exists(), run.cache.exists()) == ((), False, True)
+
+
 def test_a_kill_in_the_middle_of_publishing_loses_no_version(tmp_path):
     run = Loop(tmp_path).train()
     run.drafter.rename(run.folder.versions / "learned-1")

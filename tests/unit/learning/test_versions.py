@@ -71,7 +71,7 @@ def test_speed_decides_a_trial_and_only_sessions_that_could_use_the_version_coun
         serve(f"other tenant {session}", "old", "b", "auto", 1, 9)
         serve(f"no drafts {session}", "", "a", "", 1, 9)
         model, *round_ = ("old", 3, 1) if trial.split.deprioritised(session) == "new" else ("new", tokens, seconds)
-        if verdict := serve(session, model, "a", "auto", *round_):
+        if verdict := serve(session, model, "a", "auto" if model == "new" else "lookup", *round_):
             break
     assert (not verdict.bad, trial.totals()[1].speed.mean) == (is_promoted, 3)
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden import checkpoint
-from paceline.drafters.hidden.config import DSPARK, HiddenConfig, default_layer_ids, rope_theta
+from paceline.drafters.hidden.config import DSPARK, HiddenConfig, default_layer_ids
 from paceline.drafters.hidden.shape import DrafterShape
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.loader.identity import fingerprint
@@ -22,6 +22,7 @@ def config_for(target: LocalModel, shape: DrafterShape, layer_ids: Sequence[int]
     """Build the drafter's config. Raises Unsupported if the target's activation is not SiLU."""
     hf_config: dict[str, Any] = TargetWeights(target.folder).config()
     num_heads = int(hf_config["num_attention_heads"])
+    rope = hf_config.get("rope_parameters") or {}  # a drafter has its own attention, so it needs none of the scaling
     is_dspark = shape.drafter == DSPARK
     if hf_config.get("hidden_act", "silu") != "silu":
         raise Unsupported("target.hidden_act", got=hf_config["hidden_act"], hint="use a target with SiLU activations")
@@ -34,7 +35,7 @@ def config_for(target: LocalModel, shape: DrafterShape, layer_ids: Sequence[int]
         num_key_value_heads=int(hf_config.get("num_key_value_heads") or num_heads),
         head_dim=int(hf_config.get("head_dim") or hf_config["hidden_size"] // num_heads),
         rms_norm_eps=float(hf_config.get("rms_norm_eps", 1e-6)),
-        rope_theta=rope_theta(hf_config),
+        rope_theta=float(rope.get("rope_theta") or hf_config.get("rope_theta") or 10_000),
         vocab_size=int(hf_config["vocab_size"]),
         draft_vocab_size=min(shape.draft_vocab, int(hf_config["vocab_size"])),
         block_size=shape.block_size,
