@@ -208,7 +208,7 @@ learn:
   # ReadWriteMany claim.
   claim: ""
   # Size of that volume. `config.max_bytes` defaults to 80% of it.
-  gib: 25
+  gib: 50
   # Defaults to the cluster's default StorageClass.
   storageClass: ""
   # Device resource, such as nvidia.com/gpu. Empty trains on CPUs.
