@@ -15,10 +15,11 @@ from paceline.audit.chain import list_log_files, read_log_lines
 from paceline.audit.reading import find_responses
 from paceline.audit.records import hash_tokens
 from paceline.audit.verification import verify
-from paceline.datasets import TargetCache, completions
+from paceline.datasets import TargetCache
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.loader import resolver
+from paceline.files import completions
 from paceline.guardrails.rules import read_rules
 from paceline.prefix_cache.blocks import unseal
 from paceline.prefix_cache.segment_folder import SegmentFolder

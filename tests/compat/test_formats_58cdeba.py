@@ -11,8 +11,8 @@ from paceline.audit.chain import list_log_files
 from paceline.audit.reading import find_responses
 from paceline.audit.verification import verify
 from paceline.config.router import RouterConfig
-from paceline.datasets import completions
 from paceline.discovery.kube import connected
+from paceline.files import completions
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger

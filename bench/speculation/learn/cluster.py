@@ -9,7 +9,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from paceline.datasets import TargetCache, completions
+from paceline.datasets import TargetCache
+from paceline.files import completions
 from paceline.learner.data import GENERAL
 from paceline.learning.folder import LearningFolder
 from paceline.learning.traffic import list_traffic

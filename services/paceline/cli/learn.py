@@ -102,5 +102,7 @@ def _show(name: str | None, change: Callable[[LearningState], LearningState] | N
         raise BadInput(f"no learner has used {name or default_root()}; pass its --folder, or run `paceline up --learn`")
     if len(found) > 1:
         raise BadInput(f"pass one --folder of: {', '.join(f'{each.root} ({each.read().model_id})' for each in found)}")
-    state = found[0].update(change) if change else found[0].read()
+    state = found[0].read()
+    if change is not None:
+        state = found[0].update(change).changed(message="routers and draft workers follow within seconds")
     click.echo("\n".join(learning_lines(state.status(time.time()))))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from paceline.datasets.folder import write_atomically
+from paceline.files.atomic import write_atomically
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.router.routes import training
 from paceline.router.routes.classifier import read_classifier

@@ -75,15 +75,6 @@ def read_cache_id(folder: Path) -> str | None:
     return None if marker is None else str(marker.get("cache_id"))
 
 
-def write_atomically(path: Path, content: bytes) -> None:
-    staging = path.with_name(f".{path.name}.{os.getpid()}")
-    with staging.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    staging.replace(path)
-
-
 def _read_or_create_marker(folder: Path, marker: dict[str, Any]) -> dict[str, Any]:
     folder.mkdir(parents=True, exist_ok=True)
     if (existing := _read_marker(folder)) is not None:

@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 
 from paceline.datasets import journal
-from paceline.datasets.folder import list_shard_ids, load_spec, write_atomically
+from paceline.datasets.folder import list_shard_ids, load_spec
 from paceline.datasets.layout import CHECKSUM_FILE, INDEX_FILE, MANIFEST_FILE, shard_name
 from paceline.datasets.manifest import Manifest
+from paceline.files.atomic import write_atomically
 from paceline.types.errors import InvalidRequest
 
 

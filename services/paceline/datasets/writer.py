@@ -13,10 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paceline.datasets import journal
-from paceline.datasets.folder import claim_shard, prepare_folders, write_atomically
+from paceline.datasets.folder import claim_shard, prepare_folders
 from paceline.datasets.integrity import is_intact
 from paceline.datasets.layout import PARTS, Sample, shard_name
 from paceline.datasets.manifest import CacheSpec
+from paceline.files.atomic import write_atomically
 from paceline.types.errors import InvalidRequest, Unavailable
 
 SHARD_BYTES = 64 << 30

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from paceline.datasets.folder import write_atomically
+from paceline.files.atomic import write_atomically
 from paceline.types.errors import InvalidRequest
 
 

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 
 from paceline.config.learner import LearnerConfig
 from paceline.config.loading import load
+from paceline.engine.loader import resolver
 from paceline.learner.serving import serve
+from paceline.learning.identity import identity
 from paceline.runtime.command import init_service, report_error
 from paceline.types.errors import PacelineError
 
@@ -17,7 +19,10 @@ DESCRIPTION = "The learner: trains new versions of the drafter on a cluster's tr
 def main(arguments: Sequence[str] | None = None) -> int:
     options = init_service("learner", DESCRIPTION, LearnerConfig, arguments)
     try:
-        serve(load(LearnerConfig, options.config, options.overrides), supervised=bool(options.parent_pid))
+        config = load(LearnerConfig, options.config, options.overrides)
+        identity(config)
+        resolver.locate(config.engine.model)  # a wrong name must fail now, not in the first cycle
+        serve(config, supervised=bool(options.parent_pid))
     except (PacelineError, OSError) as error:
         return report_error(error)
     return 0

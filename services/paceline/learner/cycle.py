@@ -15,11 +15,11 @@ from pathlib import Path
 import torch
 
 from paceline.config.learner import LearnerConfig
-from paceline.datasets.folder import write_atomically
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.untrained import default_config
 from paceline.engine.loader import resolver
+from paceline.files.atomic import write_atomically
 from paceline.learner import data
 from paceline.learner.run import CycleResult, Run, caches_by_age
 from paceline.learning.folder import LearningFolder, checksum

@@ -12,10 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from paceline.config.learner import LearnerConfig
-from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, completions, seal
-from paceline.datasets.folder import write_atomically
+from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.files import completions
+from paceline.files.atomic import write_atomically
 from paceline.learner import rehearsal
 from paceline.learner.run import CacheSummary, Run, caches_by_age
 from paceline.learning.state import MAX_VERSIONS, LearningState
@@ -49,8 +50,7 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
         num_tokens += len(sequence.tokens)
         tenants.add(tenant)
         splits[split].append(sequence)
-    kv_tokens = rehearsal.CONCURRENCY * rehearsal.MAX_LENGTH
-    loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": kv_tokens}))
+    loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": rehearsal.KV_TOKENS}))
     num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
     if config.checkpoint:
         run.report("generating general text")

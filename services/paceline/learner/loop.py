@@ -48,6 +48,7 @@ class Learner:
 
     def tick(self, now: float) -> None:
         """Do whatever is due. Raises OSError or InvalidRequest, after which it can be called again."""
+        self._folder.state_file.stat()  # if it is missing, every version would seem unused
         self._folder.update(self._check_versions)
         self._folder.update(self._settle_trial)
         state = self._folder.update(partial(self._publish, now))
@@ -97,12 +98,8 @@ class Learner:
         self.stop_cycle()
         self._num_failures, self._retry_at = 0, 0.0
         version, num_fruitless = result.version, state.num_fruitless
-        log.info(
-            "cycle %d: %s; %s",
-            state.cycle,
-            result.message,
-            f"{version.model_id} is the canary" if version else "no gain",
-        )
+        outcome = f"{version.model_id} is the canary" if version else "no gain"
+        log.info("cycle %d: %s; %s", state.cycle, result.message, outcome)
         if version is None:
             num_fruitless += 1
         else:
@@ -138,10 +135,8 @@ class Learner:
             self._folder.traffic.rename(run.path)
             self._folder.drift_alert.unlink(missing_ok=True)
         if self._cycle is not None and (exit_code := self._cycle.poll()):
-            self._cycle, self._failure = (
-                None,
-                f"the cycle failed with exit code {exit_code} and will be retried: {run.progress()}",
-            )
+            self._cycle = None
+            self._failure = f"the cycle failed with exit code {exit_code} and will be retried: {run.progress()}"
             self._retry_at = now + min(_MAX_RETRY_S, _FIRST_RETRY_S * 2 ** min(self._num_failures, 16))
             self._num_failures += 1
             if self._num_failures % _FAILURES_PER_RESET == 0:  # what it resumes from may be damaged

@@ -67,6 +67,11 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
             got = f"one for {state.model_id}{' with another checkpoint' * (state.base != base)}"
             raise InvalidRequest("folder", expected=f"a new folder, or one for {model_id}", got=got)
         restricted = state.restricted_to(config.tenants)
+        learned = {tenant for version in state.versions for tenant in version.tenants}
+        if learned and config.tenants and not any(restricted.opted_in([tenant]) for tenant in learned):  # a typo?
+            expected = f"one that the versions learned from ({', '.join(sorted(learned))})"
+            hint = "use another folder, or start once with tenants=[] to delete all that was learned"
+            raise InvalidRequest("tenants", expected=expected, got=list(config.tenants), hint=hint)
         if not restricted.opted_in(state.tenants):
             run = Run(folder, state.cycle)
             remove(run.cache, run.path)

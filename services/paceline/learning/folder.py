@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.config.loading import parse
-from paceline.datasets.folder import write_atomically
+from paceline.files.atomic import write_atomically
 from paceline.guardrails.state import TrialState
 from paceline.learning.state import LearningState
 from paceline.types.errors import InvalidRequest

@@ -21,9 +21,8 @@ def identity(config: LearnerConfig) -> tuple[str, str]:
     if config.checkpoint and (kind := checkpoint_kind(base, "checkpoint")) not in TRAINABLE_DRAFTERS:
         hint = "leave it empty to train a first drafter"
         raise InvalidRequest("checkpoint", expected="a dspark or dflash drafter", got=kind, hint=hint)
-    model_id = engine.model_id or resolver.parse(engine.model).model_id + (
-        f"@{engine.weights}" if engine.weights else ""
-    )
+    suffix = f"@{engine.weights}" if engine.weights else ""
+    model_id = engine.model_id or resolver.parse(engine.model).model_id + suffix
     return model_id, checksum(base) if config.checkpoint else ""
 
 

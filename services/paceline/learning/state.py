@@ -46,7 +46,7 @@ class LearningState(VersionedConfig):
     versions: tuple[Version, ...] = ()  # oldest first
     pinned: str = ""  # a model id, or BASE
     cycle: int = 1  # the running or next one
-    num_fruitless: int = 0  # consecutive cycles without a gain
+    num_fruitless: int = 0  # cycles and canaries without a gain since the last promotion
     paused_until: float = 0.0
     message: str = ""
     heartbeat_at: float = 0.0
@@ -107,12 +107,12 @@ class LearningState(VersionedConfig):
         if name not in choices:
             raise InvalidRequest("version", expected=f"one of {', '.join(choices)}", got=name)
         state = self.marked(self.newest("canary"), "rolled_back", "by the operator")
-        return state.promoted(choices[name], "pinned by the operator").changed(pinned=name)
+        return state.promoted(choices[name], "chosen by the operator").changed(pinned=name)
 
     def rolled_back(self) -> Self:
         """Withdraw the canary, or else the serving version, and pin the one before. Raises InvalidRequest."""
         if not self.live:
-            raise InvalidRequest("rollback", expected="a canary or a serving version", got=None)
+            raise InvalidRequest("rollback", expected="a canary or a serving version to withdraw", got=BASE)
         previous = self._predecessor(self.live[0])
         state = self.marked(self.live[0], "rolled_back", "by the operator")
         return state.pinned_to(previous.model_id if previous else BASE)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.datasets.completions import CapturedCompletion, CompletionLog
+from paceline.files.completions import CapturedCompletion, CompletionLog
 from paceline.learning.folder import PRIVATE
 
 MAX_PROMPT_TOKENS = MAX_OUTPUT_TOKENS = 1024

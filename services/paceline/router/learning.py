@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from paceline.datasets.completions import CapturedCompletion
+from paceline.files.completions import CapturedCompletion
 from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.learning import traffic
 from paceline.learning.folder import LearningFolder
@@ -107,7 +107,7 @@ class LearningMonitor:
             served = self._served[version["model_id"]]
             version["served_tau"] = served["tokens"] / served["rounds"] if served else None
             version["workers"] = loaded[version["model_id"]]
-        return status | {"canary": trial.summary() if trial else ""}
+        return status | {"canary": trial.summary() if trial and trial.export().arms else ""}
 
     async def _run(self) -> None:
         for count in itertools.count(1):

@@ -1,6 +1,6 @@
 """Versions and traffic for the learner's tests."""
 
-from paceline.datasets.completions import CapturedCompletion
+from paceline.files.completions import CapturedCompletion
 from paceline.learning.state import Version
 from paceline.learning.traffic import write_traffic
 

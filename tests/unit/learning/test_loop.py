@@ -148,6 +148,20 @@ def test_everything_that_includes_a_withdrawn_tenant_is_deleted(tmp_path):
     assert {str(path.relative_to(tmp_path)) for path in tmp_path.glob("*/*")} == {"caches/000001", "versions/learned-1"}
 
 
+def test_neither_a_mistyped_tenant_nor_a_missing_state_deletes_a_version(tmp_path):
+    loop = Loop(tmp_path)
+    loop.train()
+    loop.tick()
+    with pytest.raises(InvalidRequest, match="tenants="):
+        Loop(tmp_path, tenants=("aa",))
+    moved = loop.folder.state_file.rename(tmp_path / "moved")
+    with pytest.raises(FileNotFoundError):
+        loop.tick()
+    moved.rename(loop.folder.state_file)
+    assert states(loop.tick()) == {1: "canary"}
+    assert states(Loop(tmp_path, tenants=()).tick()) == {}
+
+
 def test_it_refuses_folders_that_are_not_its_own(tmp_path):
     loop = Loop(tmp_path / "runs")
     with owning(loop.config), pytest.raises(Unavailable, match="another learner"):

@@ -1,7 +1,10 @@
 """What a router records for the learner."""
 
+import subprocess
+import sys
+
 import pytest
-from paceline.datasets import completions
+from paceline.files import completions
 from paceline.learning.folder import LearningFolder
 from paceline.learning.state import LearningState
 from paceline.learning.traffic import list_traffic, prune_traffic, shortened
@@ -58,6 +61,11 @@ async def test_a_fired_rule_on_the_drafter_alerts_the_learner(tmp_path):
     ) as router:
         await collect(router, ask(200, speculation=SpeculationParams(SpeculationMode.FIXED, 3)))
     assert LearningFolder(tmp_path).drift_alert.exists()
+
+
+def test_recording_does_not_need_numpy_which_the_router_extra_lacks():
+    script = "import sys, paceline.router.learning; print('numpy' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"
 
 
 def test_recordings_are_bounded(tmp_path):

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 from paceline.datasets import Sample, TargetCache
-from paceline.datasets.completions import CapturedCompletion, CompletionLog, load
 from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan, StepResult
+from paceline.files.completions import CapturedCompletion, CompletionLog, load
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.conversations import Conversation, read_conversations
 from paceline.training.capture.hidden_states import build_sequences

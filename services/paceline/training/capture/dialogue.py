@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from paceline.datasets.completions import CapturedCompletion
+from paceline.files.completions import CapturedCompletion
 from paceline.text.codec import TextCodec
 from paceline.training.capture.conversations import Conversation
 from paceline.training.capture.recipe import CaptureRecipe

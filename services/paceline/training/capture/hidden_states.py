@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from paceline.datasets import Sample
-from paceline.datasets.completions import CapturedCompletion
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import Engine, HiddenStatesSpec, Slice, StepPlan
+from paceline.files.completions import CapturedCompletion
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from pathlib import Path
 
 from paceline.datasets import CacheSpec, TargetCacheWriter, seal
-from paceline.datasets.completions import CapturedCompletion, CompletionLog, load
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, EngineInfo
+from paceline.files.completions import CapturedCompletion, CompletionLog, load
 from paceline.runtime.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
