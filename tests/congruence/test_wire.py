@@ -256,7 +256,7 @@ def test_every_converter_pair_is_tested() -> None:
     wire_names = vars(wire)
     pairs = {name[3:] for name in wire_names if name.startswith("to_")}
     pairs -= {"draft_batch", "verify_batch"}  # decoded task by task, so that an invalid task fails alone
-    decode_only = {"verifier_description", "draft_description"}  # workers write them, routers read them
+    decode_only = {"verifier_description", "draft_description", "drafter"}  # workers write them, routers read them
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
     nested = {"trace", "grammar", "distributions", "logprobs", "leaves"}  # tested as parts of the others
