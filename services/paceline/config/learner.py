@@ -8,6 +8,7 @@ from pydantic import Field
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig
+from paceline.types.requests import TENANT_PATTERN
 
 
 class LearnerConfig(StrictConfig):
@@ -17,7 +18,7 @@ class LearnerConfig(StrictConfig):
 
     folder: str = ""
     """Folder for recorded traffic, training data and versions. Routers and draft workers have it as `learn_folder`."""
-    tenants: tuple[Annotated[str, Field(pattern=r"^([A-Za-z0-9._-]{1,64}|\*)$")], ...] = ()
+    tenants: tuple[Annotated[str, Field(pattern=rf"^({TENANT_PATTERN}|\*)$")], ...] = ()
     """Tenants that opted in; `*` matches all. Removing one deletes the data and versions that include it."""
     share_drafter: bool = False
     """Serve learned versions to all tenants, although their timing can reveal the text that they were trained on."""

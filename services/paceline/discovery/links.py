@@ -42,7 +42,6 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.wire.draft import from_drafter
 from paceline.types.workers import CacheTier, DrafterInfo, DraftInfo, LinkCounters, Release, Side, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
@@ -428,7 +427,8 @@ class DraftAdapter:
             self._on_redis(address, CacheTier("continuations", message.redis.place, message.redis.trouble))
             return 0
         if message.HasField("versions"):
-            self._on_versions(address, tuple(from_drafter(each, is_learned=True) for each in message.versions.drafters))
+            versions = tuple(wire.from_drafter(each, is_learned=True) for each in message.versions.drafters)
+            self._on_versions(address, versions)
             return 0
         results = from_draft_results(message, self._warn)
         self._on_drafts(address, results, start)

@@ -234,7 +234,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
 
 
 def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
-    if target.partition(":")[0] == "fake":
+    if resolver.is_fake(target):
         return fake_tokenizer_files()
     try:
         return tokenizer_files(resolver.locate(target, progress).folder)

@@ -50,7 +50,7 @@ def _load_vllm(config: DraftEngineConfig, progress: Progress) -> tuple[PagedEngi
     except InvalidRequest as error:
         hint = f"expected {error.expected}, found {error.got}; {error.hint}"
         raise Unsupported("engine.name", got=VLLM, hint=hint) from error
-    if config.model.partition(":")[0] == "fake" or resolver.parse(config.model).layers is not None:
+    if resolver.is_fake(config.model) or resolver.parse(config.model).layers is not None:
         raise Unsupported("engine.model", got=config.model, hint="vLLM cannot drop layers or run fake models")
     model = resolver.expanded(resolver.resolve(config.model, progress), progress)
     progress(f"loading {model.model_id} from {model.folder} with vLLM")

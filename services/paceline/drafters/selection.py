@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from paceline.config.draft import DraftConfig
+from paceline.engine.loader import resolver
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO
 
@@ -61,5 +62,5 @@ def draft_weights(config: DraftConfig) -> str:
     engine = config.engine
     if engine is None:
         return ""
-    suitable = (engine.device, engine.dtype) == ("cpu", "bfloat16") and engine.model.split(":")[0] != "fake"
+    suitable = (engine.device, engine.dtype) == ("cpu", "bfloat16") and not resolver.is_fake(engine.model)
     return engine.weights or ("int8" if config.auto_weights and suitable else "")

@@ -130,7 +130,7 @@ def _load_torch(
         numerics=spec.numerics,
         context_length=spec.context_length,
     )
-    model_id = spec.model_id or local.model_id + (f"@{spec.weights}" if spec.weights else "")
+    model_id = spec.model_id or resolver.quantised_model_id(local.model_id, spec.weights)
     loader = ModelLoader(local, model_id, _DTYPES[spec.dtype], options, spec.weight_cache_bytes, report)
     engine, quality = loader.load(projectors)
     report(str(engine.prepared))

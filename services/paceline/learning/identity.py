@@ -16,13 +16,12 @@ from paceline.types.workers import TRAINABLE_DRAFTERS
 def identity(config: LearnerConfig) -> tuple[str, str]:
     """Return the model id and the checkpoint's checksum. Raises InvalidRequest if they cannot be learned from."""
     engine, base = config.engine, Path(config.checkpoint).expanduser()
-    if engine.model.partition(":")[0] == "fake":
+    if resolver.is_fake(engine.model):
         raise InvalidRequest("model", expected="a model with weights to train a drafter for", got=engine.model)
     if config.checkpoint and (kind := checkpoint_kind(base, "checkpoint")) not in TRAINABLE_DRAFTERS:
         hint = "leave it empty to train a first drafter"
         raise InvalidRequest("checkpoint", expected="a dspark or dflash drafter", got=kind, hint=hint)
-    suffix = f"@{engine.weights}" if engine.weights else ""
-    model_id = engine.model_id or resolver.parse(engine.model).model_id + suffix
+    model_id = engine.model_id or resolver.quantised_model_id(resolver.parse(engine.model).model_id, engine.weights)
     return model_id, checksum(base) if config.checkpoint else ""
 
 

@@ -167,7 +167,7 @@ def shipped_drafter(target: resolver.LocalModel) -> Path | None:
 def draft_models(model: str) -> list[DraftModel]:
     """Return the target's siblings, and the general draft unless it is one of them or cannot help."""
     found, name = siblings(model), _identify(model)[1].lower()
-    is_useless = not name or name.partition(":")[0] == "fake" or "smollm2-135m" in name
+    is_useless = not name or resolver.is_fake(name) or "smollm2-135m" in name
     return found if is_useless or any(one.shape == GENERAL_DRAFT.shape for one in found) else [*found, GENERAL_DRAFT]
 
 

@@ -17,7 +17,7 @@ _MAX_USEFUL_DRAFT_SHARE = 0.5
 
 def locate_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
     """The models by name, whose weights may be pending. Fake models have no files and are left out."""
-    real = [name for name in names if name.partition(":")[0] != "fake"]
+    real = [name for name in names if not resolver.is_fake(name)]
     for name in real[1:]:  # their turn may come only after a long download or conversion
         resolver.check_local_gguf(name)
     return {name: resolver.locate(name, progress, memory_bytes=available_bytes()) for name in real}

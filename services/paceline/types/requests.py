@@ -15,6 +15,7 @@ from paceline.types.static_frozen import static_frozen_dataclass
 
 ContentPolicy = Literal["text", "ids", "hashes"]
 DOMAIN, PROMPT_VERSION = "paceline.domain", "paceline.prompt_version"  # keys of baggage
+TENANT_PATTERN = r"[A-Za-z0-9._-]{1,64}"
 DEFAULT_TENANT = "default"  # of a router without API keys
 REPLAY_OF, REPLAY_CONTENT = "paceline.replay_of", "paceline.replay_content"  # the original's id and content policy
 

@@ -83,7 +83,7 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     else:
         settings = config.engine.model_dump(exclude={"name", "vllm"})
         loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
-    if config.engine.model.partition(":")[0] != "fake":
+    if not resolver.is_fake(config.engine.model):
         info, codec = loaded.engine.info, text.TextCodec(loaded.tokenizer_files)
         for warning in check_prompts(codec, info.vocab_size, min(info.context_length, info.kv_tokens)):
             progress(f"{WARNING}{info.model_id}: {warning}")
@@ -115,7 +115,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[
 def _check_projector_target(folder: str, projector: Projector, info: EngineInfo, model: str) -> None:
     if projector.target in {"", info.fingerprint}:
         return
-    if model.partition(":")[0] == "fake" or not is_same_model(resolver.resolve(model), projector.target):
+    if resolver.is_fake(model) or not is_same_model(resolver.resolve(model), projector.target):
         expected = f"drafters for {info.model_id} ({info.fingerprint[:12]})"
         got = f"{folder}, trained for another target ({projector.target[:12]})"
         raise InvalidRequest("projectors", expected=expected, got=got)

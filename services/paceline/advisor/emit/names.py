@@ -37,7 +37,7 @@ def absolute(path: str) -> str:
 def local_path(name: str) -> str | None:
     """Return the folder or file that a model name refers to, if any, without its ``@layers=N``."""
     base = resolver.parse(name).base
-    if base == resolver.DEMO or _is_fake(base):
+    if base == resolver.DEMO or resolver.is_fake(base):
         return None
     path = absolute(base)
     return path if os.path.exists(path) or base.endswith(".gguf") or not HubId.parse(base) else None
@@ -51,7 +51,7 @@ def portable(name: str) -> str:
 
 def foreign(name: str) -> Model:
     """Describe a model for another system. Raises Inexpressible."""
-    if resolver.parse(name).layers is not None or _is_fake(name):
+    if resolver.parse(name).layers is not None or resolver.is_fake(name):
         raise Inexpressible(f"Only Paceline can run the model {name}.")
     if name == resolver.DEMO:
         return Model(resolver.DEMO_REPOSITORY, resolver.DEMO_REVISION)
@@ -78,7 +78,3 @@ def exported(target: Target, candidate: DrafterOption, verifier: Model, form: st
     options = ["--model", portable(target.model), "--verifier", verifier.location, "--format", form]
     notes += ["Export the drafter first:", Command(["paceline", "drafter", "export", checkpoint, folder, *options])]
     return folder
-
-
-def _is_fake(name: str) -> bool:
-    return name.partition(":")[0] == "fake"

@@ -88,6 +88,16 @@ class LocalModel:
         return bool(read_json(self.folder / CONFIG).get(BLOCK_FORMATS))
 
 
+def is_fake(name: str) -> bool:
+    """Whether the name selects the fake engine, which has no files to resolve."""
+    return name.partition(":")[0] == "fake"
+
+
+def quantised_model_id(model_id: str, weights: str) -> str:
+    """Return the id of a model that is quantised to ``weights`` at load time; the same id if that is empty."""
+    return f"{model_id}@{weights}" if weights else model_id
+
+
 def parse(name: str) -> ModelName:
     """Split off ``@layers=N``, unless the whole name is an existing path. Raises InvalidRequest for an invalid N."""
     base, mark, count = name.rpartition(_LAYERS)

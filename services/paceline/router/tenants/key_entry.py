@@ -12,7 +12,7 @@ from paceline.config.loading import describe_expected, expand_env
 from paceline.config.values import find_mistakes
 from paceline.files.strict_yaml import Node
 from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Budget, Quota
+from paceline.types.requests import TENANT_PATTERN, Budget, Quota
 
 MAX_WEIGHT = 1000
 MAX_RATE = 10**12
@@ -22,7 +22,7 @@ _PER_KEY_FIELDS = ("admin", "requests_per_minute", "tokens_per_minute")
 
 
 class KeyEntry(StrictConfig):
-    tenant: str = Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")
+    tenant: str = Field(pattern=f"^{TENANT_PATTERN}$")
     admin: bool = False
     weight: int = Field(1, ge=1, le=MAX_WEIGHT)
     max_sessions: int | None = Field(None, ge=1)
