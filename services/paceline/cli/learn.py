@@ -20,9 +20,9 @@ _folder_option = click.option("--folder", help="The learner's folder. [default: 
 
 
 @click.group("learn", invoke_without_command=True)
-@click.option("--folder", help="Folder that routers and draft workers have as `learn_folder`.")
+@click.option("--folder", help="Shared folder. Set `learn_folder` of routers and draft workers to the same path.")
 @click.option("--tenant", "tenants", multiple=True, help="A tenant that opted in, or `*` for all. Repeatable.")
-@click.option("--model", help="The verifiers' model. [default: demo]")
+@click.option("--model", help="The target model that the cluster serves. [default: demo]")
 @click.option(
     "--drafter-checkpoint",
     metavar="FOLDER",
@@ -66,7 +66,7 @@ def command(
 @_folder_option
 @handle_cli_errors
 def status(folder: str | None) -> None:
-    """Show what the learner is doing, and its versions."""
+    """Show the training progress and the learned drafter versions."""
     _show(folder)
 
 

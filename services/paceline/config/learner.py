@@ -17,7 +17,8 @@ class LearnerConfig(StrictConfig):
     never_blank = ("max_bytes",)
 
     folder: str = ""
-    """Folder for recorded traffic, training data and versions. Routers and draft workers have it as `learn_folder`."""
+    """Shared folder for recorded traffic, training data and drafter versions. Set `learn_folder` of routers and draft
+    workers to the same path."""
     tenants: tuple[Annotated[str, Field(pattern=rf"^({TENANT_PATTERN}|\*)$")], ...] = ()
     """Tenants that opted in; `*` matches all. Removing one deletes the data and versions that include it."""
     share_drafter: bool = False
@@ -28,10 +29,10 @@ class LearnerConfig(StrictConfig):
     engine: EngineConfig = EngineConfig()
     """The target, under the verifiers' model id. It recomputes hidden states, and training uses the same device."""
     max_bytes: int = Field(40 << 30, ge=1 << 24)
-    """Maximum size of the folder. It also leaves half of the disk's free space. The oldest training data
-    is deleted first."""
+    """Maximum size of the folder. The learner also uses at most half of the available disk space. The oldest training
+    data is deleted first."""
     min_new_tokens: int = Field(20_000, ge=1, le=1_000_000)
-    """New output tokens that start a training cycle. After a drift alert, a quarter of them do."""
+    """Number of newly recorded output tokens that starts a training cycle. After a drift alert, a quarter is enough."""
     epochs: float = Field(2.0, gt=0, le=100)
     """Positions that a cycle trains on, as a multiple of its new output tokens."""
     min_gain: float = Field(0.02, ge=0)

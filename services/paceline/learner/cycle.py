@@ -52,12 +52,12 @@ def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleRes
         return CycleResult(message="too few distinct prompts to both train and evaluate")
 
     training += data.readable_caches(run, data.GENERAL)
-    rivals = _rivals(run.folder, state, base)
+    baselines = _baselines(run.folder, state, base)
     steps = math.ceil(config.epochs * summaries[run.cache].num_trained_tokens / (_RECIPE.batch_size * _RECIPE.anchors))
     recipe = replace(_RECIPE, model=config.engine.model, steps=steps, seed=state.cycle)
-    if rivals:
+    if baselines:
         recipe = replace(
-            recipe, init=str(rivals[0]), learning_rate=7e-4, distillation=0.3, extend_vocab=data.MAX_DRAFT_VOCAB
+            recipe, init=str(baselines[0]), learning_rate=7e-4, distillation=0.3, extend_vocab=data.MAX_DRAFT_VOCAB
         )
     elif not has_copyable_layers(target):
         recipe = replace(recipe, init="random")
@@ -68,7 +68,7 @@ def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleRes
 
     run.report("evaluating on held-out requests")
     tau, is_better, message = judge(
-        [_measure(trainer, path, target) for path in (run.drafter, *rivals)], config.min_gain
+        [_measure(trainer, path, target) for path in (run.drafter, *baselines)], config.min_gain
     )
     if not is_better:
         return CycleResult(message=message)
@@ -84,23 +84,27 @@ def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleRes
 
 
 def judge(taus: Sequence[tuple[float, float]], min_gain: float) -> tuple[float, bool, str]:
-    """Compare the first drafter's τ on recent and on earlier requests with the best other's, or with no drafts."""
-    (recent, earlier), *others = taus
-    old_recent, old_earlier = map(max, zip((1.0, 0.0), *others, strict=True))
+    """Return the candidate's accepted length, whether it should become a canary, and a summary.
+
+    ``taus`` holds accepted lengths on (recent, earlier) requests: the candidate's, followed by those of the baselines.
+    Without a baseline, the candidate is compared with plain decoding.
+    """
+    (recent, earlier), *baselines = taus
+    old_recent, old_earlier = map(max, zip((1.0, 0.0), *baselines, strict=True))
     message = f"held-out τ {recent:.2f} vs {old_recent:.2f}"
     if old_earlier:
         message += f", and {earlier:.2f} vs {old_earlier:.2f} on earlier requests"
     return recent, recent > (1 + min_gain) * old_recent and earlier >= MIN_RETAINED * old_earlier, message
 
 
-def _rivals(folder: LearningFolder, state: LearningState, base: Path | None) -> list[Path]:
+def _baselines(folder: LearningFolder, state: LearningState, base: Path | None) -> list[Path]:
     """Return the drafters to beat. Training continues from the first."""
-    rivals = [folder.versions / version.model_id for version in state.live]
+    baselines = [folder.versions / version.model_id for version in state.live]
     if base is not None:  # otherwise each version could forget another 5 %
-        rivals.append(base)
-    if not rivals and (unripe := state.newest("rolled_back")):  # a first drafter may need many cycles to win
-        rivals.append(folder.versions / unripe.model_id)
-    return rivals
+        baselines.append(base)
+    if not baselines and (rejected := state.newest("rolled_back")):  # a first drafter may need many cycles to win
+        baselines.append(folder.versions / rejected.model_id)
+    return baselines
 
 
 def _train(run: Run, recipe: Recipe, context: setup.RunContext) -> Trainer:

@@ -102,7 +102,7 @@ def _sequences(run: Run, state: LearningState, vocab_size: int) -> Iterator[tupl
 def _token_budgets(
     run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, token_bytes: int
 ) -> tuple[int, int]:
-    """Return how many tokens all caches may hold, and how many of them this cycle's traffic may take."""
+    """Convert the disk limit into two token counts: for all stored training data, and for this cycle's traffic."""
     size = _checkpoint_bytes(drafter)
     reserved = (_RUN_CHECKPOINTS + MAX_VERSIONS) * size + 2 * state.max_traffic_bytes
     if config.max_bytes < (needed := reserved + _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes):

@@ -24,10 +24,8 @@ _MAX_PER_DOMAIN = 200
 
 def general_sequences(loaded: LoadedEngine, max_tokens: int, seed: int) -> Iterator[SampleTokens]:
     """Yield the target's completions of bundled prompts, at most ``max_tokens`` in all."""
-    count, codec = (
-        min(_MAX_PER_DOMAIN, max_tokens // _TYPICAL_LENGTH // len(DOMAINS)),
-        TextCodec(loaded.tokenizer_files),
-    )
+    count = min(_MAX_PER_DOMAIN, max_tokens // _TYPICAL_LENGTH // len(DOMAINS))
+    codec = TextCodec(loaded.tokenizer_files)
     recipe, eos = CaptureRecipe(temperature=0, max_tokens=_TYPICAL_LENGTH // 2), loaded.engine.info.eos_token_ids
     texts = dict.fromkeys(prompt["turns"][0] for domain in DOMAINS for prompt in prompts(domain, count, seed))
     limit = min(_MAX_LENGTH, loaded.engine.info.context_length)

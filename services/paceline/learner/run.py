@@ -1,4 +1,4 @@
-"""The files through which the loop and a cycle's process communicate, and from which a killed cycle resumes."""
+"""The on-disk state of a training cycle. The learner polls it for progress, and a restarted cycle resumes from it."""
 
 from __future__ import annotations
 

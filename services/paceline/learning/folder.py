@@ -30,7 +30,7 @@ class LearningFolder:
         self.versions = self.root / "versions"
 
     def read(self) -> LearningState:
-        """Return an empty state until a learner has started. Raises InvalidRequest, and never OSError."""
+        """Read ``state.json``, or return an empty state if it is missing. Raises InvalidRequest if it is unreadable."""
         try:
             return parse(LearningState, json.loads(self.state_file.read_bytes()), source=str(self.state_file))
         except FileNotFoundError:

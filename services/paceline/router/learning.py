@@ -142,15 +142,16 @@ class LearningMonitor:
     async def _share_trial(self) -> None:
         """Merge before steering, so that a restarted router does not serve a canary that has already lost."""
         trial = self._guard.guardrails.version_trial
-        stored = (
-            await asyncio.to_thread(lambda: list(self._folder.read_trials(trial.canary.candidate))) if trial else []
-        )
-        if trial is not None:
-            for state in stored:
-                trial.merge(state)
+        if trial is None:
+            self._guard.schedule_steering()
+            return
+        candidate = trial.canary.candidate
+        stored = await asyncio.to_thread(lambda: list(self._folder.read_trials(candidate)))
+        for state in stored:
+            trial.merge(state)
         self._guard.schedule_steering()
-        if trial is not None and trial.export() not in stored:
-            await asyncio.to_thread(self._folder.write_trial, trial.canary.candidate, self._replica, trial.export())
+        if (merged := trial.export()) not in stored:
+            await asyncio.to_thread(self._folder.write_trial, candidate, self._replica, merged)
 
     def _write(self, responses: list[tuple[str, CapturedCompletion]], state: LearningState) -> None:
         for tenant in {owner for owner, _ in responses if state.opted_in([owner])}:
