@@ -144,7 +144,9 @@ async def test_corrupt_records_are_returned_and_fail_unsealing() -> None:
             await store.put(key, record(key), None)
             (intact,) = await store.fetch([key])
             assert intact is not None
-            damaged = intact[:-5] if key == KEYS[0] else bytes(intact[:500]) + b"?" + bytes(intact[501:])
+            flipped = bytearray(intact)
+            flipped[500] ^= 1
+            damaged = intact[:-5] if key == KEYS[0] else bytes(flipped)
             await store.put(key, (damaged,), None)
             (found,) = await store.fetch([key])
             assert found is not None
