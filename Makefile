@@ -31,7 +31,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients agent-loop bench bench-pair bench-ahead bench-peers bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients agent-loop bench bench-pair bench-ahead bench-peers bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -122,6 +122,9 @@ images: install ## Lint the Dockerfile (needs npx), measure the images' packages
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
 	$(BIN)/python -m bench images --report --sbom dist
 
+images-test: install .tools/helm .tools/jaeger ## Build the images with Docker or buildah and serve a request from them
+	$(BIN)/python -m bench images_test --check --report
+
 traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and read it back (needs chromium)
 	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
 	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # Phoenix fails with a newer SDK
@@ -129,6 +132,9 @@ traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and rea
 
 chaos: install ## Check that no response is lost while processes are killed (up to 15 minutes)
 	$(BIN)/python -m bench chaos --check --report
+
+soak: install ## Check 100,000 responses under random faults and a rolling upgrade, and look for leaks
+	$(BIN)/python -m bench soak --check --report
 
 clients: install ## Test third-party clients (MODEL=fake: is faster; ONLY=name selects one)
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
