@@ -55,6 +55,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "prefixes": Run("bench.cache.prefixes", "Time to first token from each cache tier"),
         "cache_trace": Run("bench.cache.trace", "Hit rate of the eviction policy on a request trace"),
         "segments": Run("bench.cache.segments", "Crash recovery of the disk tier"),
+        "cache_scale": Run("bench.cache.scale", "Look-ups, writes and recovery with the record counts of terabytes"),
     },
     "Scaling": {
         "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against fixed pools and an HPA"),
@@ -66,6 +67,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "deterministic": Run("tests.acceptance.deterministic", "Batching and chunking change no token"),
         "portable": Run("tests.acceptance.portable", "Portable kernel variants generate the same tokens"),
         "chaos": Run("tests.acceptance.chaos", "No response is lost while processes are killed"),
+        "soak": Run("tests.acceptance.soak", "100,000 responses under faults and an upgrade, without loss or leaks"),
         "cache_faults": Run("tests.acceptance.cache_faults", "A failing Redis costs only time"),
         "redis_failover": Run("tests.acceptance.redis_failover", "Writes resume within 5 s of a Redis failover"),
         "hostile": Run("tests.acceptance.hostile", "Malformed and abusive requests affect no other client"),
@@ -84,6 +86,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", "arm"),
         "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", "wheel-test"),
         "images": Run("tools.images", "Package sizes and SBOMs of the container images", "images"),
+        "images_test": Run("tests.acceptance.images_test", "The built images serve a traced request", "images-test"),
     },
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
