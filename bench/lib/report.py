@@ -3,7 +3,7 @@
     with benchmark_run(parser(__doc__)) as arguments:
         met = measure(arguments)
 
-With ``--report``, the output also goes to ``bench/results``, one file per run and processor.
+With ``--report``, the output also goes to ``bench/results``, where it replaces that run's previous report.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TextIO
-
-from paceline.engine.hardware import processor
 
 from bench import catalogue
 from bench.lib import machine
@@ -50,8 +48,7 @@ def _running_name() -> str:
 
 
 def report_path(name: str, results: Path = RESULTS) -> Path:
-    """Return the path of a report measured on this processor."""
-    return results / f"{name}-{machine.slug(processor().name)}.txt"
+    return results / f"{name}.txt"
 
 
 def header(name: str, given: Sequence[str], threads: int | None = None) -> str:

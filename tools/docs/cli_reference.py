@@ -28,6 +28,8 @@ def commands(name: str = "paceline", command: click.Command = paceline) -> Itera
     if not isinstance(command, click.Group):
         yield name, command
         return
+    if command.invoke_without_command:
+        yield name, command
     context = click.Context(command)
     for child_name in command.list_commands(context):
         child = command.get_command(context, child_name)

@@ -1,4 +1,4 @@
-"""``python -m tools.docs.generated`` writes the reference pages and chart files; ``--check`` only compares."""
+"""``python -m tools.docs.generated`` writes references, figures and chart files; ``--check`` only compares."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from tools.docs import chart, cli_reference, config_reference, grpc_reference, metrics_reference
+from tools.docs.figures import pages as figures
 
 ROOT = Path(__file__).parents[2]
 
@@ -22,6 +23,8 @@ def _compact_dashboard() -> str:
 
 
 PAGES: dict[str, Callable[[], str]] = {
+    "README.md": figures.readme,
+    "docs/benchmarks.md": figures.benchmarks,
     "docs/configuration.md": config_reference.render,
     "docs/cli.md": cli_reference.render,
     "docs/metrics.md": metrics_reference.render,

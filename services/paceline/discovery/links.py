@@ -384,7 +384,7 @@ def _load_codec(files: Mapping[str, bytes]) -> TextCodec:
 
 
 def _outdated(worker: str, description: Any, old_service: str, service: str) -> Unavailable:
-    """Build the error that refuses a worker of release 6cae906, naming both versions."""
+    """Build the error that refuses a worker of early 0.1.0, naming both versions."""
     return Unavailable(
         f"incompatible {worker}: it serves {old_service} (paceline 0.1.0, protocol {description.protocol_version}, "
         f"sampler version {description.sampler_version}), but this router needs {service} "
@@ -436,7 +436,7 @@ class DraftAdapter:
 
 
 class _VerifierStub(verifier_grpc.VerifierServiceStub):
-    """Also recognises the verifiers of release 6cae906, which serve TargetService."""
+    """Also recognises the verifiers of early 0.1.0, which serve TargetService."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         super().__init__(channel)  # type: ignore[no-untyped-call]

@@ -17,7 +17,7 @@ def test_a_report_holds_what_was_printed_and_where(tmp_path: Path, capsys: pytes
     with benchmark_run(parser("doc"), argv=["speed", "--report", "--threads", "3"], results=tmp_path):
         sys.stdout.write("ratio 1.5\n")
     [file] = tmp_path.iterdir()
-    assert file.name == f"speed-{machine.slug(processor().name)}.txt"
+    assert file.name == "speed.txt"
     told = file.read_text()
     assert told == capsys.readouterr().out
     assert told.splitlines()[0] == "python -m bench speed --report --threads 3"

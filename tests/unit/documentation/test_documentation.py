@@ -18,23 +18,6 @@ from tools.docs import cli_reference, generated
 
 DOCS = ROOT / "docs"
 MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-PROCESSORS = {
-    "Ice Lake": "intel-r-xeon-r-processor-2-60ghz-6-106-6",
-    "Zen 5": "amd-epyc-26-2-1",
-    "Zen 4": "amd-epyc-25-17-1",
-    "Zen 3": "amd-epyc-25-1-1",
-}  # in the order of the columns
-README_MEASURES = {
-    "greedy decoding": "speedup on all prompts",
-    "sampling, with thinking on": "speedup with the model's sampling defaults and thinking on",
-    "greedy decoding with 8-bit weights": "speedup with w8a8 weights",
-    "greedy decoding with 4-bit weights": "speedup with int4 weights",
-    "a small edit to a 100-line file": "speedup on a small edit to a 100-line file",
-    "whole requests, one at a time": "SmolLM3-3B, 1 request",
-    "whole requests, 32 at once": "SmolLM3-3B, 32 requests at once",
-    "whole requests with SmolLM2-360M as the target, at its worst load": r"SmolLM2-360M, \d+ request.*",
-}
-"""For each README row, up to any colon, a pattern for its rows on the benchmarks page. It quotes the lowest."""
 
 
 def test_generated_pages_are_fresh(capsys: pytest.CaptureFixture[str]) -> None:
@@ -120,71 +103,3 @@ def test_every_promise_names_its_code_tests_and_command() -> None:
             assert (ROOT / path).exists(), f"{promise}: {path}"
         assert "`tests/" in tests
         assert "`" in demonstration
-
-
-def benchmark_figures() -> list[tuple[str, str, Path]]:
-    """Return every measure and figure of the benchmarks page, with the report for its row and processor."""
-    results = []
-    for section in (DOCS / "benchmarks.md").read_text().split("\n## "):
-        columns = [name for label, name in PROCESSORS.items() if f" | {label} |" in section]
-        for measure, _, *figures, report in (row for row in rows(section) if len(row) > 3):
-            for figure, processor in zip(figures, columns[-len(figures) :], strict=True):
-                results.append((measure, figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
-    return results
-
-
-def test_every_benchmark_figure_is_in_its_report_and_bold_if_it_missed() -> None:
-    figures = benchmark_figures()
-    assert len(figures) > 50
-    for _, figure, report in figures:
-        pattern = rf"(?<![\d.]){re.escape(figure.strip('*'))}(?![\d.]*\d)"
-        lines = [line for line in report.read_text().splitlines() if re.search(pattern, line)]
-        assert lines, (figure, report.name)
-        assert any("MISSED" in line for line in lines) == figure.startswith("**"), (figure, report.name)
-
-
-def test_the_readme_repeats_figures_of_the_benchmarks_page() -> None:
-    known = benchmark_figures()
-    tables = [
-        block for block in README.read_text().partition("## Speed")[2].split("\n\n") if block.startswith("| measure |")
-    ]
-    assert tables
-    for table in tables:
-        columns = [name for label, name in PROCESSORS.items() if f" {label} (" in table]
-        for label, *figures in rows(table):
-            pattern = README_MEASURES.get(label.partition(":")[0], re.escape(label))
-            for quoted, processor in zip(figures, columns, strict=True):
-                sources = [
-                    without_interval(figure)
-                    for measure, figure, report in known
-                    if re.fullmatch(pattern, measure) and report.stem.endswith(processor)
-                ]
-                assert sources, f"add the source of {label!r} to README_MEASURES"
-                assert quoted == min(sources, key=lambda figure: float(figure.strip("*"))), label
-
-
-def without_interval(figure: str) -> str:
-    return re.sub(r" \[.*\]", "", figure)
-
-
-def quality_rows(page_heading: str, report_heading: str) -> list[tuple[list[str], list[str]]]:
-    """Pair the rows of a task score table with those of its report, which are in the same order."""
-    paragraphs = (DOCS / "benchmarks.md").read_text().split("\n\n")
-    (table,) = (block for block in paragraphs if re.match(rf"\| {page_heading}.* \| task score \|", block))
-    report = (ROOT / "bench" / "results" / f"quality-{PROCESSORS['Zen 5']}.txt").read_text()
-    lines = report.partition(f"\n{report_heading}  ")[2].splitlines()[1:]
-    return [(row, re.split(r" {2,}", lines[index])) for index, row in enumerate(rows(table))]
-
-
-def test_task_scores_match_their_report() -> None:
-    for (setting, *figures), (variant, score, *_, speed) in quality_rows("setting", "variant"):
-        assert variant in setting
-        assert figures == [score, "1" if variant == "plain" else speed]
-
-
-def test_routing_scores_match_their_report() -> None:
-    for (policy, *figures), (_, num_to_small, *reported) in quality_rows("policy", "policy"):
-        cost, score, *random_routing = map(without_interval, reported)
-        assert policy.endswith(f": {cost}")
-        assert (f"{num_to_small} prompts" if random_routing else "alone") in policy
-        assert figures == [score, random_routing[0] if random_routing else ""]

@@ -1,4 +1,4 @@
-"""Support for drafters, target caches and training runs made with the ``demo`` weights of release 6cae906.
+"""Support for drafters, target caches and training runs made with the ``demo`` weights of early 0.1.0.
 
 That release dequantised a 4-bit GGUF copy of the demo model. Later ones use the original weights under the same name.
 """
@@ -33,7 +33,7 @@ def hint(model_id: str, target_fingerprint: str, target: resolver.LocalModel) ->
     both_demo = name.base == resolver.DEMO_MODEL_ID and target.folder == resolver.demo_folder()
     if target_fingerprint != FINGERPRINT and not (both_demo and name.layers == target.layers):
         return ""
-    reason = "in release 6cae906, `demo` was a 4-bit copy of the model with different weights. To use those weights,"
+    reason = "in early 0.1.0, `demo` was a 4-bit copy of the model with different weights. To use those weights,"
     if _folder().is_dir():
         return f"{reason} pass `--model {shlex.quote(f'{_folder()}{name.suffix}')}`"
     return (

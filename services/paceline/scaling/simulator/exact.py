@@ -4,7 +4,7 @@
     verifier ─▶ requests drafts ─▶ waits for the draft pool's run ─▶ runs a step ─▶ requests drafts …
 
 A verifier's sessions are spread over all draft workers, so the pool acts as one batch server whose work is divided.
-The token budget is assigned as in ``verifier.schedule``: decode tokens, drafts, then prefills. K is chosen per step.
+The token budget is assigned as by a native verifier: decode tokens, drafts, then prefills. K is chosen per step.
 A batch skips the draft run if all its sessions' drafts were made ahead; otherwise only the misses are drafted.
 
 Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), prefill pacing, and

@@ -1,0 +1,66 @@
+import pytest
+
+from tools.docs.figures.reports import MissingFigureError, Reports
+
+BODY = """\
+plain: 8.25 (7.93–8.3) tokens/s
+bar: 4 streams, speed at least 0.97: 1.11 met
+bar: 32 streams, speed at least 0.97: 0.955 [0.86, 1.07] MISSED
+bar: 64 streams, speed at least 0.97: not measured MISSED
+bar: responses at least 1e+05: 100,000 met
+"""
+
+
+@pytest.fixture
+def reports(tmp_path):
+    for name, commit, processor in (
+        ("first", "0123456789ab", "AMD EPYC 25 17 1"),
+        ("same", "0123456789ab", "AMD EPYC 25 17 1"),
+        ("edited", "0123456789ab with changes", "AMD EPYC 25 17 1"),
+        ("elsewhere", "0123456789ab", "Novel 1 2 3"),
+    ):
+        header = f"python -m bench {name} --cases plain\ncommit {commit}, 2026-01-01\n{processor}, 2 CPUs\n"
+        (tmp_path / f"{name}.txt").write_text(header + BODY, encoding="utf-8")
+    return Reports(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("landmarks", "figure"),
+    [
+        (["plain"], "8.25 (7.93–8.3)"),
+        (["bar:"], "1.11"),
+        (["32 streams", "speed"], "0.955 [0.86, 1.07]"),
+        (["responses"], "100,000"),
+    ],
+)
+def test_a_figure_is_the_measurement_and_not_a_number_of_its_label(reports, landmarks, figure):
+    assert str(reports.read("first", *landmarks)) == figure
+
+
+def test_a_figure_has_a_value_and_a_lower_end(reports):
+    figure = reports.read("first", "plain")
+    assert (figure.value, figure.low) == ("8.25", "7.93")
+
+
+@pytest.mark.parametrize("landmarks", [["8 streams"], ["32 streams", "plain"], ["64 streams"], ["tokens/s"]])
+def test_a_missing_figure_is_not_taken_from_another_line(reports, landmarks):
+    with pytest.raises(MissingFigureError, match="first"):
+        str(reports.read("first", *landmarks))
+
+
+def test_a_caption_covers_the_reports_read_since_the_last_one(reports):
+    reports.read("first")
+    reports.read("same")
+    assert reports.caption() == "Measured on AMD Zen 4 at commit 01234567 (`first`, `same`)."
+    reports.read("elsewhere")
+    assert reports.caption() == "Measured on Novel 1 2 3 at commit 01234567 (`elsewhere`)."
+
+
+@pytest.mark.parametrize("other", ["edited", "elsewhere"])
+def test_the_headline_cannot_mix_commits_or_processors(reports, other):
+    reports.read("first")
+    reports.read("same")
+    assert reports.common_origin() == "AMD Zen 4 at commit 01234567"
+    reports.read(other)
+    with pytest.raises(ValueError, match=other):
+        reports.common_origin()
