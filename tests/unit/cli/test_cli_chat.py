@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -16,7 +17,7 @@ from paceline.cli.main import paceline
 from paceline.v1 import generation_pb2
 
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, default_script, started, tokens
-from tests.waiting import FOREVER_S, PATIENCE_S
+from tests.waiting import FOREVER_S, PATIENCE_S, until_blocking
 
 TEXT = "One two three four five six\n"
 
@@ -78,6 +79,9 @@ def test_ctrl_c_cancels_the_response_and_a_second_one_exits(server: Scripted) ->
         process.send_signal(signal.SIGINT)
         while "interrupted" not in process.stderr.readline():
             pass  # bounded by the test's timeout
+        # Python can miss a signal that arrives in the instant before input() blocks.
+        system_call = Path(f"/proc/{process.pid}/syscall")
+        until_blocking(lambda: system_call.read_text().split()[1:2] == ["0x0"], "chat reads its standard input")
         process.send_signal(signal.SIGINT)
         process.wait(PATIENCE_S)
     assert process.returncode == 130
