@@ -25,7 +25,7 @@ from paceline.config.router import RouterConfig
 from paceline.discovery import rollout
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.guardrails.rules import RuleBook, read_rules
-from paceline.router.routes.loading import read_book
+from paceline.router.routes.loading import read_routes_config
 from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
 from paceline.types.errors import InvalidRequest
@@ -230,7 +230,7 @@ def test_routes_reach_the_router_and_need_a_version(tmp_path: Path) -> None:
     data = named(rendered({"router": {"routes": routes | {"version": "1"}}}), "ConfigMap")["router"]["data"]
     path = tmp_path / Path(yaml.safe_load(data["config.yaml"])["routes_file"]).name
     path.write_text(data[path.name])
-    assert read_book(str(path)).routes["org/assistant"].models == ("big", "small")
+    assert read_routes_config(str(path)).routes["org/assistant"].models == ("big", "small")
     with pytest.raises(ToolError, match=r"router.routes.version"):
         rendered({"router": {"routes": routes}})
 

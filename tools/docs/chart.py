@@ -17,7 +17,7 @@ from paceline.config.learner import LearnerConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
-from paceline.router.routes.schema import RouteBook
+from paceline.router.routes.schema import RoutesConfig
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
@@ -183,7 +183,7 @@ class Router(Pods):
     guardrail state and routes in Redis over to the new token."""
     guardrails: RuleBook = RuleBook()
     """The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart."""
-    routes: RouteBook = RouteBook()
+    routes: RoutesConfig = RoutesConfig()
     """The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart."""
     config: RouterConfig = RouterConfig()
     """Any router setting of docs/configuration.md. Overrides what the chart sets."""
@@ -365,7 +365,7 @@ def schema() -> str:
     for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
         _allow_deprecated_keys(root["$defs"], service)
     _match_guardrails_loader(root["$defs"])
-    root["$defs"]["RouteBook"]["properties"]["version"]["type"] = ["string", "number"]
+    root["$defs"]["RoutesConfig"]["properties"]["version"]["type"] = ["string", "number"]
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
 
 

@@ -11,7 +11,7 @@ from paceline.files.atomic import write_atomically
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.router.routes import training
 from paceline.router.routes.classifier import read_classifier
-from paceline.router.routes.loading import load_routes, read_book
+from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import RouteRule
 from paceline.runtime.prompt_options import prompt_format_options
 from paceline.terminal.errors import BadInput, handle_cli_errors
@@ -29,9 +29,9 @@ def command() -> None:
 @handle_cli_errors
 def check(file: str) -> None:
     """Validate FILE and its classifiers as a router would, and print its version, hash and routes."""
-    routes = load_routes(read_book(file))
+    routes = load_routes(read_routes_config(file))
     rows = [("route", "rule", "conditions", "model", "fallbacks")]
-    for alias, route in routes.book.routes.items():
+    for alias, route in routes.config.routes.items():
         for rule in route.rules:
             fallbacks = route.fallbacks if rule.fallbacks is None else rule.fallbacks
             rows.append((alias, rule.name, _conditions(rule), rule.model, _others(fallbacks, rule.model)))

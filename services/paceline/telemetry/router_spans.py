@@ -309,7 +309,7 @@ def _round_attributes(fact: RoundFact, committed: Committed) -> dict[str, AnyVal
         names.NETWORK_US: fact.waits.network_us,
         names.DRAFT_WORKER: safe_text(fact.draft_worker),
         names.VERIFIER: safe_text(fact.verifier),
-        names.VERIFIER_CHOSEN_FOR: fact.chosen_for,
+        names.VERIFIER_CHOSEN_FOR: fact.expected_cached_tokens,
     }
 
 

@@ -86,7 +86,7 @@ class RoundFact:
     waits: Waits = NO_WAITS
     draft_worker: str = ""
     verifier: str = ""
-    chosen_for: int = 0  # tokens the verifier was expected to have cached; 0 if chosen as least loaded
+    expected_cached_tokens: int = 0  # on the chosen verifier; 0 if it was chosen as least loaded
     since_s: float = 0.0  # since the previous commit or, in the first round, since the request arrived
     pairing: Pairing = UNPAIRED
     ahead: AheadOutcome | None = None  # None unless the previous round asked for candidates

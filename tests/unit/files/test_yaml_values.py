@@ -7,7 +7,7 @@ from paceline.config.loading import load
 from paceline.config.prices import PriceList
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import read_rules
-from paceline.router.routes.loading import read_book
+from paceline.router.routes.loading import read_routes_config
 from paceline.types.errors import InvalidRequest
 
 ROUTE = "version: a\nroutes:\n  help:\n    model: big\n    "
@@ -29,7 +29,7 @@ def write(tmp_path, monkeypatch):
 @pytest.mark.parametrize("text", [*NOT_WHOLE, ""])
 def test_a_doubtful_number_is_refused_wherever_it_is_given(write, text):
     with pytest.raises(InvalidRequest, match=r"max_prompt_chars: expected.*line 8"):
-        read_book(write(f"{RULE}max_prompt_chars: {text}"))
+        read_routes_config(write(f"{RULE}max_prompt_chars: {text}"))
     with pytest.raises(InvalidRequest, match=r"window: expected.*line 6"):
         read_rules(write(f"version: a\nrules:\n- name: a\n  signal: drift\n  limit: 0.1\n  window: {text}"))
     with pytest.raises(InvalidRequest, match=r"max_tokens_limit: expected.*line 1"):
@@ -40,7 +40,9 @@ def test_a_doubtful_number_is_refused_wherever_it_is_given(write, text):
 
 @pytest.mark.parametrize(("text", "value"), [("0100", 100), ("089", 89), ("2_000", 2000), ("2.0", 2), ("null", None)])
 def test_numbers_are_decimal_and_null_lifts_a_limit(write, text, value):
-    assert read_book(write(f"{RULE}max_prompt_chars: {text}")).routes["help"].rules[0].max_prompt_chars == value
+    assert (
+        read_routes_config(write(f"{RULE}max_prompt_chars: {text}")).routes["help"].rules[0].max_prompt_chars == value
+    )
     assert load(RouterConfig, None, [f"max_tokens_limit={text}"]).max_tokens_limit == value
 
 
@@ -53,7 +55,7 @@ def test_numbers_are_decimal_and_null_lifts_a_limit(write, text, value):
 )
 def test_an_emptied_condition_is_refused(write, start, field):
     with pytest.raises(InvalidRequest, match=f"{field}: expected.*line {len(start.splitlines())}"):
-        read_book(write(f"{start}{field}:\n        # - trial\n"))
+        read_routes_config(write(f"{start}{field}:\n        # - trial\n"))
 
 
 def test_prices_are_decimal(write):

@@ -56,7 +56,7 @@ class RoundRecords:
             waits=Waits(draft_us, verify_us, 0, session.network_us),
             draft_worker=session.draft.worker if session.draft is not None else "",
             verifier=session.verifier.worker if session.verifier is not None else "",
-            chosen_for=session.verifier.expected_cached_tokens if session.verifier is not None else 0,
+            expected_cached_tokens=session.verifier.expected_cached_tokens if session.verifier is not None else 0,
             since_s=since_s,
             pairing=session.pairing,
             ahead=session.ahead,

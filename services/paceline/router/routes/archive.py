@@ -11,7 +11,7 @@ from paceline.config.base import VersionedConfig
 from paceline.config.router import RouterConfig
 from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes, load_routes
-from paceline.router.routes.schema import RouteBook
+from paceline.router.routes.schema import RoutesConfig
 from paceline.router.shared_state import local_folder
 from paceline.router.state_stores import FolderStore, Store, redis_stores
 from paceline.types.errors import InvalidRequest
@@ -29,7 +29,7 @@ class _SavedRoutes(VersionedConfig):
 
     format_version: int = FORMAT_VERSION
     time: float  # when they were read from the file
-    book: RouteBook
+    book: RoutesConfig  # the stored key
     weights: dict[str, LinearClassifier]  # by classifier; a weights file may be what has become invalid
 
 
@@ -54,7 +54,7 @@ class RouteArchive:
     async def save(self, routes: Routes) -> None:
         """Replace every store's copy with routes that were just read from the file."""
         weights = {name: found for name, found in routes.classifiers.items() if isinstance(found, LinearClassifier)}
-        self._saved = _SavedRoutes(time=time.time(), book=routes.book, weights=weights)
+        self._saved = _SavedRoutes(time=time.time(), book=routes.config, weights=weights)
         for store in self._stores:
             await _write(store, self._saved)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paceline.config.loading import load
 from paceline.router.routes.classifier import Classifier, LinearClassifier, read_classifier
-from paceline.router.routes.schema import ClassifierSource, RouteBook
+from paceline.router.routes.schema import ClassifierSource, RoutesConfig
 from paceline.types.errors import InvalidRequest
 
 PLUGIN_GROUP = "paceline.classifiers"
@@ -18,35 +18,35 @@ PLUGIN_GROUP = "paceline.classifiers"
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    book: RouteBook
+    config: RoutesConfig
     classifiers: Mapping[str, Classifier]
     version: str  # the file's label plus a hash of its content and weights, which reveals edits that kept the label
 
 
-def read_book(path: str) -> RouteBook:
+def read_routes_config(path: str) -> RoutesConfig:
     """Raises InvalidRequest, also for a file without a version, which may be empty because it is being written."""
-    book = load(RouteBook, path, option="routes")
-    if not book.version:
+    config = load(RoutesConfig, path, option="routes")
+    if not config.version:
         raise InvalidRequest("version", expected="a label for the routes", got=None, hint=f"in {path}")
-    return book
+    return config
 
 
-def load_routes(book: RouteBook, loaded: Mapping[str, Classifier] | None = None) -> Routes:
+def load_routes(config: RoutesConfig, loaded: Mapping[str, Classifier] | None = None) -> Routes:
     """Load the classifiers that are not among ``loaded``.
 
     Raises InvalidRequest if a classifier cannot be loaded, or lacks a class that a rule names.
     """
     loaded = loaded or {}
-    classifiers = {name: loaded.get(name) or _load_classifier(source) for name, source in book.classifiers.items()}
+    classifiers = {name: loaded.get(name) or _load_classifier(source) for name, source in config.classifiers.items()}
     trained = {name: found for name, found in classifiers.items() if isinstance(found, LinearClassifier)}
-    for rule in (rule for route in book.routes.values() for rule in route.rules if rule.classifier in trained):
+    for rule in (rule for route in config.routes.values() for rule in route.rules if rule.classifier in trained):
         if rule.predicts not in (classes := trained[rule.classifier].classes):
             hint = f"in rule {rule.name}"
             raise InvalidRequest("predicts", expected=f"one of {list(classes)}", got=rule.predicts, hint=hint)
     # Paths are left out, because they can differ between routers that have the same routes.
-    content = book.model_dump_json(exclude={"classifiers": {"__all__": {"weights_file"}}})
+    content = config.model_dump_json(exclude={"classifiers": {"__all__": {"weights_file"}}})
     content += "".join(classifier.model_dump_json() for classifier in trained.values())
-    return Routes(book, classifiers, f"{book.version}@{hashlib.sha256(content.encode()).hexdigest()[:12]}")
+    return Routes(config, classifiers, f"{config.version}@{hashlib.sha256(content.encode()).hexdigest()[:12]}")
 
 
 def _load_classifier(source: ClassifierSource) -> Classifier:

@@ -98,7 +98,7 @@ class Route(StrictConfig):
         return tuple(dict.fromkeys((self.model, *self.fallbacks, *of_rules)))
 
 
-class RouteBook(VersionedConfig):
+class RoutesConfig(VersionedConfig):
     """The contents of a routes file."""
 
     format_name = "routes"

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from paceline.config.router import RouterConfig
 from paceline.router.rounds.workers import Workers
 from paceline.router.routes.archive import RouteArchive
-from paceline.router.routes.loading import Routes, load_routes, read_book
-from paceline.router.routes.schema import Route, RouteBook
+from paceline.router.routes.loading import Routes, load_routes, read_routes_config
+from paceline.router.routes.schema import Route, RoutesConfig
 from paceline.router.routes.selection import (
     Predictions,
     applicable_rules,
@@ -56,7 +56,7 @@ def check_routes(config: RouterConfig) -> None:
 
     if config.routes_file:
         try:
-            load_routes(read_book(config.routes_file))
+            load_routes(read_routes_config(config.routes_file))
         except InvalidRequest:
             with ThreadPoolExecutor(1) as thread:  # the caller's thread may already have an event loop
                 if thread.submit(asyncio.run, restore()).result() is None:
@@ -71,7 +71,7 @@ class RouteTable:
         self._workers = workers
         self._archive = RouteArchive(config)
         self._reloader = Reloader([self._path], self._read)
-        self._routes = Routes(RouteBook(), {}, "")
+        self._routes = Routes(RoutesConfig(), {}, "")
         self._refusal = ""  # why the file is invalid
         self._thread = BoundedThread("classifier")
         self._watcher: asyncio.Task[None] | None = None
@@ -102,11 +102,11 @@ class RouteTable:
         await self._archive.close()
 
     def status(self) -> dict[str, object]:
-        book = self._routes.book
-        named = {model for route in book.routes.values() for model in route.models}
+        config = self._routes.config
+        named = {model for route in config.routes.values() for model in route.models}
         return {
             "version": self._routes.version,
-            "aliases": list(book.routes),
+            "aliases": list(config.routes),
             "refusal": self._refusal,
             "unavailable_models": sorted(model for model in named if not self._workers.serves(model, ())),
         }
@@ -117,20 +117,20 @@ class RouteTable:
         A route that is named after a served model is listed as that.
         """
         by_id = {model.model_id: model for model in served}
-        book, aliases = self._routes.book, []
-        for alias, route in book.routes.items():
+        config, aliases = self._routes.config, []
+        for alias, route in config.routes.items():
             models = reachable_models(route, tenant, quota)
             known = [by_id[name] for name in models if name in by_id]
             if known and alias not in by_id:
                 described = next((model for model in known if model.verifiers), known[0])
                 aliases.append(replace(described, model_id=alias, routes_to=models))
-        return [replace(model, is_default_route=model.model_id == book.default) for model in (*served, *aliases)]
+        return [replace(model, is_default_route=model.model_id == config.default) for model in (*served, *aliases)]
 
     async def tokenizer_model(self, request: Request) -> str:
         """See ``Backend.tokenizer_model``."""
-        book = self._routes.book
-        alias = request.model or book.default
-        if (route := book.routes.get(alias)) is None:
+        config = self._routes.config
+        alias = request.model or config.default
+        if (route := config.routes.get(alias)) is None:
             return request.model
         if request.messages is not None and (routing := await self.choose(request)) is not None:
             _, route, models = routing
@@ -146,8 +146,8 @@ class RouteTable:
     async def choose(self, request: Request) -> Routing | None:
         """Return the route and its models to try, or None if the request is not routed."""
         routes = self._routes
-        alias = request.model or routes.book.default
-        route = routes.book.routes.get(alias)
+        alias = request.model or routes.config.default
+        route = routes.config.routes.get(alias)
         if route is None or request.resume is not None:  # a resume names the model that began the response
             return None
         if request.admin and REPLAY_OF in request.baggage and request.model in route.models:  # and so does a replay
@@ -176,18 +176,18 @@ class RouteTable:
         for name in sorted(names) if text else ():
             classify = partial(routes.classifiers[name], text)
             try:
-                found = await self._thread.run(classify, routes.book.classifiers[name].timeout_s)
+                found = await self._thread.run(classify, routes.config.classifiers[name].timeout_s)
                 predictions[name] = {label: float(probability) for label, probability in found.items()}
             except Exception as error:  # noqa: BLE001 - a plugin must not fail the request; its message may quote text
                 self._warn("classifier %s failed with %s, so its rules did not match", name, type(error).__name__)
         return predictions
 
     def _read(self) -> Routes:
-        book = read_book(self._path)
-        for source in book.classifiers.values():
+        config = read_routes_config(self._path)
+        for source in config.classifiers.values():
             if source.weights_file:
                 self._reloader.depend_on(source.weights_file)
-        return load_routes(book)
+        return load_routes(config)
 
     async def _apply(self, routes: Routes) -> None:
         await self._archive.save(routes)  # first, so that a restart cannot undo routes that were in force

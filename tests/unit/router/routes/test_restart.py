@@ -7,7 +7,7 @@ from paceline.config.router import RouterConfig
 from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes
-from paceline.router.routes.schema import RouteBook
+from paceline.router.routes.schema import RoutesConfig
 from paceline.router.serve.assembly import check_config
 from paceline.types.errors import InvalidRequest
 
@@ -84,12 +84,12 @@ async def test_other_machines_take_the_newest_routes_from_redis_even_after_it_lo
 
 
 async def test_a_plugins_options_stay_out_of_redis(tmp_path):
-    secret = RouteBook(version="v2", classifiers={"c": {"plugin": "p", "options": {"key": "hunter2"}}})
+    secret = RoutesConfig(version="v2", classifiers={"c": {"plugin": "p", "options": {"key": "hunter2"}}})
     async with redis_server() as redis, redis_client(redis.url) as client:
         archive = RouteArchive(RouterConfig(**settings(tmp_path, "a", redis.url)))
         await archive.start()
-        for book in (RouteBook(version="v1"), secret):
-            await archive.save(Routes(book, {}, book.version))
+        for config in (RoutesConfig(version="v1"), secret):
+            await archive.save(Routes(config, {}, config.version))
         await archive.close()
         (key,) = await run_command(client, "KEYS", "*")
         assert await run_command(client, "HKEYS", key) == [b"routes-time"]

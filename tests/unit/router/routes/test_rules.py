@@ -5,7 +5,7 @@ import random
 
 import pytest
 from paceline.router.routes.classifier import read_classifier
-from paceline.router.routes.loading import load_routes, read_book
+from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import Route
 from paceline.router.routes.selection import applicable_rules, select
 from paceline.types.errors import InvalidRequest
@@ -64,7 +64,7 @@ def test_the_first_rule_that_matches_selects_the_model(fields, rule, models):
 def test_an_invalid_file_is_refused_with_its_cause(tmp_path, route, fields, message):
     write_routes(tmp_path / "routes.yaml", route, **fields)
     with pytest.raises(InvalidRequest, match=message):
-        load_routes(read_book(str(tmp_path / "routes.yaml")))
+        load_routes(read_routes_config(str(tmp_path / "routes.yaml")))
 
 
 def write_examples(path, easy, hard):
