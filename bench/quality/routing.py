@@ -76,7 +76,7 @@ def print_routing(questions: Sequence[str], small: Outcomes, large: Outcomes) ->
         return name, sum(to_small), cost, mean(own.scores), *random
 
     print_table(
-        ("policy", "to small", "cost over large", "score", "random at equal cost", "score minus random"),
+        ("policy", "to small", "cost relative to large", "score", "random at equal cost", "score minus random"),
         row("large alone", [False] * len(questions)),
         *(row(f"classifier, aiming at {share:.0%}", to_small) for share, to_small in by_share.items()),
         row("small alone", [True] * len(questions)),

@@ -45,7 +45,7 @@ def print_scores_and_speeds(problems: Sequence[Problem], answers: Answers, timed
                 "" if is_baseline else stats.ratio(rates[name], rates["plain"]),
             )
         )
-    print_table(("variant", "score", "score minus plain", "identical", "cut off", "tokens/s", "over plain"), *rows)
+    print_table(("variant", "score", "score minus plain", "identical", "cut off", "tokens/s", "speedup"), *rows)
 
 
 def judge_speculation(answers: Answers) -> bool:

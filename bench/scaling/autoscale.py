@@ -151,7 +151,9 @@ def report(case: Case, results: dict[str, Result], *, inside: bool) -> bool:
     ours = results["Paceline"]
     deficit, cost_ratio = results["best HPA"].attainment - ours.attainment, ours.gpu_hours / results["fixed"].gpu_hours
     met = stats.at_most("points below the best HPA", deficit, MAX_DEFICIT_POINTS)
-    met &= stats.at_most("cost over fixed", cost_ratio, MAX_DAILY_COST_RATIO if case.is_daily else MAX_COST_RATIO)
+    met &= stats.at_most(
+        "cost relative to fixed", cost_ratio, MAX_DAILY_COST_RATIO if case.is_daily else MAX_COST_RATIO
+    )
     return met and (inside or stats.bars({"the best HPA lies inside its grid:": False}))
 
 

@@ -171,9 +171,13 @@ class Comparison:
         batch = self._batch_rates[BFLOAT16]
         single_bar, batch_bar = TRANSFORMERS_BARS_WITH_BF16_DOT if machine.has_bf16_dots() else TRANSFORMERS_BARS
         ratio = stats.ratio(single[PACELINE], single[TRANSFORMERS])
-        met = stats.at_least(f"1 session, over transformers generate (goal {SINGLE_SESSION_GOAL:g})", ratio, single_bar)
+        met = stats.at_least(
+            f"1 session, speed relative to transformers generate (goal {SINGLE_SESSION_GOAL:g})", ratio, single_bar
+        )
         ratio = stats.ratio(batch[PACELINE], batch[TRANSFORMERS])
-        met &= stats.at_least(f"{BATCH_SIZE} sessions, over transformers' batched generate", ratio, batch_bar)
+        met &= stats.at_least(
+            f"{BATCH_SIZE} sessions, speed relative to transformers' batched generate", ratio, batch_bar
+        )
         single_bar, batch_bar = LLAMA_CPP_BARS
         met &= check_over_llama_cpp("1 session", self._single_rates, single_bar)
         met &= check_over_llama_cpp(f"{BATCH_SIZE} sessions", self._batch_rates, batch_bar)
@@ -190,9 +194,9 @@ def check_over_llama_cpp(label: str, rates_by_weights: Mapping[str, Rates], min_
     for weights, rates in rates_by_weights.items():
         fastest = fastest_llama_cpp(rates)
         ratios[weights] = stats.ratio(rates[PACELINE], rates[fastest])
-        print(f"{label}, {weights} over {fastest}: {ratios[weights]}")
+        print(f"{label}, {weights} relative to {fastest}: {ratios[weights]}")
     best = max((weights for weights in ratios if weights != BFLOAT16), key=lambda weights: ratios[weights].value)
-    return stats.at_least(f"{label}, {best} over llama.cpp's Q4_1", ratios[best], min_ratio)
+    return stats.at_least(f"{label}, {best} relative to llama.cpp's Q4_1", ratios[best], min_ratio)
 
 
 def describe_continuous_batching(prompts: Sequence[Prompt], arguments: Namespace, dtype: str) -> str:

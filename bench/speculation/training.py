@@ -192,7 +192,7 @@ def check_improvement(before: AcceptanceStats, after: AcceptanceStats) -> bool:
         [after.committed[index] / after.rounds[index] for index in indices],
         [before.committed[index] / before.rounds[index] for index in indices],
     )
-    return stats.bars({f"τ after training over τ before, per sample, above 1: {gain}": gain.low > 1})
+    return stats.bars({f"τ after training relative to τ before, per sample, above 1: {gain}": gain.low > 1})
 
 
 def check_corruption(runs: Runs) -> bool:

@@ -52,5 +52,7 @@ async def measure(_arguments: Namespace) -> bool:
     print(f"random weights, {NUM_EXPERTS} experts of {expert_mb:.0f} MB, and {shared_mb:.0f} MB read by every step")
     print(f"all active: {dense_mb:.0f} MB read, {stats.millis(dense_s)} ms")
     print(f"{NUM_ACTIVE} active: {sparse_mb:.0f} MB read, {stats.millis(sparse_s)} ms")
-    print(f"step time over that with all experts: {stats.ratio(sparse_s, dense_s)}")
-    return stats.at_most("memory read over active weights", sparse_mb / (shared_mb + NUM_ACTIVE * expert_mb), 1.1)
+    print(f"step time relative to that with all experts: {stats.ratio(sparse_s, dense_s)}")
+    return stats.at_most(
+        "memory read relative to active weights", sparse_mb / (shared_mb + NUM_ACTIVE * expert_mb), 1.1
+    )

@@ -82,4 +82,6 @@ async def measure(arguments: Namespace) -> bool:
                 idle.append(memory.resident - weights_mb)
                 peak.append(memory.peak / (weights_mb + ALLOWANCE_MB))
     met = stats.at_most("idle MB beyond the weights, worst case", max(idle), ALLOWANCE_MB)
-    return stats.at_most(f"peak over the weights and {ALLOWANCE_MB} MB, worst case", max(peak), PEAK_FACTOR) and met
+    return (
+        stats.at_most(f"peak relative to the weights and {ALLOWANCE_MB} MB, worst case", max(peak), PEAK_FACTOR) and met
+    )

@@ -79,5 +79,5 @@ async def measure(arguments: Namespace) -> bool:
         stats.at_most(f"mean KL divergence of {name}", divergences[name], MAX_8_BIT_DIVERGENCE)
         for name in ("int8", "w8a8", "Q8_0")
     ]
-    met.append(stats.at_most("that of int4 over that of Q4_0", divergences["int4"] / divergences["Q4_0"], 1))
+    met.append(stats.at_most("that of int4 relative to that of Q4_0", divergences["int4"] / divergences["Q4_0"], 1))
     return all(met)

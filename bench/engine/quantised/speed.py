@@ -56,4 +56,4 @@ async def _streams(bed: Testbed, server: LlamaCpp) -> bool:
         theirs.append(await server.speed([response.prompt_tokens for response in responses], bed.short_tokens))
     rates = f"{stats.spread(ours)}, llama.cpp {stats.spread(theirs)} tokens/s"
     print(f"{NUM_STREAMS} streams x {bed.short_tokens} tokens, prefill included: {rates}")
-    return stats.at_least(f"{NUM_STREAMS} streams over llama.cpp", stats.ratio(ours, theirs), 2)
+    return stats.at_least(f"{NUM_STREAMS} streams relative to llama.cpp", stats.ratio(ours, theirs), 2)

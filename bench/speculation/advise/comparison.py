@@ -60,7 +60,9 @@ class LoadCase:
         print(f"{self.streams} streams, recommended: {recommended.name if recommended else 'do not speculate'}")
         share = (served[Setting(recommended)] if recommended else 1.0) / max(1.0, *served.values())
         met.append(
-            stats.at_least(f"{self.streams} streams, recommendation over the best setting", share, MIN_SHARE_OF_BEST)
+            stats.at_least(
+                f"{self.streams} streams, recommendation relative to the best setting", share, MIN_SHARE_OF_BEST
+            )
         )
         return all(met)
 

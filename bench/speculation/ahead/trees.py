@@ -62,7 +62,7 @@ async def estimate(arguments: Namespace) -> bool:
             speed = f"{rate(rounds, verify_s, draft_s):.1f} tokens/s"
             print(f"{name} step times, {shape}: {speed}; per round {verified:.1f} verified, {committed:.2f} committed")
         gain = rate(best[1], verify_s, draft_s) / rate(best[0], verify_s, draft_s)
-        print(f"{name} step times, tree over chain: {gain:.3f}")
+        print(f"{name} step times, tree relative to chain: {gain:.3f}")
     return True
 
 

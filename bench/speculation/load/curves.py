@@ -57,8 +57,10 @@ class LoadCurves:
             figures = ", ".join(f"{name} {geometric_mean(samples):.1f}" for name, samples in sorted(rates.items()))
             print(f"{streams} streams, total tokens/s: {figures}")
             best = self._best_fixed(streams)
-            met.append(stats.at_least(f"{streams} streams, over plain", self._ratio(streams, PLAIN), PLAIN_BAR))
-            name = f"{streams} streams, over the best fixed K ({best})"
+            met.append(
+                stats.at_least(f"{streams} streams, speed relative to plain", self._ratio(streams, PLAIN), PLAIN_BAR)
+            )
+            name = f"{streams} streams, speed relative to the best fixed K ({best})"
             met.append(stats.at_least(name, self._ratio(streams, best), FIXED_BAR))
         return all(met)
 

@@ -57,7 +57,7 @@ async def compare_with_transformers(bed: Testbed, *, stop_cluster: bool = False)
     print(f"Paceline: {stats.spread(rates['Paceline'])} tokens/s")
     for side in drafts:
         ratios = [ours / theirs for ours, theirs in zip(rates["Paceline"], rates[side], strict=True)]
-        print(f"{side}: {stats.spread(rates[side])} tokens/s; Paceline over it {stats.spread(ratios)}")
+        print(f"{side}: {stats.spread(rates[side])} tokens/s; Paceline's relative speed {stats.spread(ratios)}")
     return True
 
 

@@ -76,4 +76,4 @@ async def measure_draft_cost(bed: Testbed) -> bool:
     print(f"draft wait per drafted token: {stats.millis(waits)} ms")
     print(f"reading {size / 1e6:.0f} MB at {size / statistics.median(reads) / 1e9:.1f} GB/s: {stats.millis(reads)} ms")
     ratios = [wait / read for wait, read in zip(waits, reads, strict=True)]
-    return stats.at_most("draft token over the time to read the draft's weights", stats.median(ratios), BAR)
+    return stats.at_most("draft token relative to the time to read the draft's weights", stats.median(ratios), BAR)

@@ -52,5 +52,5 @@ async def compare_with_fixed_k(
         print("the best K is the largest tried; a larger one may be faster")
     has_interval = num_batches >= stats.MIN_REPEATS
     ratio = stats.ratio(auto, rates[best]) if has_interval else statistics.geometric_mean(auto) / means[best]
-    met = stats.at_least(f"{num_streams} streams, auto over the best fixed K ({best})", ratio, BAR)
+    met = stats.at_least(f"{num_streams} streams, auto relative to the best fixed K ({best})", ratio, BAR)
     return check_identical(compared) and met

@@ -152,7 +152,7 @@ def check_canary_latency(during_hostile_s: Sequence[float], during_valid_s: Sequ
         )
     ratio = p99(during_hostile_s) / p99(during_valid_s)
     return stats.bars(
-        {f"canary p99, hostile over valid, at most {P99_RATIO_BAR:g}: {ratio:.2f}": ratio <= P99_RATIO_BAR}
+        {f"canary p99, hostile relative to valid, at most {P99_RATIO_BAR:g}: {ratio:.2f}": ratio <= P99_RATIO_BAR}
     )
 
 

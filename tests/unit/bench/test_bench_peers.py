@@ -56,8 +56,8 @@ def test_the_bar_compares_the_best_quantised_weights_with_the_faster_slot_count(
     rates_by_weights = {"bfloat16": rates(50.0), "int8": rates(10.0), "int4": rates(9.0)}
     assert check_over_llama_cpp("16 sessions", rates_by_weights, min_ratio) is met
     output = capsys.readouterr().out
-    assert "bfloat16 over llama.cpp with 8 slots: 10" in output
-    assert "int8 over llama.cpp's Q4_1 at least" in output
+    assert "bfloat16 relative to llama.cpp with 8 slots: 10" in output
+    assert "int8 relative to llama.cpp's Q4_1 at least" in output
 
 
 async def test_a_slow_batch_is_retried_a_limited_number_of_times() -> None:

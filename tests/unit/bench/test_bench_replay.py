@@ -59,7 +59,7 @@ def test_default_settings_are_judged_against_the_best_fixed_k_at_every_load(caps
             curves.add(streams, name, rate)
     assert not curves.judge()
     assert [line for line in capsys.readouterr().out.splitlines() if "MISSED" in line] == [
-        "bar: 8 streams, over plain at least 0.98: 0.975 MISSED"
+        "bar: 8 streams, speed relative to plain at least 0.98: 0.975 MISSED"
     ]
     assert curves.highest_gain == pytest.approx(1.2)
     curves.plot(tmp_path / "plots" / "load.png")
