@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TypeVar
 
 from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
@@ -30,6 +31,7 @@ NUM_READ_THREADS = 4  # per folder; a fast disk needs several reads in flight
 MAX_QUEUED_READ_BYTES = 2 << 30  # per folder
 BACKOFF_S = 10.0
 SCAN_INTERVAL_S = 10.0
+MAX_INDEX_BATCH = 256  # entries per call, which occupies the event loop and has one time budget
 
 T = TypeVar("T")
 _IndexUpdates = Mapping[bytes, RecordLocation | None]
@@ -137,15 +139,7 @@ class DiskStore:
     async def scan(self) -> None:
         """Index the records of other processes and earlier runs. Records are served as soon as they are found."""
         self._next_scan_at = self._clock() + SCAN_INTERVAL_S
-        for disk in self._disks:
-            has_more = True
-            while has_more and self._available(disk.writer):
-                job = disk.submit_update(0, disk.folder.scan)
-                if job is None:
-                    break
-                await self._wait([job])
-                has_more, updates = self._result(disk.writer, job) or (False, {})
-                await self._publish(updates)
+        await asyncio.gather(*map(self._scan_disk, self._disks))
 
     def state(self) -> CacheTier:
         if self._scan_task is None:
@@ -169,8 +163,10 @@ class DiskStore:
 
     def _local_location(self, key: bytes) -> RecordLocation | None:
         """Look up a key without the shared index."""
-        packed = (disk.folder.locations.get(key) for disk in self._disks if self._available(disk.readers))
-        return next((RecordLocation.unpack(location) for location in packed if location is not None), None)
+        for disk in self._disks:
+            if self._available(disk.readers) and (location := disk.folder.locations.find(key)) is not None:
+                return location
+        return None
 
     def _readable_disk(self, location: RecordLocation | None) -> _Disk | None:
         """Return None if the location is in another machine's folder, or its reads are backing off."""
@@ -230,13 +226,30 @@ class DiskStore:
         if self._clock() >= self._next_scan_at and (self._scan_task is None or self._scan_task.done()):
             self._scan_task = asyncio.create_task(self.scan())
 
+    async def _scan_disk(self, disk: _Disk) -> None:
+        has_more = True
+        while has_more:
+            job = disk.submit_update(0, disk.folder.scan) if self._available(disk.writer) else None
+            if job is None:
+                return
+            await self._wait([job])
+            if (result := self._result(disk.writer, job)) is None:
+                return
+            has_more, updates = result
+            await self._publish(updates)
+        if not disk.recovered:
+            disk.recovered = True
+            log.info("cache: recovered %d records from %s", len(disk.folder.locations), disk.folder.path)
+
     async def _publish(self, updates: _IndexUpdates) -> None:
         if self._index is None:
             return
-        if added := {key: location for key, location in updates.items() if location is not None}:
-            await self._index.publish(added)
-        if removed := [key for key, location in updates.items() if location is None]:
-            await self._index.retract(removed)
+        remaining = iter(updates.items())
+        while batch := list(islice(remaining, MAX_INDEX_BATCH)):
+            if added := {key: location for key, location in batch if location is not None}:
+                await self._index.publish(added)
+            if removed := [key for key, location in batch if location is None]:
+                await self._index.retract(removed)
 
 
 class _IOPool:
@@ -278,6 +291,7 @@ class _Disk:
         self.writer = _IOPool(f"writing to {folder.path}", 1, max_queued_write_bytes)
         self.readers = _IOPool(f"reading from {folder.path}", NUM_READ_THREADS, MAX_QUEUED_READ_BYTES)
         self.written_bytes = 0
+        self.recovered = False  # whether a scan has run to its end
 
     def load(self) -> float:
         return self.written_bytes / self.folder.budget_bytes

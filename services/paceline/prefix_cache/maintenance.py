@@ -91,7 +91,7 @@ def collect_garbage(
     if budget_bytes < min_budget_bytes:
         raise InvalidRequest("budget_bytes", expected=f"{min_budget_bytes} or more for this folder", got=budget_bytes)
     folder = _open_scanned(path, progress, budget_bytes, ttl_s)
-    folder.scan()  # evicts, now that the records' ages are known
+    _scan(folder, _no_progress)  # evicts, now that the records' ages are known
     return before, _usage(folder)
 
 
@@ -113,8 +113,13 @@ def _open_scanned(
         hint = f"it contains no {METADATA_FILE}"
         raise InvalidRequest("folder", expected="a folder of cache segments", got=str(path), hint=hint)
     folder = SegmentFolder(path, budget_bytes=budget_bytes, ttl_s=ttl_s)
-    more, total = folder.scan(), folder.num_unscanned_segments + 1
-    while more:
-        progress("finding", total - folder.num_unscanned_segments, total)
-        more = folder.scan()
+    _scan(folder, progress)
     return folder
+
+
+def _scan(folder: SegmentFolder, progress: ProgressCallback) -> None:
+    total = 0
+    while folder.scan():
+        folder.take_index_updates()  # there is no shared index, and they would take more memory than the folder's own
+        total = max(total, folder.num_unscanned_segments + 1)
+        progress("finding", total - folder.num_unscanned_segments, total)

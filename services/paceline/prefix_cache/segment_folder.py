@@ -19,6 +19,7 @@ import fcntl
 import json
 import math
 import os
+import re
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -27,9 +28,18 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 
-from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
+from paceline.prefix_cache.blocks import KEY_BYTES, Buffer, Record, record_nbytes
+from paceline.prefix_cache.location_table import LocationTable
 from paceline.prefix_cache.pool import PAGE_BYTES, BufferPool
-from paceline.prefix_cache.segment_file import Frame, align_to_page, direct_io_flag, open_fd, read_frames, try_lock
+from paceline.prefix_cache.segment_file import (
+    Frame,
+    align_to_page,
+    direct_io_flag,
+    drop_cached_pages,
+    open_fd,
+    read_frames,
+    try_lock,
+)
 from paceline.prefix_cache.store import RecordLocation
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import check_format_version
@@ -41,9 +51,11 @@ MAX_SEGMENT_BYTES = 256 << 20
 SEGMENTS_PER_FOLDER = 32  # a full folder has at least this many, which allows two fewer writer processes
 MIN_SEGMENTS = 4
 MAX_RECORDS_PER_SCAN = 1000  # bounds how long a scan delays writes
+MAX_REMOVED_SEGMENTS = 2  # full segments' worth per step, since terabytes can expire or exceed a new budget at once
 MAX_IDLE_BUFFER_BYTES = 64 << 20
 LOCK_TIMEOUT_S = 2.0
 _LOCK_POLL_S = 0.005
+_SEGMENT_NAME = re.compile(r"[0-9]{12}" + re.escape(SUFFIX))
 
 
 @dataclass(slots=True)
@@ -52,7 +64,7 @@ class _Segment:
     size_bytes: int = 0
     scanned_bytes: int = 0  # page-aligned end of the last indexed record
     newest_created_at: float = 0.0
-    keys: list[bytes] = field(default_factory=list)
+    keys: bytearray = field(default_factory=bytearray)  # concatenated
 
 
 @dataclass(slots=True)
@@ -64,7 +76,7 @@ class _ActiveSegment:
 
 
 class SegmentFolder:
-    """One process's view of a folder. Only ``locations`` and ``read`` may be used from other threads.
+    """One process's view of a folder. Only ``locations.find`` and ``read`` may be used from other threads.
 
     Failures raise OSError with a user-facing message, and the next call reopens the folder.
 
@@ -83,13 +95,13 @@ class SegmentFolder:
         self.budget_bytes = budget_bytes
         self.id = 0  # set when the folder is opened
         self.segment_bytes = 0
-        self.locations: dict[bytes, bytes] = {}
-        """Packed location by key: about 200 bytes per record, none of which the garbage collector has to traverse."""
+        self.locations = LocationTable(self.id)
         self._ttl_s = ttl_s
         self._clock = clock
         self._metadata_fd: int | None = None
         self._active: _ActiveSegment | None = None
         self._segments: dict[int, _Segment] = {}
+        self._listed_names: set[str] = set()  # lets a listing parse only the names that changed
         self._unscanned: list[int] = []
         self._recovered = False  # whether the first full scan has finished
         self._index_updates: dict[bytes, RecordLocation | None] = {}
@@ -101,15 +113,16 @@ class SegmentFolder:
         """Store a record unless its key is present. Return False if it is larger than a segment."""
         with self._ensure_open():
             length = record_nbytes(record)
-            if key in self.locations or Frame.BYTES + length > self.segment_bytes:
-                return key in self.locations
+            if self.locations.find(key) is not None:
+                return True
+            if Frame.BYTES + length > self.segment_bytes:
+                return False
             needs_segment = not self._fits(length)
             if needs_segment:
                 self._start_segment()
             self._write(Frame(key, length, self._clock()), record)
-            # Free space for the next segment now, because _make_room would evict used records without copying them.
-            while needs_segment and self._evict_oldest():
-                pass
+            if needs_segment:
+                self._evict_for_next_segment()
             return True
 
     def read(self, key: bytes, location: RecordLocation) -> Buffer | None:
@@ -128,14 +141,14 @@ class SegmentFolder:
     def drop(self, key: bytes, location: RecordLocation) -> None:
         """Remove a record permanently, if it is still at ``location``."""
         with self._ensure_open():
-            if self.locations.get(key) == location.pack():
+            if self.locations.find(key) == location:
                 del self.locations[key]
                 self._set_flag(location, Frame.DROPPED_OFFSET)
 
     def scan(self) -> bool:
         """Index records that other processes wrote, and remove segments that are expired or over the budget.
 
-        Each call scans at most one segment, newest first, and returns whether more remain.
+        Each call removes a few segments or scans one, newest first, and returns whether more remain.
         """
         with self._ensure_open():
             self._flush_used_flags()
@@ -143,7 +156,11 @@ class SegmentFolder:
                 if self._active is not None and self._clock() - self._active.created_at > self._ttl_s / 4:
                     self._finish_segment()  # a segment is deleted only once its newest record has expired
                 with self._folder_lock():
-                    self._make_room(0)
+                    self._list_segments()
+                self._update_sizes()  # without the lock, because after a start this opens every segment
+                with self._folder_lock():
+                    if self._make_room(0):
+                        return True
                 self._unscanned = sorted(
                     number for number, segment in self._segments.items() if segment.scanned_bytes < segment.size_bytes
                 )
@@ -162,7 +179,7 @@ class SegmentFolder:
             with suppress(FileNotFoundError), open_fd(self._path(number)) as fd:
                 for offset, frame in read_frames(fd, self.id):
                     location = self._location(number, offset, frame)
-                    if self._live(frame) and self.locations.get(frame.key) == location.pack():
+                    if self._live(frame) and self.locations.find(frame.key) == location:
                         yield location, frame
 
     def take_index_updates(self) -> dict[bytes, RecordLocation | None]:
@@ -194,9 +211,10 @@ class SegmentFolder:
                 with self._folder_lock():
                     folder_id, segment_bytes = _read_or_create_metadata(self._metadata_fd, self.budget_bytes)
                 if folder_id != self.id:
-                    self.locations.clear()
+                    self.locations = LocationTable(folder_id)
                     self._pending_used.clear()
                     self._segments = {}
+                    self._listed_names = set()
                     self._unscanned = []
                     self._recovered = False
                 self.id = folder_id
@@ -231,12 +249,15 @@ class SegmentFolder:
     def _start_segment(self) -> None:
         self._finish_segment()
         with self._folder_lock():
+            self._list_segments()
+            self._update_sizes()
             self._make_room(self.segment_bytes)
             now = self._clock()
             number = max(int(now), max(self._segments, default=0) + 1)  # numbers are never reused
             fd = os.open(self._path(number), os.O_RDWR | os.O_CREAT | os.O_EXCL | self._direct_flag, 0o600)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._segments[number] = _Segment()
+            self._listed_names.add(self._path(number).name)
             self._active = _ActiveSegment(number, fd, now)
 
     def _finish_segment(self) -> None:
@@ -278,35 +299,49 @@ class SegmentFolder:
 
     # Eviction
 
-    def _make_room(self, needed_bytes: int) -> None:
-        """Remove empty and expired segments, and the oldest until ``needed_bytes`` are free. Needs the folder lock."""
-        total_bytes = self._refresh_segments() + needed_bytes
-        for number, segment in sorted(self._segments.items()):
-            scanned = segment.scanned_bytes >= segment.size_bytes
-            expired = scanned and segment.newest_created_at + self._ttl_s < self._clock()
-            if not segment.writable and (total_bytes > self.budget_bytes or expired or not segment.size_bytes):
-                total_bytes -= segment.size_bytes
-                self._remove_segment(number)
-        if needed_bytes and total_bytes > self.budget_bytes:
-            raise OSError(f"no room for another writer: {len(self._segments)} already share {self.budget_bytes} bytes")
+    def _make_room(self, needed_bytes: int) -> bool:
+        """Remove empty and expired segments, and the oldest until ``needed_bytes`` are free. Needs the folder lock.
 
-    def _evict_oldest(self) -> bool:
-        """Evict the oldest finished segment if the next new one would not fit. Return whether one was evicted."""
+        Return whether more remain to be removed. In that case, more than a segment has been freed.
+        """
+        excess_bytes = self._reserved_bytes() + needed_bytes - self.budget_bytes
+        expired_before = self._clock() - self._ttl_s
+        freed_bytes = 0
+        for number in sorted(self._segments):
+            segment = self._segments[number]
+            expired = segment.newest_created_at < expired_before and segment.scanned_bytes >= segment.size_bytes
+            if not segment.writable and (freed_bytes < excess_bytes or expired or not segment.size_bytes):
+                if freed_bytes >= MAX_REMOVED_SEGMENTS * self.segment_bytes:
+                    return True
+                freed_bytes += segment.size_bytes
+                self._remove_segment(number)
+        if needed_bytes and freed_bytes < excess_bytes:
+            raise OSError(f"no room for another writer: {len(self._segments)} already share {self.budget_bytes} bytes")
+        return False
+
+    def _evict_for_next_segment(self) -> None:
+        """Free space now, because ``_make_room`` would evict used records without copying them."""
         self._flush_used_flags()
+        excess_bytes = self._reserved_bytes() + self.segment_bytes - self.budget_bytes
+        excess_bytes = min(excess_bytes, MAX_REMOVED_SEGMENTS * self.segment_bytes)
+        for number in sorted(self._segments):
+            if excess_bytes <= 0:
+                return
+            segment = self._segments[number]
+            if not segment.writable and self._evict(number):
+                excess_bytes -= segment.size_bytes
+
+    def _evict(self, number: int) -> bool:
+        """Remove a finished segment but keep its used records. Return False if another process is evicting it."""
         with ExitStack() as files:
-            with self._folder_lock():
-                if self._refresh_segments() + self.segment_bytes <= self.budget_bytes:
+            with suppress(FileNotFoundError):  # another process has removed it since the listing
+                fd = files.enter_context(open_fd(self._path(number)))
+                if not try_lock(fd):
                     return False
-                for number in sorted(number for number, segment in self._segments.items() if not segment.writable):
-                    fd = files.enter_context(open_fd(self._path(number)))
-                    if try_lock(fd):  # otherwise another process is evicting it
-                        break
-                else:
-                    return False
-            self._copy_used_records(number, fd)
+                self._copy_used_records(number, fd)
             with self._folder_lock():
                 self._remove_segment(number)
-            return True
+        return True
 
     def _copy_used_records(self, number: int, fd: int) -> None:
         """Copy used records to the active segment. Stop at half a segment, to leave room for new records."""
@@ -321,28 +356,39 @@ class SegmentFolder:
 
     def _remove_segment(self, number: int) -> None:
         self._path(number).unlink(missing_ok=True)
+        self._listed_names.discard(self._path(number).name)
         self._index_updates |= dict.fromkeys(self._unindex_segment(number))
 
     # Indexing
 
-    def _refresh_segments(self) -> int:
-        """Update the segment list from disk and return the size that the folder can grow to. Needs the folder lock."""
-        names = [name.removesuffix(SUFFIX) for name in os.listdir(self.path) if name.endswith(SUFFIX)]
-        numbers = {int(name) for name in names if name.isdecimal()}
-        if self._active is not None and self._active.number not in numbers:
+    def _list_segments(self) -> None:
+        """Find the segments that other processes added or removed. Needs the folder lock."""
+        names = set(os.listdir(self.path))
+        if self._active is not None and self._path(self._active.number).name not in names:
             raise FileNotFoundError(f"{self._path(self._active.number).name} was deleted while in use")
-        for number in self._segments.keys() - numbers:
-            self._unindex_segment(number)
-        for number in numbers - self._segments.keys():
-            self._segments[number] = _Segment()
-        total_bytes = PAGE_BYTES  # the metadata file
+        for name in sorted(filter(_SEGMENT_NAME.fullmatch, names ^ self._listed_names)):
+            number = int(name.removesuffix(SUFFIX))
+            if name in names:
+                self._segments[number] = _Segment()
+            else:
+                self._unindex_segment(number)
+        self._listed_names = names
+
+    def _update_sizes(self) -> None:
+        """Measure the segments that may have grown, and check whether they still have a writer."""
         for number, segment in self._segments.items():
             if segment.writable:
-                with open_fd(self._path(number)) as fd:
-                    segment.writable = not try_lock(fd)
-                    segment.size_bytes = os.fstat(fd).st_size
-            total_bytes += self.segment_bytes if segment.writable else segment.size_bytes
-        return total_bytes
+                try:
+                    with open_fd(self._path(number)) as fd:
+                        segment.writable = not try_lock(fd, fcntl.LOCK_SH)  # others may be checking it too
+                        segment.size_bytes = os.fstat(fd).st_size
+                except FileNotFoundError:  # removed since the listing
+                    segment.writable, segment.size_bytes = False, 0
+
+    def _reserved_bytes(self) -> int:
+        """Return the size that the folder can grow to without a new segment."""
+        sizes = (self.segment_bytes if segment.writable else segment.size_bytes for segment in self._segments.values())
+        return PAGE_BYTES + sum(sizes)  # one page for the metadata file
 
     def _scan_segment(self, number: int) -> None:
         """Index a segment's new records, and truncate any unfinished record of a dead writer."""
@@ -354,6 +400,8 @@ class SegmentFolder:
             for offset, frame in islice(read_frames(fd, self.id, segment.scanned_bytes), MAX_RECORDS_PER_SCAN):
                 self._index_record(number, offset, frame)
                 num_records += 1
+            if self._direct_flag:  # reads bypass the page cache, where a page per record would add up to gigabytes
+                drop_cached_pages(fd)
             if num_records == MAX_RECORDS_PER_SCAN:
                 self._unscanned.append(number)
             elif not segment.writable and segment.scanned_bytes < segment.size_bytes:
@@ -367,22 +415,26 @@ class SegmentFolder:
         segment.newest_created_at = max(segment.newest_created_at, frame.created_at)
         if not self._live(frame):
             return
-        segment.keys.append(frame.key)
+        segment.keys += frame.key
         if (self._segment_number(frame.key) or 0) < number:
             location = self._location(number, offset, frame)
-            self.locations[frame.key] = location.pack()
+            self.locations[frame.key] = location
             if not self._recovered or (self._active is not None and self._active.number == number):
                 self._index_updates[frame.key] = location
 
     def _unindex_segment(self, number: int) -> list[bytes]:
         """Return the keys that are no longer available."""
-        removed = [key for key in self._segments.pop(number).keys if self._segment_number(key) == number]
-        for key in removed:
-            self.locations.pop(key, None)  # a segment can contain a key twice
+        keys = bytes(self._segments.pop(number).keys)
+        removed = []
+        for start in range(0, len(keys), KEY_BYTES):
+            key = keys[start : start + KEY_BYTES]
+            if self._segment_number(key) == number:
+                del self.locations[key]
+                removed.append(key)
         return removed
 
     def _segment_number(self, key: bytes) -> int | None:
-        location = RecordLocation.unpack(self.locations.get(key, b""))
+        location = self.locations.find(key)
         return None if location is None else location.segment
 
     def _location(self, number: int, frame_offset: int, frame: Frame) -> RecordLocation:

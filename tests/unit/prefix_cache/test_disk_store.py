@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from paceline.prefix_cache.blocks import CorruptRecordError, make_key, seal, unseal
-from paceline.prefix_cache.disk_store import BACKOFF_S, SCAN_INTERVAL_S, DiskStore
+from paceline.prefix_cache.disk_store import BACKOFF_S, MAX_INDEX_BATCH, SCAN_INTERVAL_S, DiskStore
 from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
 from paceline.prefix_cache.store import Index, RecordLocation, Store
 
@@ -35,12 +35,14 @@ class Clock:
 class FakeIndex:
     def __init__(self) -> None:
         self.locations: dict[bytes, RecordLocation] = {}
+        self.batch_sizes: list[int] = []
 
     async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
         return [self.locations.get(key) for key in keys]
 
     async def publish(self, locations: dict[bytes, RecordLocation]) -> None:
         self.locations |= locations
+        self.batch_sizes.append(len(locations))
 
     async def retract(self, keys: Sequence[bytes]) -> None:
         for key in keys:
@@ -174,3 +176,36 @@ async def test_a_full_write_queue_rejects_immediately(tmp_path: Path) -> None:
     await bounded(first)
     assert not await tier.put(KEYS[2], (bytes(BUDGET),), None), "larger than a segment"
     await tier.close()
+
+
+async def test_recovery_publishes_in_bounded_batches(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    folder = SegmentFolder(tmp_path, budget_bytes=1 << 30)
+    for number in range(MAX_INDEX_BATCH + 1):
+        folder.append(number.to_bytes(32), RECORDS[0])
+    folder.close()
+    index = FakeIndex()
+    tier = DiskStore([SegmentFolder(tmp_path, budget_bytes=1 << 30)], index=index, timeout_s=PATIENCE_S)
+    with caplog.at_level(logging.INFO):
+        await tier.scan()
+        await tier.scan()
+    await tier.close()
+    assert index.batch_sizes == [MAX_INDEX_BATCH, 1]
+    assert caplog.messages == [f"cache: recovered {MAX_INDEX_BATCH + 1} records from {tmp_path}"]
+
+
+async def test_folders_recover_concurrently(tmp_path: Path) -> None:
+    paths = [tmp_path / "first", tmp_path / "second"]
+    before = store(*paths)
+    for key, record in zip(KEYS, RECORDS, strict=True):
+        await before.put(key, record, None)
+    await before.close()
+    both_publishing = asyncio.Barrier(len(paths))
+
+    class WaitingIndex(FakeIndex):
+        async def publish(self, locations: dict[bytes, RecordLocation]) -> None:
+            await both_publishing.wait()
+
+    after = store(*paths, index=WaitingIndex())
+    await bounded(after.scan())
+    assert await fetch_payloads(after) == PAYLOADS
+    await after.close()

@@ -17,8 +17,7 @@ from hypothesis import strategies as st
 from paceline.prefix_cache.blocks import Record
 from paceline.prefix_cache.pool import PAGE_BYTES
 from paceline.prefix_cache.segment_file import Frame
-from paceline.prefix_cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
-from paceline.prefix_cache.store import RecordLocation
+from paceline.prefix_cache.segment_folder import MAX_REMOVED_SEGMENTS, METADATA_FILE, SUFFIX, SegmentFolder
 
 BUDGET = 32 * 8 * PAGE_BYTES  # so a segment has eight pages
 RECORD = b"r" * 100
@@ -62,7 +61,7 @@ def scan_all(folder: SegmentFolder) -> None:
 
 
 def read(folder: SegmentFolder, number: int) -> bytes | None:
-    location = RecordLocation.unpack(folder.locations.get(key(number), b""))
+    location = folder.locations.find(key(number))
     found = None if location is None else folder.read(key(number), location)
     return None if found is None else bytes(found)
 
@@ -90,12 +89,8 @@ def test_a_torn_tail_loses_only_the_torn_records(data: st.DataObject) -> None:
                 cut = data.draw(st.integers(0, segments[-1].stat().st_size), "cut")
                 os.truncate(segments[-1], cut)
                 for known in list(expected):
-                    location = RecordLocation.unpack(folder.locations[key(known)])
-                    if (
-                        location
-                        and location.segment == int(segments[-1].stem)
-                        and location.offset + location.length > cut
-                    ):
+                    location = folder.locations[key(known)]
+                    if location.segment == int(segments[-1].stem) and location.offset + location.length > cut:
                         del expected[known]
         folder = open_folder(path)
         assert {
@@ -162,11 +157,43 @@ def test_expired_records_are_deleted_even_if_used(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob(f"*{SUFFIX}"))) == 1
 
 
+def nearly_full_folder(path: Path, clock: Clock) -> SegmentFolder:
+    folder = open_folder(path, 100.0, clock)
+    for number in range(200):
+        folder.append(key(number), (RECORD,))
+    folder.close()
+    return folder
+
+
+@pytest.mark.parametrize(("age_s", "budget_bytes", "num_kept"), [(101, BUDGET, 0), (0, BUDGET // 4, 56)])
+def test_a_scan_removes_many_segments_in_small_steps(
+    tmp_path: Path, age_s: int, budget_bytes: int, num_kept: int
+) -> None:
+    clock = Clock()
+    folder = nearly_full_folder(tmp_path, clock)
+    clock.now += age_s
+    folder.budget_bytes = budget_bytes
+    has_more = True
+    while has_more:
+        before = used_bytes(tmp_path)
+        has_more = folder.scan()
+        assert before - used_bytes(tmp_path) <= MAX_REMOVED_SEGMENTS * folder.segment_bytes
+    assert set(folder.locations) == set(map(key, range(200 - num_kept, 200)))
+
+
+def test_a_write_far_over_the_budget_removes_only_a_few_segments(tmp_path: Path) -> None:
+    folder = nearly_full_folder(tmp_path, Clock())
+    folder.budget_bytes = BUDGET // 4
+    before = used_bytes(tmp_path)
+    assert folder.append(key(200), (RECORD,))
+    assert folder.segment_bytes < before - used_bytes(tmp_path) <= 2 * MAX_REMOVED_SEGMENTS * folder.segment_bytes
+    folder.close()
+
+
 def test_a_dropped_record_stays_dropped_and_can_be_stored_again(tmp_path: Path) -> None:
     folder = open_folder(tmp_path)
     folder.append(key(1), (b"damaged",))
-    location = RecordLocation.unpack(folder.locations[key(1)])
-    assert location is not None
+    location = folder.locations[key(1)]
     folder.drop(key(1), location)
     assert read(folder, 1) is None
     assert not open_folder(tmp_path).locations
