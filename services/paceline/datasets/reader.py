@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -70,7 +70,16 @@ class TargetCache:
 
     def shard_end(self, shard_id: int) -> int:
         """Return the offset at which a shard's last sample ends."""
-        return max(map(self.manifest.shape.end_offset, self._index[self.shard_ids == shard_id]), default=0)
+        return int(self._shard_ends[shard_id])
+
+    @cached_property
+    def _shard_ends(self) -> NDArray[np.uint64]:
+        """One pass over the index serves all shards, of which there can be thousands."""
+        ends = np.zeros(len(self.manifest.shards), np.uint64)
+        index = self._index[self.shard_ids < len(ends)]  # a corrupt record can name any shard
+        for part, token_bytes in zip(PARTS, self.manifest.shape.part_bytes(1), strict=True):
+            np.maximum.at(ends, index["shard_id"], index[part] + index["seq_len"].astype(np.uint64) * token_bytes)
+        return ends
 
     def shard_path(self, shard_id: int) -> Path:
         name = self.manifest.shards[shard_id]

@@ -6,7 +6,10 @@ The order depends only on the seed and the step, so a resumed run reads what the
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_right
 from collections.abc import Sequence
+from functools import lru_cache
+from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
@@ -42,14 +45,14 @@ class SampleSet:
                         expected=f"{getattr(self.manifest, field)}, as in {folders[0]}",
                         got=f"{getattr(cache.manifest, field)} in {folder}",
                     )
-        self._locations = [
-            (cache_index, sample_id) for cache_index, cache in enumerate(self.caches) for sample_id in range(len(cache))
-        ]
+        self._cache_starts = list(accumulate(map(len, self.caches[:-1]), initial=0))
         self.lengths = np.concatenate([cache.lengths for cache in self.caches]).astype(np.int64)
+        self._epoch_order = lru_cache(maxsize=1)(_epoch_order)  # shuffles once per epoch, not in every step
         self._corrupt: dict[int, str] = {}  # sample index -> error message
         self.held_out: list[int] = []
         self.training: list[int] = []
-        for index, (cache_index, sample_id) in enumerate(self._locations):
+        for index in range(len(self)):
+            cache_index, sample_id = self._locate(index)
             checksum = zlib.crc32(f"{cache_index}:{sample_id}".encode())
             is_training = cache_index < num_training_caches if held_out else checksum % _HELD_OUT_EVERY
             (self.training if is_training else self.held_out).append(index)
@@ -57,11 +60,16 @@ class SampleSet:
             raise InvalidRequest("cache", expected=f"about {_HELD_OUT_EVERY} samples or more", got=len(self))
 
     def __len__(self) -> int:
-        return len(self._locations)
+        return len(self.lengths)
+
+    def _locate(self, index: int) -> tuple[int, int]:
+        """Return the index of a sample's cache, and its id there."""
+        cache_index = bisect_right(self._cache_starts, index) - 1
+        return cache_index, index - self._cache_starts[cache_index]
 
     def __getitem__(self, index: int) -> Sample | None:
         """Return None for a corrupt sample."""
-        cache_index, sample_id = self._locations[index]
+        cache_index, sample_id = self._locate(index)
         try:
             return self.caches[cache_index][sample_id]
         except CorruptSample as error:
@@ -80,9 +88,13 @@ class SampleSet:
         indices: list[int] = []
         while len(indices) < batch_size:
             epoch, offset = divmod(step * batch_size + len(indices), len(self.training))
-            shuffled = np.random.default_rng((seed, epoch)).permutation(len(self.training))
+            shuffled = self._epoch_order(seed, epoch, len(self.training))
             indices.extend(self.training[index] for index in shuffled[offset : offset + batch_size - len(indices)])
         return indices
+
+
+def _epoch_order(seed: int, epoch: int, num_samples: int) -> NDArray[np.int64]:
+    return np.random.default_rng((seed, epoch)).permutation(num_samples)
 
 
 def anchor_positions(sample: Sample, limit: int | None, rng: np.random.Generator | None) -> NDArray[np.int64]:

@@ -106,7 +106,7 @@ def _count_completion_tokens(samples: SampleSet, indices: Sequence[int], vocab_s
     counts = np.zeros(vocab_size, np.int64)
     for index in indices:
         if (sample := samples[index]) is not None:
-            counts += np.bincount(sample.input_ids[sample.loss_mask.astype(bool)], minlength=vocab_size)
+            np.add.at(counts, sample.input_ids[sample.loss_mask.astype(bool)], 1)
     return torch.from_numpy(counts)
 
 
