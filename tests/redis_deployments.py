@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import shlex
-import socket
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
@@ -16,15 +15,14 @@ from paceline.redis_client.local_server import LocalRedisServer
 from redis import Redis, RedisError
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 
+from bench.cache.endpoints import free_endpoints
 from tests.redis_servers import MAX_BYTES, program, redis_server
 from tests.waiting import PATIENCE_S, until
 
-LOOPBACK = "127.0.0.1"
 MASTER_NAME = "main"
 SENTINEL_PASSWORD = "for/the#sentinels"
 CLUSTER_MASTERS = 3
 DOWN_AFTER_MS = 1000
-BUS_PORT_OFFSET = 10_000  # the Cluster bus port is this much higher than the client port
 
 
 class Fault(Enum):
@@ -231,15 +229,3 @@ async def until_cluster_agrees(nodes: Sequence[Node]) -> None:
 def initial_master(slot: int) -> int:
     """Return the index of the master that initially owns a slot."""
     return slot * CLUSTER_MASTERS // REDIS_CLUSTER_HASH_SLOTS
-
-
-def free_endpoints(count: int) -> list[tuple[str, int]]:
-    """Return loopback endpoints whose ports and bus ports are free."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        with socket.socket() as one, socket.socket() as other, suppress(OSError, OverflowError):
-            one.bind((LOOPBACK, 0))
-            port = int(one.getsockname()[1])
-            other.bind((LOOPBACK, port + BUS_PORT_OFFSET))
-            ports.add(port)
-    return [(LOOPBACK, port) for port in ports]

@@ -1,0 +1,46 @@
+"""Paired timings of one operation at the full size and at a tenth of it."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from bench.lib import stats
+
+SIZE_RATIO = 10
+MAX_OPERATION_RATIO = 1.5
+MAX_RECOVERY_RATIO = 12
+
+T = TypeVar("T")
+
+
+class Timings:
+    """The durations of one size's operations, by name."""
+
+    def __init__(self) -> None:
+        self.seconds = defaultdict[str, list[float]](list)
+
+    @contextmanager
+    def measure(self, name: str) -> Iterator[None]:
+        started = time.perf_counter()
+        yield
+        self.seconds[name].append(time.perf_counter() - started)
+
+
+def in_turns(full: T, tenth: T, repeats: int) -> Iterator[T]:
+    """Yield A B B A A B …, so that neither drift nor going first favours a size."""
+    for repeat in range(repeats):
+        yield from (tenth, full) if repeat % 2 else (full, tenth)
+
+
+def compare(name: str, full: Timings, tenth: Timings, bar: float | None = MAX_OPERATION_RATIO) -> bool:
+    """Print an operation's durations and their ratio. Return whether the ratio meets the bar, if there is one."""
+    large, small = full.seconds[name], tenth.seconds[name]
+    print(f"{name}, ms: {stats.millis(large)} at full size, {stats.millis(small)} at a tenth")
+    ratio = stats.ratio(large, small)
+    if bar is None:
+        print(f"{name}, full size / a tenth: {ratio}")
+    return bar is None or stats.at_most(f"{name}, full size / a tenth,", ratio, bar)
