@@ -1,24 +1,14 @@
-"""Runs the Prometheus binaries. The tests are skipped if they are not installed."""
+"""Runs promtool, which checks metrics and alert rules."""
 
-from __future__ import annotations
-
-import shutil
 import subprocess
 
-import pytest
-
-
-def program(name: str) -> str:
-    """Return the path of ``promtool`` or ``prometheus``, or skip the test."""
-    path = shutil.which(name)
-    if path is None:
-        pytest.skip(f"{name} is not installed (Debian: prometheus)")
-    return path
+from tests.installed import program
+from tests.waiting import PATIENCE_S
 
 
 def run_promtool(*arguments: str, stdin: str = "") -> None:
     """Run promtool, and fail the test with its output if it exits with an error."""
     result = subprocess.run(
-        [program("promtool"), *arguments], input=stdin, check=False, capture_output=True, text=True, timeout=60
+        [program("promtool"), *arguments], input=stdin, check=False, capture_output=True, text=True, timeout=PATIENCE_S
     )
     assert result.returncode == 0, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""Real Redis servers for tests. The tests are skipped if no server is installed."""
+"""Real Redis servers for tests. Outside CI, the tests are skipped if no server is installed."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-import pytest
 from paceline.redis_client.client import CHECK_INTERVAL_S, RedisClient
 from paceline.redis_client.local_server import LocalRedisServer, find_program
 from paceline.types.errors import Unavailable
 
+from tests.installed import missing
 from tests.waiting import PATIENCE_S
 
 MAX_BYTES = 256 << 20
@@ -21,7 +21,7 @@ def program() -> str:
     try:
         return find_program()
     except Unavailable as error:
-        pytest.skip(f"needs a Redis server: {error}")
+        missing(f"needs a Redis server: {error}")
 
 
 @asynccontextmanager

@@ -1,29 +1,40 @@
-"""A page in the machine's Chromium."""
+"""Pages in the machine's Chromium."""
 
-import shutil
 from contextlib import asynccontextmanager
 
 import pytest
 
+from tests.installed import missing, program
 from tests.waiting import PATIENCE_S
 
-playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed")
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="no chromium on this machine")
+on_browser_loop = pytest.mark.asyncio(loop_scope="module")
+"""Runs a test on the event loop of the ``browser`` fixture."""
 
 
 @asynccontextmanager
-async def blank_page(errors, is_allowed, **device):
-    """Script errors, console errors and the URLs of requests that are not allowed are appended to ``errors``."""
-    async with playwright.async_playwright() as driver:
-        browser = await driver.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox"], timeout=1e3 * PATIENCE_S
-        )
-        page = await browser.new_page(**device)
+async def chromium():
+    path = program("chromium", "chromium-browser", "google-chrome")
+    try:
+        from playwright.async_api import async_playwright  # optional, and slow to import
+    except ImportError:
+        missing("playwright is not installed")
+    async with (
+        async_playwright() as driver,
+        await driver.chromium.launch(executable_path=path, args=["--disable-gpu"], timeout=1e3 * PATIENCE_S) as browser,
+    ):
+        yield browser
+
+
+@asynccontextmanager
+async def blank_page(browser, errors, is_allowed, **device):
+    """A page with its own cookies and storage.
+
+    Script errors, console errors and the URLs of requests that are not allowed are appended to ``errors``.
+    """
+    async with await browser.new_page(**device) as page:
         page.set_default_timeout(1e3 * PATIENCE_S)
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         page.on("request", lambda request: None if is_allowed(request) else errors.append(request.url))
         yield page
-        await browser.close()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Callable, Iterator
 
 import pytest
+import pytest_asyncio
 from paceline.local.cluster import ClusterSpec
 
 from bench.lib.otlp_collector import ThreadedCollector
+from tests.e2e.browser import chromium
 from tests.e2e.hosting import KILLABLE, PATIENT, HostedCluster, hosted_cluster
 from tests.e2e.programs import PACELINE
 from tests.waiting import PATIENCE_S
@@ -16,6 +19,8 @@ from tests.waiting import PATIENCE_S
 FAKE = "fake:step_ms=5,eos=0"
 MAX_SESSIONS = 4
 MAX_WAITING = 1
+FALLING_BACK = "assistant"  # a route of ``lockstep_cluster`` whose first model has no verifier
+_ADMIN_PORTS = ("verifier.admin_port=0", "draft.admin_port=0")
 
 
 @pytest.fixture(scope="session")
@@ -50,16 +55,44 @@ def fake_cluster(span_collector: ThreadedCollector) -> Iterator[HostedCluster]:
     otlp_settings = [
         f"{service}.telemetry.otlp_endpoint={span_collector.endpoint}" for service in ("router", "verifier", "draft")
     ]
-    admin_settings = ("verifier.admin_port=0", "draft.admin_port=0")
     settings = (
         *otlp_settings,
         *PATIENT,
-        *admin_settings,
+        *_ADMIN_PORTS,
         f"router.max_sessions={MAX_SESSIONS}",
         f"router.max_waiting={MAX_WAITING}",
     )
     with hosted_cluster(ClusterSpec(model=FAKE, draft_model="fake:quality=0.8,eos=0", settings=settings)) as hosted:
         yield hosted
+
+
+@pytest.fixture(scope="package")
+def lockstep_cluster(
+    span_collector: ThreadedCollector, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[HostedCluster]:
+    """A cluster without credit, whose rounds keep trying to wait for drafts, however slow the machine.
+
+    Late drafts have no leaves, and do not count towards the calibration error.
+    """
+    model, folder = "fake:step_ms=20,eos=0", tmp_path_factory.mktemp("routes")
+    routes = {"version": "v1", "routes": {FALLING_BACK: {"model": "absent", "fallbacks": [model]}}}
+    (folder / "routes.yaml").write_text(json.dumps(routes))
+    settings = (
+        *PATIENT,
+        *_ADMIN_PORTS,
+        "router.credit=1",
+        f"router.telemetry.otlp_endpoint={span_collector.endpoint}",
+        f"router.routes_file={folder}/routes.yaml",
+        f"router.routes_state_folder={folder}/state",
+    )
+    with hosted_cluster(ClusterSpec(model=model, draft_model="fake:quality=0.8,eos=0", settings=settings)) as hosted:
+        yield hosted
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser():
+    async with chromium() as started:
+        yield started
 
 
 @pytest.fixture

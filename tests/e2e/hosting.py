@@ -17,6 +17,7 @@ from paceline.local.child import ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from tests.e2e.programs import paceline
+from tests.http_clients import plain_http_client
 from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 TAIL_LINES = 12
@@ -112,7 +113,7 @@ class HostedCluster:
 
     async def status(self) -> dict[str, Any]:
         """Return the status of whichever replica accepts a new connection."""
-        async with httpx.AsyncClient(base_url=self.http, timeout=PATIENCE_S, verify=False) as client:
+        async with plain_http_client(self.http) as client:
             body = (await client.get("/internal/status")).raise_for_status().json()
             assert isinstance(body, dict), body
             return body

@@ -11,10 +11,10 @@ import pytest
 from paceline.advisor.advice import Advice
 from paceline.advisor.report.html import render_html
 
-from tests.e2e.browser import PHONE, blank_page, needs_chromium
+from tests.e2e.browser import PHONE, blank_page, on_browser_loop
 from tests.unit.advisor.sample_advice import HOSTILE_SHOWN, SAMPLES, SOURCE
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, on_browser_loop]
 
 DESKTOP = {"viewport": {"width": 1200, "height": 900}, "color_scheme": "dark"}
 MEASURE_PLOTS = """plots => plots.map(plot => {
@@ -35,14 +35,14 @@ MEASURE_PLOTS = """plots => plots.map(plot => {
 
 
 @asynccontextmanager
-async def open_page(**device: Any) -> AsyncIterator[Any]:
+async def open_page(browser: Any, **device: Any) -> AsyncIterator[Any]:
     """Open a blank page. Errors and any request but a navigation to a file fail the test."""
     errors: list[str] = []
 
     def is_allowed(request: Any) -> bool:
         return request.is_navigation_request() and request.url.startswith("file:")
 
-    async with blank_page(errors, is_allowed, **device) as page:
+    async with blank_page(browser, errors, is_allowed, **device) as page:
         yield page
     assert not errors
 
@@ -59,8 +59,10 @@ def expected_marks(advice: Advice) -> list[int]:
 
 
 @pytest.mark.parametrize("device", [PHONE, DESKTOP], ids=["phone", "desktop"])
-async def test_plots_are_drawn_within_their_frames_and_the_page_fits(device: dict[str, Any], tmp_path: Path) -> None:
-    async with open_page(**device) as page:
+async def test_plots_are_drawn_within_their_frames_and_the_page_fits(
+    browser: Any, device: dict[str, Any], tmp_path: Path
+) -> None:
+    async with open_page(browser, **device) as page:
         for name, advice in SAMPLES.items():
             await page.goto(saved(advice, tmp_path / f"{name}.html"))
             measured = await page.locator("svg[role=img][aria-label]").evaluate_all(MEASURE_PLOTS)
@@ -68,8 +70,8 @@ async def test_plots_are_drawn_within_their_frames_and_the_page_fits(device: dic
             assert await page.evaluate("document.documentElement.scrollWidth") <= device["viewport"]["width"], name
 
 
-async def test_hostile_text_is_shown_as_text(tmp_path: Path) -> None:
-    async with open_page() as page:
+async def test_hostile_text_is_shown_as_text(browser: Any, tmp_path: Path) -> None:
+    async with open_page(browser) as page:
         await page.goto(saved(SAMPLES["hostile"], tmp_path / "report.html"))
         assert await page.locator("script, img").count() == 0
         assert await page.get_by_role("link").all_text_contents() == [SOURCE]

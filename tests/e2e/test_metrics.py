@@ -16,10 +16,11 @@ from paceline.telemetry import metrics
 from paceline_client import AsyncClient, Generation, Speculation
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.e2e.conftest import MAX_SESSIONS
+from tests.e2e.conftest import FALLING_BACK, MAX_SESSIONS
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
-from tests.promtool import program, run_promtool
+from tests.installed import program
+from tests.promtool import run_promtool
 from tests.unit.telemetry.test_metrics import dashboard
 from tests.waiting import PATIENCE_S, bounded, until
 
@@ -108,10 +109,10 @@ async def prometheus_server(folder: Path, addresses: dict[str, str]) -> AsyncIte
         await bounded(process.wait())
 
 
-async def test_every_panel_of_the_dashboard_has_data(fake_cluster: HostedCluster, tmp_path: Path) -> None:
+async def test_every_panel_of_the_dashboard_has_data(lockstep_cluster: HostedCluster, tmp_path: Path) -> None:
     async with (
-        logs_on_failure(fake_cluster.log_tails),
-        prometheus_server(tmp_path, metrics_addresses(fake_cluster)) as prometheus,
+        logs_on_failure(lockstep_cluster.log_tails),
+        prometheus_server(tmp_path, metrics_addresses(lockstep_cluster)) as prometheus,
     ):
 
         async def num_series(query: str) -> int:
@@ -128,9 +129,12 @@ async def test_every_panel_of_the_dashboard_has_data(fake_cluster: HostedCluster
         empty = [query.replace("$__rate_interval", "5m") for query in dashboard()]
 
         async def all_have_data() -> bool:
-            await generate_many(fake_cluster, 4)
-            async with AsyncClient(fake_cluster.address) as client:  # calibration is tracked in auto mode only
-                await client.generate(PROMPT, **fixed_length_options("sampled", Speculation("auto", 4, "model"), 200))
+            await generate_many(lockstep_cluster, 4)
+            async with AsyncClient(lockstep_cluster.address) as client:
+                await client.generate(PROMPT, model=FALLING_BACK, max_tokens=1)
+                # Calibration is tracked in auto mode only.
+                options = fixed_length_options("sampled", Speculation("auto", 4, "model"), 100)
+                await asyncio.gather(*(client.generate(f"{PROMPT} {number}", **options) for number in range(4)))
             empty[:] = [query for query in empty if not await num_series(query)]
             return not empty
 

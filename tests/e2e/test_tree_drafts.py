@@ -3,30 +3,20 @@
 from itertools import count
 
 import pytest
-from paceline.local.cluster import ClusterSpec
 from paceline.telemetry import names
 from paceline_client import AsyncClient, Speculation
 
-from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
+from tests.e2e.hosting import logs_on_failure
 from tests.e2e.responses import PROMPT, fixed_length_options
 from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
 
 
-@pytest.fixture(scope="module")
-def cluster(span_collector):
-    """Late drafts have no leaves. Without credit, rounds keep trying to wait for drafts, however slow the machine."""
-    settings = (*PATIENT, f"router.telemetry.otlp_endpoint={span_collector.endpoint}", "router.credit=1")
-    spec = ClusterSpec(model="fake:step_ms=20,eos=0", draft_model="fake:quality=0.8,eos=0", settings=settings)
-    with hosted_cluster(spec) as hosted:
-        yield hosted
-
-
 @pytest.mark.parametrize("sampling", ["greedy", "sampled"])
-async def test_accepted_leaves_change_no_token(sampling, cluster, span_collector):
+async def test_accepted_leaves_change_no_token(sampling, lockstep_cluster, span_collector):
     trace_ids = (f"{number:032x}" for number in count(0x7EE000 + 0x1000 * len(sampling)))
-    async with logs_on_failure(cluster.log_tails), AsyncClient(cluster.address) as client:
+    async with logs_on_failure(lockstep_cluster.log_tails), AsyncClient(lockstep_cluster.address) as client:
         plain = await client.generate(PROMPT, **fixed_length_options(sampling, Speculation("off"), 60))
 
         async def accepts_a_leaf():

@@ -16,15 +16,15 @@ from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from tests.e2e.browser import PHONE, blank_page, needs_chromium
+from tests.e2e.browser import PHONE, blank_page, on_browser_loop
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, on_browser_loop]
 
 
 @asynccontextmanager
-async def open_page(router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
+async def open_page(browser: Any, router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
     """Open the page in a browser. Script errors, console errors and requests to other hosts fail the test."""
     listener = shared_socket("127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -32,7 +32,7 @@ async def open_page(router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIt
     await server.start()
     errors: list[str] = []
     try:
-        async with blank_page(errors, lambda request: request.url.startswith(url), **device) as page:
+        async with blank_page(browser, errors, lambda request: request.url.startswith(url), **device) as page:
             await page.goto(url)
             yield page
     finally:
@@ -50,8 +50,8 @@ async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str
     return responses
 
 
-async def test_a_chat_shows_the_provenance_of_its_tokens() -> None:
-    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(router) as page:
+async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
+    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
         await page.get_by_label("Compare with speculation off").check()
         speculating, plain = await send_prompt(page, "Ride", texts=2)
         assert speculating == plain
@@ -66,22 +66,22 @@ async def test_a_chat_shows_the_provenance_of_its_tokens() -> None:
         assert await page.locator("#positions li").count() > 1
 
 
-async def test_fired_rules_canaries_and_a_refused_file_are_shown(tmp_path: Path) -> None:
+async def test_fired_rules_canaries_and_a_refused_file_are_shown(browser: Any, tmp_path: Path) -> None:
     (rules := tmp_path / "rules").write_text(
         "{version: 1, rules: [{name: floor, signal: acceptance, limit: 0.1, window: 10}],"
         " canaries: [{candidate: <b>new</b>, incumbent: guess}]}"
     )
     files = {"guardrails_file": str(rules), "guardrails_state_folder": str(tmp_path / "state")}
     drafts = [ScriptedDraft(DraftScript(wrong_every=1))]
-    async with cluster([ScriptedVerifier()], drafts, **files) as router, open_page(router) as page:
+    async with cluster([ScriptedVerifier()], drafts, **files) as router, open_page(browser, router) as page:
         await collect(router, ask(speculation=SpeculationParams(SpeculationMode.FIXED, 4)))
         rules.write_text("rules: [")
         for text in ("Rule floor fired for drafter guess", "Canary <b>new</b> running, 10%", "rules file is refused"):
             await page.get_by_role("region", name="Guardrails").get_by_text(text).wait_for()
 
 
-async def test_tokens_can_be_navigated_by_keyboard() -> None:
-    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(router) as page:
+async def test_tokens_can_be_navigated_by_keyboard(browser: Any) -> None:
+    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
         await page.get_by_label("Message").fill("Ride")
         await page.keyboard.press("Enter")
         await page.locator("[aria-busy=false] .text").wait_for()
@@ -93,9 +93,9 @@ async def test_tokens_can_be_navigated_by_keyboard() -> None:
         assert not await page.locator("#card").is_visible()
 
 
-async def test_a_killed_draft_worker_is_down_on_the_map_until_it_is_back() -> None:
+async def test_a_killed_draft_worker_is_down_on_the_map_until_it_is_back(browser: Any) -> None:
     drafts = [ScriptedDraft(DraftScript(), f"d-{number}") for number in range(2)]
-    async with cluster([ScriptedVerifier()], drafts, reconnect_max_s=0.2) as router, open_page(router) as page:
+    async with cluster([ScriptedVerifier()], drafts, reconnect_max_s=0.2) as router, open_page(browser, router) as page:
         up, down, standby = (page.locator(f"#map [data-state={state}]") for state in ("up", "down", "standby"))
         await up.nth(2).wait_for()
         killed = drafts[1].address
@@ -109,9 +109,9 @@ async def test_a_killed_draft_worker_is_down_on_the_map_until_it_is_back() -> No
         assert killed in await standby.text_content()
 
 
-async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page() -> None:
+async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page(browser: Any) -> None:
     keys = Keys({hashlib.sha256(b"the-right-key").hexdigest(): Caller("acme")})
-    async with cluster([ScriptedVerifier()]) as router, open_page(router, keys, **PHONE) as page:
+    async with cluster([ScriptedVerifier()]) as router, open_page(browser, router, keys, **PHONE) as page:
         field = page.get_by_label("API key")
         await field.fill("a-wrong-key")
         await field.press("Enter")
@@ -125,7 +125,7 @@ async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page() ->
         assert await page.locator("#map li").count() == 0, "only admins may see the workers"
 
 
-async def test_learned_versions_are_shown_as_text() -> None:
+async def test_learned_versions_are_shown_as_text(browser: Any) -> None:
     old = {"model_id": "v1", "state": "rolled_back", "tenants": ["*"], "held_out_tau": 2, "reason": "<i>slower</i>"}
     old |= {"served_tau": None, "workers": 0}
     serving = old | {"model_id": "v2", "state": "serving", "reason": "", "served_tau": 2.2, "workers": 1}
@@ -137,7 +137,7 @@ async def test_learned_versions_are_shown_as_text() -> None:
         status["stats"]["learning"] = learning
         await route.fulfill(json=status)
 
-    async with cluster([ScriptedVerifier()]) as router, open_page(router) as page:
+    async with cluster([ScriptedVerifier()]) as router, open_page(browser, router) as page:
         await page.route("**/internal/status", add_learning)
         panel = page.get_by_role("region", name="Learning")
         for text in ("Learner: <b>waiting</b>", "Pinned to v2", "Canary: 2.1 vs 1.8"):
