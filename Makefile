@@ -17,7 +17,7 @@ OPENVINO := openvino-genai==2026.4.1.0 optimum-intel==2.4.0 nncf==3.4.0
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
-PARALLEL ?= -n 3 --dist loadgroup
+PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
 # Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
 TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
@@ -84,7 +84,7 @@ test: install .tools/helm ## Run all tests, including end-to-end ones, except th
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest $(PARALLEL)
 
-unit: install ## Run the tests that start no process and load no model
+unit: install ## Run the tests that need neither Ray nor the demo model; some start subprocesses
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model'
 
 sim: install ## Simulate 2,000 clusters with random faults
@@ -97,7 +97,7 @@ lowest: ## Run the unit tests with the oldest dependency versions that pyproject
 	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
 	.venv-lowest/bin/python -m pytest tests/unit/router/test_host_process.py
 
-e2e: install ## Run the tests that start real processes
+e2e: install ## Run the end-to-end tests, with real clusters, Redis servers and a browser
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest -m 'e2e or chaos'
 

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import zlib
+from collections.abc import Generator
+from pathlib import Path
 
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
+from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
 
-from tests import signals
+from tests import scheduling, signals
 
 signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin after every import
+
+# Many containers disable the bytecode cache. Each of the hundreds of processes that tests start would compile Paceline.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+_STARTUP = str(Path(__file__).with_name("startup"))
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), _STARTUP)))
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -48,14 +59,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="regenerate the transcripts of interaction scripts")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from rescanning the imported modules and the collected tests, as the services do."""
+    with loading():
+        return (yield)
+
+
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the marks in the same hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect fleet tests, and group tests that share fixtures on one xdist worker: by file, and all e2e tests."""
+    """Deselect fleet tests, and group tests that share fixtures on one xdist worker."""
     if not config.getoption("fleet"):
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("fleet")])
         items[:] = [item for item in items if not item.get_closest_marker("fleet")]
-    for item in items:
-        item.add_marker(pytest.mark.xdist_group("e2e" if item.path.parent.name == "e2e" else item.path.stem))
+    if hasattr(config, "workerinput"):
+        items[:] = scheduling.in_groups(items)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
