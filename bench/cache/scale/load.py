@@ -27,7 +27,7 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from bench.lib import stats
 from bench.lib.harness import OFF, Completion, complete, connected
 from bench.lib.polling import TIMEOUT_S
-from bench.lib.resources import process_memory
+from bench.lib.resources import Memory, process_memory
 
 MODEL = "fake:order=256,step_ms=10,row_ms=1"
 """Each token depends on the whole prompt, so a wrong block changes the response."""
@@ -65,8 +65,10 @@ class LoadedVerifier:
         self._phases: list[Phase] = []
 
     @property
-    def peak_memory_mb(self) -> float:
-        return process_memory(self._process).peak
+    def memory(self) -> Memory:
+        """Excludes mapped files, whose pages the kernel may reclaim while the index grows."""
+        total, files_mb = process_memory(self._process), self._process.memory_info().shared / 1e6
+        return Memory(total.resident - files_mb, total.peak - files_mb)
 
     @property
     def log(self) -> str:

@@ -29,7 +29,7 @@ async def measure(fixtures: Fixtures) -> bool:
     async with start_verifier("folder", folder=empty) as verifier:
         expected = await verifier.first_responses()
         await verifier.run_phase("with an empty folder", expected)
-        baseline_mb = verifier.peak_memory_mb
+        baseline_mb = verifier.memory.resident
         met = [verifier.check_responses()]
     append_segments(empty, full.path)
     drop_page_cache(full.path)
@@ -42,9 +42,9 @@ async def measure(fixtures: Fixtures) -> bool:
         num_published = await cluster.num_keys() - num_keys
         await verifier.run_phase("after recovery", expected)
         num_recovered = await wait_for_recovery(verifier)
-        peak_mb = verifier.peak_memory_mb
+        peak_mb = verifier.memory.peak
     print(f"recovered {num_recovered:,} records; the Cluster gained {num_published:,} keys")
-    print(f"verifier's peak memory: {peak_mb:.0f} MB, against {baseline_mb:.0f} MB with an empty folder")
+    print(f"verifier's peak anonymous memory: {peak_mb:.0f} MB, against {baseline_mb:.0f} MB with an empty folder")
     met += [
         verifier.check_responses(),
         stats.at_least("blocks served from the folder during recovery", during.blocks["read"], 1),

@@ -23,6 +23,7 @@ OPEN_REPEATS = 10
 NUM_STEPS = 200
 BATCH_SIZE = 64
 OPEN = "opening a target cache for training"
+CHOOSE = f"choosing a batch of {BATCH_SIZE} samples"
 SAMPLE = f"choosing and reading a batch of {BATCH_SIZE} samples"
 
 
@@ -52,7 +53,9 @@ class TargetCacheProbe(Timings):
 
     def sample(self) -> None:
         with self.measure(SAMPLE):
-            batch = {index: self._samples[index] for index in self._samples.order(0, self._step, BATCH_SIZE)}
+            with self.measure(CHOOSE):
+                indices = self._samples.order(0, self._step, BATCH_SIZE)
+            batch = {index: self._samples[index] for index in indices}
         self._step += 1
         for index, sample in batch.items():
             self.num_wrong += sample is None or not all(map(np.array_equal, sample.parts, make_sample(index).parts))
@@ -65,8 +68,11 @@ async def measure(fixtures: Fixtures) -> bool:
     for probe in in_turns(full, tenth, OPEN_REPEATS):
         probe.open()
     num_fds = psutil.Process().num_fds()
-    for probe in in_turns(full, tenth, NUM_STEPS):
+    epoch_steps = num_samples // SIZE_RATIO // BATCH_SIZE  # later epochs skip the checksums
+    for probe in in_turns(full, tenth, min(NUM_STEPS, epoch_steps)):
         probe.sample()
+    compare(CHOOSE, full, tenth, bar=None)
+    print(f"{MAX_MAPPED_SHARDS} shards stay mapped; reading a sample of any other shard maps that shard first")
     met = [
         compare(OPEN, full, tenth, MAX_RECOVERY_RATIO),
         compare(SAMPLE, full, tenth),
