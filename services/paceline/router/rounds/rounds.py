@@ -137,7 +137,8 @@ class Rounds:
         session = self.sessions[spec.session_id] = Session(spec, model)
         session.last_commit_at = now if spec.arrived_at is None else spec.arrived_at
         self.counters.answers_started += 1
-        self._state.schedule(spec.deadline, partial(self._expire, spec.session_id, spec.deadline))
+        is_running = partial(self._has_deadline, spec.session_id, spec.deadline)
+        self._state.schedule(spec.deadline, partial(self._expire, spec.session_id), is_running)
         self._verifiers.place(session, now)
         if session.phase is not Phase.DONE:
             self._drafts.place(session, now)
@@ -232,10 +233,14 @@ class Rounds:
         for session in sessions:
             session.total_router_us += spent_us / len(sessions)
 
-    def _expire(self, session_id: str, deadline: float, now: float) -> None:
+    def _has_deadline(self, session_id: str, deadline: float) -> bool:
         session = self.sessions.get(session_id)
-        if session is not None and session.spec.deadline == deadline:
-            self._leases.fail(session, DeadlineExceeded("the request did not complete before its deadline"))
+        return session is not None and session.spec.deadline == deadline
+
+    def _expire(self, session_id: str, now: float) -> None:
+        self._leases.fail(
+            self.sessions[session_id], DeadlineExceeded("the request did not complete before its deadline")
+        )
 
     def _resume_session(self, session: Session, now: float) -> None:
         self._loop.begin(session, now)

@@ -17,6 +17,8 @@ from paceline.types.workers import VerifierInfo
 
 log = logging.getLogger(__name__)
 
+MIN_TIMERS_TO_PRUNE = 256
+
 
 class RoundsState:
     def __init__(self, policy: RoundPolicy, workers: Workers) -> None:
@@ -26,22 +28,31 @@ class RoundsState:
         self.cohorts: dict[str, Cohorts] = {}  # by verifier
         self.counters = RoundCounters()
         self.actions = Actions()
-        # A heap. Timers are never cancelled: a stale one does nothing when it fires.
-        self._timers: list[tuple[float, int, Callable[[float], None]]] = []
+        # A heap. Timers are never cancelled: a stale one does nothing when it fires, unless it is pruned first.
+        self._timers: list[tuple[float, int, Callable[[float], None], Callable[[], bool]]] = []
+        self._prune_at_size = MIN_TIMERS_TO_PRUNE
         self._timer_sequence = 0  # breaks ties, so that timers with equal times fire in creation order
 
-    def schedule(self, at: float, callback: Callable[[float], None]) -> None:
+    def schedule(
+        self, at: float, callback: Callable[[float], None], is_needed: Callable[[], bool] = lambda: True
+    ) -> None:
+        """A distant timer must have ``is_needed``, which lets it be pruned in amortised constant time."""
         self._timer_sequence += 1
-        heapq.heappush(self._timers, (at, self._timer_sequence, callback))
+        heapq.heappush(self._timers, (at, self._timer_sequence, callback, is_needed))
+        if len(self._timers) >= self._prune_at_size:
+            self._timers = [timer for timer in self._timers if timer[-1]()]
+            heapq.heapify(self._timers)
+            self._prune_at_size = max(MIN_TIMERS_TO_PRUNE, 2 * len(self._timers))
 
     def next_timer(self) -> float | None:
         return self._timers[0][0] if self._timers else None
 
     def run_timers(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
-            _, _, callback = heapq.heappop(self._timers)
+            _, _, callback, is_needed = heapq.heappop(self._timers)
             try:
-                callback(now)
+                if is_needed():
+                    callback(now)
             except Exception:
                 log.exception("internal error in a timer callback")
 

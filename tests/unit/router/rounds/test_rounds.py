@@ -11,6 +11,7 @@ from paceline.discovery.links import from_draft_results, from_verify_results
 from paceline.router.rounds import loop, rounds
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Phase
+from paceline.router.rounds.state import MIN_TIMERS_TO_PRUNE
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
 from paceline.types.facts import RoundFact
@@ -100,6 +101,20 @@ def test_a_round_says_how_long_its_client_had_to_wait_for_it() -> None:
     for command in script.replace("\n", ";").split(";"):
         router.play(command)
     assert [fact.since_s for fact in facts] == [3, 4, 8, 32], "without the client's own pause"
+
+
+@pytest.mark.parametrize("session_id", ["s{}", "resumed"])
+def test_ended_sessions_do_not_keep_their_deadline_timers(session_id: str) -> None:
+    router = played("verifier v", "submit running mode=off deadline=4")
+    for number in range(4 * MIN_TIMERS_TO_PRUNE):
+        router.play(f"submit {session_id.format(number)} mode=off deadline={1 + number / 1000}")
+        router.play(f"cancel {session_id.format(number)}")
+    num_timers = 0
+    while (at := router.rounds.next_deadline()) < 4:
+        router.rounds.tick(at)
+        num_timers += 1
+    assert num_timers < MIN_TIMERS_TO_PRUNE
+    assert any("running: DeadlineExceeded" in line for line in router.play("wait 4"))
 
 
 def test_late_drafts_are_counted() -> None:
