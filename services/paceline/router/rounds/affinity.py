@@ -32,21 +32,22 @@ def prefix_hashes(cache_scope: str, prompt: tuple[int, ...]) -> tuple[bytes, ...
     return tuple(hashes)
 
 
+@lru_cache(maxsize=1024)  # prefixes share the result, which halves the memory of each
+def _with_newest(addresses: tuple[str, ...], newest: str) -> tuple[str, ...]:
+    return (*(address for address in addresses if address != newest), newest)[-MAX_VERIFIERS_PER_PREFIX:]
+
+
 class Affinity:
     """An LRU map from prefix hash to the verifiers that recently received the prefix."""
 
     def __init__(self) -> None:
-        self._verifiers: OrderedDict[bytes, dict[str, None]] = OrderedDict()  # ordered sets of addresses, newest last
+        self._verifiers: OrderedDict[bytes, tuple[str, ...]] = OrderedDict()  # addresses, newest last
 
     def record(self, keys: Sequence[bytes], address: str) -> None:
         """Record that a session with these prefix hashes was placed on a verifier."""
         for key in keys:
-            addresses = self._verifiers.setdefault(key, {})
+            self._verifiers[key] = _with_newest(self._verifiers.get(key, ()), address)
             self._verifiers.move_to_end(key)
-            addresses.pop(address, None)
-            addresses[address] = None
-            if len(addresses) > MAX_VERIFIERS_PER_PREFIX:
-                del addresses[next(iter(addresses))]
         while len(self._verifiers) > MAX_PREFIXES:
             self._verifiers.popitem(last=False)
 
