@@ -121,7 +121,7 @@ class Auditor:
         written = await self.writer.written(position, timeout_s)
         if self._blocking and not written:
             raise DeadlineExceeded("the audit log was not written by the request's deadline")
-        if session is not None:  # otherwise it was resumed on another stream and has ended there
+        if session is not None:  # otherwise it has ended, here or on the stream that resumed it
             displaced = session.first_position < self.writer.lost_through
             if displaced and self._blocking:
                 raise Unavailable("the audit log file with this request's earlier records has disappeared")

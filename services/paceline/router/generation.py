@@ -94,7 +94,7 @@ class Generation:
                     choice.start()
                     event = replace(event, route=request.route)
                 else:
-                    event = await self._complete(choice, event)
+                    event = await self._complete(choice, event, arrived_at, deadline)
                 yield event
         except BaseException as error:
             if turn is not None and isinstance(error, InvalidRequest):
@@ -104,9 +104,11 @@ class Generation:
             raise
         finally:
             assert fact.outcome is not None, "a request either completes or fails"
-            fact.lasted_s = self._clock() - arrived_at
             context.sessions.end(fact, queue)
-            self._report_end(fact)
+            if not choice.completed:
+                self._report_end(fact, arrived_at)
+            if context.on_request is not None:
+                context.on_request(fact)
             context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
 
     @asynccontextmanager
@@ -182,17 +184,22 @@ class Generation:
         context.spans.bind_session(span, spec.session_id, spec.sampling)
         return context.sessions.submit(spec, prompt.model, finish), turn, prediction
 
-    async def _complete(self, choice: ChoiceMeter, event: Completed) -> Completed:
+    async def _complete(self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: float) -> Event:
+        """Save the charge and the end record before the client sees the end, so that a crash cannot lose them."""
         model = (await self._preparation.check(choice.fact.request)).model
         if event.prompt_tokens + event.completion_tokens >= model.context_length:
             event = replace(event, context_full=True)
         event = choice.fact.outcome = choice.complete(event)
         self._context.metering.complete(self.bill, choice)
+        self._report_end(choice.fact, arrived_at)
         await self.bill.saved()
-        return event
+        if (auditor := self._context.monitors.auditor) is None:
+            return event
+        return await auditor.wait_recorded(choice.fact.session_id, event, deadline - self._clock())
 
-    def _report_end(self, fact: RequestFact) -> None:
+    def _report_end(self, fact: RequestFact, arrived_at: float) -> None:
         context = self._context
+        fact.lasted_s = self._clock() - arrived_at
         context.monitors.request_ended(fact)  # first: a decision is recorded before the end that caused it
         if fact.buffered and fact.delivered_tokens:  # whether it is billed depends on the other choices
             self._meter.when_closed(partial(context.monitors.record_end, fact))
@@ -201,5 +208,3 @@ class Generation:
         elif fact.request.model not in self._refused_models:  # one record stands for all choices
             self._refused_models.add(fact.request.model)
             context.monitors.record_end(fact)
-        if context.on_request is not None:
-            context.on_request(fact)

@@ -4,7 +4,7 @@ import asyncio
 import json
 import sys
 from collections import Counter
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from dataclasses import replace
 
 import pytest
@@ -16,7 +16,7 @@ from paceline.router.resolve import resolve
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import Overloaded
-from paceline.types.requests import Quota
+from paceline.types.requests import Completed, Quota
 
 from tests.unit.router.router_kit import ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, router, verifiers
@@ -173,3 +173,18 @@ async def test_a_full_queue_does_not_reject_the_rest_of_a_request_that_has_outpu
             rest = asyncio.create_task(break_off(served.router, meter.requests[1], 2, meter))
             await until(lambda: rest.done() or served.router.stats()["waiting"])
         assert len((await rest)[1]) == 2
+
+
+@pytest.mark.parametrize("num_choices", [1, 3])
+@pytest.mark.parametrize("buffered", [False, True])
+async def test_a_crash_after_the_last_event_would_lose_no_usage(tmp_path, buffered, num_choices):
+    meter = Meter()
+    meter.expect([ask(4, model="big", tenant="acme", choice=index) for index in range(num_choices)], buffered=buffered)
+    async with verifiers() as workers, router(tmp_path, workers) as served, AsyncExitStack() as streams:
+        for request in meter.requests:
+            stream = await streams.enter_async_context(aclosing(served.router.generate(request, meter)))
+            while not isinstance(await anext(stream), Completed):
+                pass
+        logged = read_responses(tmp_path / "audit", lambda _: True)
+        assert [response.outcome for response in logged] == ["length"] * num_choices
+        assert reported(tmp_path) == (3 + 4 * num_choices, num_choices)
