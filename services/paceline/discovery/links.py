@@ -18,6 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import grpc
 from paceline_client.transport import describe_grpc_error
 
+from paceline.discovery.in_transit import TasksInTransit
 from paceline.discovery.open_batches import OpenBatcher
 from paceline.runtime.calls import readable
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -140,6 +141,7 @@ class Link(Generic[TaskT]):
         self._batches_releases = False  # learned from the connected worker's first reply
         self._opens = OpenBatcher(partial(self._call, "Open"))
         self._outbox: list[TaskT] = []
+        self._in_transit: TasksInTransit | None = None  # only verifiers acknowledge tasks
         self._wake = asyncio.Event()
         self._lost = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -166,6 +168,8 @@ class Link(Generic[TaskT]):
             self.reset()
             return
         self._outbox.extend(tasks)
+        if self._in_transit is not None:
+            self._in_transit.add(task.fence.session_id for task in tasks)
         self._wake.set()
 
     def reset(self) -> None:
@@ -250,6 +254,8 @@ class Link(Generic[TaskT]):
         self._lost.clear()
         call = stub.Rounds()
         self._stub, self._batches_releases = stub, False
+        if self._adapter.side is Side.VERIFIER:
+            self._in_transit = TasksInTransit(MAX_QUEUED_TASKS)
         self._opens = OpenBatcher(partial(self._call, "Open"))
         self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
         self._listener.up(self._adapter.side, self.address, info, self._router_id)
@@ -309,11 +315,13 @@ class Link(Generic[TaskT]):
             if message is grpc.aio.EOF:
                 raise Unavailable("the worker ended the stream")
             start = self._perf()
+            self.counters.bytes_received += message.ByteSize()
+            if self._in_transit is not None and message.HasField("heartbeat"):
+                message.heartbeat.session_ids.extend(self._in_transit.acknowledge(message.heartbeat))
             if message.leaving:
                 self._listener.draining(self._adapter.side, self.address)
             sessions = self._adapter.receive(self.address, message, start)
             self.counters.messages_received += sessions > 0  # heartbeats do not count
-            self.counters.bytes_received += message.ByteSize()
             self.counters.sessions_received += sessions
 
 

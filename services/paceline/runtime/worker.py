@@ -64,6 +64,7 @@ async def reading(
 class RouterStream(ABC):
     def __init__(self, max_unsent: int = MAX_UNSENT) -> None:
         self.router_id = ""  # set by the first message
+        self.num_received_tasks = 0
         self.failure: Exception | None = None  # set if the stream ended abnormally
         self._unsent: asyncio.Queue[Any] = asyncio.Queue(max_unsent + 1)
         self._max_unsent = max_unsent
@@ -324,6 +325,7 @@ class WorkerService(ABC):
         async for message in requests:
             if message is None:  # undecodable; see ``runtime.calls``
                 continue
+            stream.num_received_tasks += len(message.tasks)
             try:
                 stream.name(message.router_id)
             except InvalidRequest as error:

@@ -243,12 +243,14 @@ class StepReport(_message.Message):
     def __init__(self, step_id: _Optional[int] = ..., sessions: _Optional[int] = ..., tokens: _Optional[int] = ..., duration_us: _Optional[int] = ..., waiting: _Optional[int] = ..., preemptions: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("session_ids", "kv_held")
+    __slots__ = ("session_ids", "kv_held", "num_received_tasks")
     SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
     KV_HELD_FIELD_NUMBER: _ClassVar[int]
+    NUM_RECEIVED_TASKS_FIELD_NUMBER: _ClassVar[int]
     session_ids: _containers.RepeatedScalarFieldContainer[str]
     kv_held: int
-    def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., kv_held: _Optional[int] = ...) -> None: ...
+    num_received_tasks: int
+    def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., kv_held: _Optional[int] = ..., num_received_tasks: _Optional[int] = ...) -> None: ...
 
 class CacheTier(_message.Message):
     __slots__ = ("name", "place", "trouble")

@@ -150,7 +150,10 @@ class Heartbeats:
         kv_held = self._verifier.num_used_kv_tokens
         for stream in self._streams:
             session_ids = self._verifier.pending_session_ids(stream.router_id)
-            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=session_ids, kv_held=kv_held)))
+            heartbeat = pb.Heartbeat(
+                session_ids=session_ids, kv_held=kv_held, num_received_tasks=stream.num_received_tasks
+            )
+            stream.send(pb.VerifyBatchResult(heartbeat=heartbeat))
 
     def close(self) -> None:
         pass

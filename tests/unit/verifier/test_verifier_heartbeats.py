@@ -1,10 +1,15 @@
-"""An unused verifier is known to be alive, even if only one end of the stream has been upgraded."""
+"""Heartbeats show that a verifier is alive and which rounds it has, even if only one end has been upgraded."""
 
 from __future__ import annotations
 
-import pytest
+from collections.abc import AsyncIterator
+from typing import Any
 
-from tests.unit.router.router_kit import cluster
+import pytest
+from paceline.types import wire
+from paceline.v1 import verifier_pb2 as pb
+
+from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.unit.verifier.verifier_service_kit import batch, served
 from tests.waiting import bounded, until
@@ -29,3 +34,34 @@ async def test_a_router_identifies_itself_on_every_connection_without_traffic() 
         await verifier.start(int(verifier.address.rpartition(":")[2]))
         await until(lambda: len(verifier.router_ids) == 2, "the first batch after reconnecting")
         assert all(router_id.startswith(router.router_id) for router_id in verifier.router_ids)
+
+
+async def test_a_heartbeat_counts_the_tasks_received() -> None:
+    async with served() as verifier:
+        stream = verifier.rounds()
+        await stream.write(pb.VerifyBatch(router_id="r", tasks=[pb.VerifyTask()] * 3))
+        while not (await bounded(stream.read())).results:
+            pass
+        assert (await bounded(stream.read())).heartbeat.num_received_tasks == 3
+
+
+class BackloggedVerifier(ScriptedVerifier):
+    """Precedes its first verdict with heartbeats that omit the round."""
+
+    def __init__(self, num_received_tasks: int | None) -> None:
+        super().__init__()
+        self._backlog = [pb.Heartbeat(num_received_tasks=num_received_tasks)] * 3
+
+    async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+        async for message in requests:
+            for task in message.tasks:
+                while self._backlog:
+                    yield pb.VerifyBatchResult(heartbeat=self._backlog.pop())
+                yield pb.VerifyBatchResult(results=[wire.to_verify_result(self.verify(wire.from_verify_task(task)))])
+
+
+@pytest.mark.parametrize(("num_received_tasks", "is_lost"), [(0, False), (1, True), (None, True)])
+async def test_a_round_is_not_lost_if_heartbeats_predate_it(num_received_tasks: int | None, is_lost: bool) -> None:
+    async with cluster([BackloggedVerifier(num_received_tasks)]) as router:
+        await collect(router, ask(2))
+        assert bool(router.snapshot().rounds.verifier_resyncs) == is_lost
