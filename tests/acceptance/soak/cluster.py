@@ -1,0 +1,160 @@
+"""Two routers, two verifiers and two draft workers, which find each other through Redis with Sentinels."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import aiohttp
+from paceline.local.child import Child, ProcessSpec
+from paceline.runtime.process import ReadyLine
+
+from bench.lib.checkout import checkout_environment
+from bench.lib.machine import ROOT
+from tests import redis_deployments as deployments
+from tests.acceptance.chaos.probes import DEADLINE_S
+from tests.acceptance.soak import workload
+from tests.compat.releases import unpack_release
+from tests.waiting import until
+
+RELEASE = "58cdeba4"
+ROLES = ("verifier", "draft", "router")  # in the order of an upgrade
+ROUTER_DRAIN_S = 0.2  # shorter than many responses, so that a drain cuts some off
+MAX_SESSIONS = 1024  # one worker has room for all clients
+# Caches fill and files rotate early in the run. A cache that is still filling cannot be told from a leak.
+KV_TOKENS = 32_768
+MEMORY_TIER_BYTES = 64 << 10
+CONTINUATION_TOKENS = 16_384
+AUDIT_FILE_BYTES = 8 << 20
+
+
+@dataclass(eq=False)
+class Member:
+    """One life of a service. Times are Unix seconds, as in the audit log."""
+
+    host: str
+    ready: ReadyLine
+    is_release: bool = False
+    ended_at: float = math.inf  # when it was killed or told to stop
+    killed: bool = False
+
+    @property
+    def pid(self) -> int:
+        """The process that serves, which for a router is its replica."""
+        return (self.ready.pids or (self.ready.pid,))[0]
+
+
+class Cluster:
+    """Each role has a permanent member of this version, and a replaceable one that begins as the last release."""
+
+    def __init__(self, folder: Path, redis: deployments.Sentinels, http: aiohttp.ClientSession) -> None:
+        self.folder = folder
+        self.redis = redis
+        self.permanent: dict[str, Member] = {}
+        self.replaceable: dict[str, Member] = {}
+        self.members: list[Member] = []  # all that ever ran
+        self.children: dict[str, Child] = {}  # by host
+        self._http = http
+
+    @property
+    def running(self) -> list[Member]:
+        return [member for member in self.members if member.ended_at == math.inf]
+
+    async def launch(self, role: str, *, is_release: bool, permanent: bool = False) -> None:
+        """Like a pod, every process gets a new address."""
+        number = len(self.children)
+        host = f"127.18.{number // 250}.{number % 250 + 1}"
+        path = self.folder / f"{role}-{host}.yaml"
+        machine = self.folder / ("permanent" if permanent else "replaceable")
+        path.write_text(json.dumps(self._config(role, host, machine)))
+        environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
+        spec = ProcessSpec(role, ("-m", f"paceline.{role}", "--config", str(path)), environment=environment)
+        child = self.children[host] = Child(spec, path.with_suffix(".log"), lambda *_: None)
+        member = Member(host, await child.start(), is_release)
+        self.members.append(member)
+        (self.permanent if permanent else self.replaceable)[role] = member
+
+    async def get(self, address: str, path: str) -> str:
+        headers = {"authorization": f"Bearer {workload.api_key(workload.ADMIN)}"}
+        async with self._http.get(f"http://{address}{path}", headers=headers, raise_for_status=True) as response:
+            return await response.text()
+
+    async def router_stats(self) -> dict[Member, Any]:
+        return {
+            member: json.loads(await self.get(member.ready.http, "/internal/status"))["stats"]
+            for member in self.running
+            if member.ready.http
+        }
+
+    async def num_sessions(self, member: Member) -> int:
+        stats = await self.router_stats()
+        if member in stats:
+            return int(stats[member]["under_way"])
+        workers = (worker for router in stats.values() for worker in router["workers"])
+        return sum(worker["sessions"] for worker in workers if worker["address"] == member.ready.address)
+
+    async def until_connected(self) -> None:
+        expected = {member.ready.address for member in self.running if not member.ready.http}
+
+        async def connected() -> bool:
+            routers = (await self.router_stats()).values()
+            return all({w["address"] for w in stats.get("workers", ()) if w["up"]} == expected for stats in routers)
+
+        await until(connected, "every router to reach every worker")
+
+    async def stop_routers(self) -> None:
+        """Stop them cleanly, which seals their audit files."""
+        await asyncio.gather(*(self.children[m.host].stop(DEADLINE_S) for m in self.running if m.ready.http))
+
+    def _config(self, role: str, host: str, machine: Path) -> dict[str, Any]:
+        """``machine`` stands for a local disk, so the two routers share their usage only through Redis."""
+        sentinels = ",".join(f"{node.host}:{node.port}" for node in self.redis.sentinels)
+        password = quote(deployments.SENTINEL_PASSWORD)
+        url = f"redis+sentinel://{sentinels}/{deployments.MASTER_NAME}?sentinel_password={password}"
+        config: dict[str, Any] = {"registry": {"redis": url}}
+        if role == "router":
+            config |= {"grpc_host": host, "grpc_port": 0, "http_host": host, "http_port": 0}
+            return config | {
+                "affinity_redis": url,
+                "drain_timeout_s": ROUTER_DRAIN_S,
+                "api_keys_file": str(self.folder / "keys.yaml"),
+                "budget_state_folder": str(machine / "budgets"),
+                "audit": {"folder": str(self.folder / "audit"), "file_bytes": AUDIT_FILE_BYTES},
+                "tenant_content": {workload.PINNED: "text", workload.CAPPED: "hashes"},
+            }
+        model = workload.DRAFT_MODEL if role == "draft" else workload.TARGET
+        config |= {"host": host, "admin_host": host, "admin_port": 0, "max_sessions": MAX_SESSIONS}
+        config["engine"] = {"model": model, "threads": 1, "kv_tokens": KV_TOKENS}
+        if role == "draft":
+            return config | {"continuation": {"redis": url, "tokens": CONTINUATION_TOKENS}}
+        config["step_tokens"] = 4096  # a wave of prompts
+        return config | {"cache": {"memory_bytes": MEMORY_TIER_BYTES, "redis": url, "folder": str(machine / "cache")}}
+
+
+@asynccontextmanager
+async def running_cluster(folder: Path, response_cap: int) -> AsyncIterator[Cluster]:
+    (folder / RELEASE).mkdir()
+    unpack_release(RELEASE, ("services", "clients/python"), folder / RELEASE)
+    (folder / "keys.yaml").touch(0o600)
+    (folder / "keys.yaml").write_text(json.dumps(workload.keys_file(response_cap)))
+    async with (
+        deployments.sentinels(folder, 3) as redis,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
+    ):
+        cluster = Cluster(folder, redis, http)
+        try:
+            for role in ROLES:
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(cluster.launch(role, is_release=False, permanent=True))
+                    tasks.create_task(cluster.launch(role, is_release=True))
+            await cluster.until_connected()
+            yield cluster
+        finally:
+            await asyncio.gather(*(child.stop(0) for child in cluster.children.values()))

@@ -1,0 +1,79 @@
+"""The soak run's judges accept a correct cluster and notice each kind of deviation."""
+
+import itertools
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from paceline.runtime.process import ReadyLine
+
+from bench.lib.small_cluster import small_cluster
+from tests.acceptance.soak import workload
+from tests.acceptance.soak.apis import Reply, send_sdk
+from tests.acceptance.soak.cluster import Member
+from tests.acceptance.soak.faults import UPGRADE, plan_faults
+from tests.acceptance.soak.growth import Footprint, check_growth
+from tests.acceptance.soak.traffic import Exchange, Outcome
+from tests.acceptance.soak.usage import is_billed_correctly
+
+ROUTER = Member("router", ReadyLine("router", "", 0, "", ""))
+REQUEST = replace(workload.make_request(0, 0), api=workload.SDK_GENERATE, max_tokens=8, num_choices=1, temperature=0.8)
+
+
+def judged(outcome=Outcome.CORRECT, **changes):
+    tokens = workload.expected_tokens(REQUEST, 0)
+    reply = Reply({0: workload.text_of(tokens)}, {0: "length"}, (len(REQUEST.prompt), 8), tokens, complete=True)
+    exchange = Exchange(REQUEST, ROUTER, 0.0, reply=replace(reply, **changes), outcome=outcome)
+    exchange.judge()
+    return exchange
+
+
+async def test_a_cluster_returns_the_expected_output():
+    async with small_cluster("fake", "fake:quality=0.8") as (_, client):
+        for api, streamed in itertools.product((workload.SDK_GENERATE, workload.SDK_CHAT), (False, True)):
+            exchange = Exchange(replace(REQUEST, api=api, streamed=streamed), ROUTER, 0.0)
+            await send_sdk(client, exchange.request, exchange.reply)
+            exchange.judge()
+            assert exchange.outcome is Outcome.CORRECT, str(exchange)
+
+
+@pytest.mark.parametrize(
+    ("changes", "outcome"),
+    [
+        ({}, Outcome.CORRECT),
+        ({"texts": {0: ""}}, Outcome.DIFFERENT),
+        ({"finish_reasons": {0: "stop"}}, Outcome.DIFFERENT),
+        ({"usage": (1, 8)}, Outcome.DIFFERENT),
+        ({"token_ids": [1] * 8}, Outcome.DIFFERENT),
+        ({"complete": False}, Outcome.TRUNCATED),
+        ({"complete": False, "outcome": Outcome.CANCELLED, "texts": {0: ""}}, Outcome.CANCELLED),
+        ({"complete": False, "outcome": Outcome.CANCELLED, "texts": {0: "?"}}, Outcome.DIFFERENT),
+    ],
+)
+def test_replies_are_judged(changes, outcome):
+    assert judged(**changes).outcome is outcome
+
+
+def test_a_bill_must_match_what_the_client_received():
+    exact = Counter(responses=1, input_tokens=len(REQUEST.prompt), output_tokens=8)
+    interrupted = Counter({f"interrupted_{name}": count for name, count in exact.items()})
+    complete, cancelled = judged(), judged(Outcome.CANCELLED, complete=False)
+    assert is_billed_correctly(complete, exact)
+    assert is_billed_correctly(cancelled, interrupted)
+    assert not is_billed_correctly(complete, interrupted)
+    for wrong in (Counter(), exact + interrupted, exact + Counter(output_tokens=1), exact - Counter(input_tokens=1)):
+        assert not is_billed_correctly(complete, wrong)
+        assert not is_billed_correctly(cancelled, wrong)
+
+
+@pytest.mark.parametrize(("memory_mb", "descriptors", "met"), [(104, 41, True), (106, 40, False), (100, 43, False)])
+def test_each_process_is_judged_by_its_own_growth(memory_mb, descriptors, met):
+    halfway = {1: Footprint("small", 100, 40, 0), 2: Footprint("large", 9000, 900, 0)}
+    assert check_growth(halfway, halfway | {1: Footprint("small", memory_mb, descriptors, 0)}) is met
+
+
+def test_the_upgrade_is_in_the_first_half_and_every_other_fault_in_both():
+    assert plan_faults(0, 4) == plan_faults(0, 4) != plan_faults(1, 4)
+    faults = list(itertools.chain(*plan_faults(0, 4)))
+    late = {fault.name for fault in faults if fault.due >= 0.5}
+    assert late == {fault.name for fault in faults if fault.due < 0.5 and fault.action != UPGRADE}
