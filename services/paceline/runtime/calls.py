@@ -112,7 +112,10 @@ async def writing(context: Context, timeout_s: float) -> AsyncIterator[Callable[
     async def write(message: Any) -> None:
         nonlocal write_started_at
         write_started_at = loop.time()
-        await context.write(message)
+        try:
+            await context.write(message)
+        except grpc.aio.InternalError as error:  # the client has left, but gRPC has yet to cancel the handler
+            raise asyncio.CancelledError from error
         write_started_at = None
 
     def check_stall() -> None:

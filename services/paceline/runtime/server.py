@@ -40,6 +40,9 @@ SERVER_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.absolute_max_metadata_size", 16 * 1024),
 ]
 HANDSHAKE_TIMEOUT_S = 10.0  # until a connection starts HTTP/2
+# grpc.aio accepts one call at a time, so calls queue while the event loop is busy. gRPC bounds that queue's length, and
+# by default cancels a call after 30 s in it, which sends the client's retry to the back again.
+ACCEPT_TIMEOUT_S = 600
 MAX_CONNECTIONS = 4096  # capped at a quarter of the open-file limit
 
 
@@ -65,6 +68,7 @@ class WorkerServer:
         interceptors: Run before any part of a request is read.
         certificates: None serves plain text.
         handshake_timeout_s: Silent connections are closed after this time.
+        accept_timeout_s: Calls that have waited this long for a busy event loop are cancelled.
         request_timeout_s: Calls whose request has not arrived are aborted after this time.
     """
 
@@ -80,6 +84,7 @@ class WorkerServer:
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
         certificates: Certificates | None = None,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
+        accept_timeout_s: int = ACCEPT_TIMEOUT_S,
         request_timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> None:
         self.host = host
@@ -92,6 +97,7 @@ class WorkerServer:
                 *SERVER_OPTIONS,
                 ("grpc.server_handshake_timeout_ms", round(1000 * handshake_timeout_s)),
                 ("grpc.max_allowed_incoming_connections", cap_by_open_files(MAX_CONNECTIONS, share=4)),
+                ("grpc.server_max_unrequested_time_in_server", accept_timeout_s),
                 ("grpc.so_reuseport", int(reuse_port)),
             ],
         )
