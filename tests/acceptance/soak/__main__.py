@@ -14,6 +14,7 @@ The bars:
 - memory and descriptors of every permanent process grow by under 5 % in the second half.
 
 --quick injects each kind of fault once. It ends before the caches are full, so it prints growth without judging it.
+A router's tokenizer caches 10,000 of these prompts, so the memory bar needs about 60,000 responses or more.
 """
 
 from __future__ import annotations
