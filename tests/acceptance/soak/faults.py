@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from paceline.cli.drain import drain, load_trust
 
@@ -23,6 +22,7 @@ KILL, PAUSE, DRAIN, UPGRADE = "kill -9", "pause", "drain", "upgrade"
 REDIS = "Redis primary"
 REDIS_FAULTS = (RedisFault.ABANDONED, RedisFault.KILLED, RedisFault.FROZEN)
 PAUSES_S = (2.0, 7.0)  # on either side of the routers' heartbeat timeout
+MIN_SESSIONS = 8  # on a victim; a lone session may end before the fault, or have had no round there
 POLL_S = 0.1
 
 
@@ -87,7 +87,11 @@ async def _disturb(cluster: Cluster, fault: Fault) -> None:
     victim = fault.victim = (cluster.permanent if fault.hits_permanent else cluster.replaceable)[fault.role]
     if not running(victim.pid):
         raise RuntimeError(f"the {fault.role} at {victim.host} exited by itself")
-    await until(partial(cluster.num_sessions, victim), f"the {fault.role} at {victim.host} to have sessions")
+
+    async def is_busy() -> bool:
+        return await cluster.num_sessions(victim) >= MIN_SESSIONS
+
+    await until(is_busy, f"the {fault.role} at {victim.host} to have sessions")
     fault.started_at = time.time()
     if fault.action == PAUSE:
         signal_all([victim.pid], signal.SIGSTOP)
