@@ -7,6 +7,7 @@ import importlib
 import inspect
 import json
 from collections.abc import Callable, Iterable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -108,25 +109,34 @@ def assert_program_accepts(module, arguments):
     assert stopped.value.code == 0
 
 
+@cache  # releases share most of their flags
+def assert_flag_parses(command, flag):
+    words = [*command.split(), *flag.split()]
+    if words[0] == "python":
+        assert_program_accepts(words[2], words[3:])
+        return
+    # click refuses unknown commands and flags before it shows the help, and checks values only afterwards.
+    result = run_cli([*words[1:], "--help"])
+    if isinstance(result, Delegated):
+        assert_program_accepts(result.module, result.arguments[:-1])
+    else:
+        assert result.exit_code == 0, result.output.splitlines()[-1:]
+
+
 def test_commands_and_flags_parse(release):
-    def check(command, flag):
-        words = [*command.split(), *flag.split()]
-        if words[0] == "python":
-            assert_program_accepts(words[2], words[3:])
-            return
-        # click refuses unknown commands and flags before it shows the help, and checks values only afterwards.
-        result = run_cli([*words[1:], "--help"])
-        if isinstance(result, Delegated):
-            assert_program_accepts(result.module, result.arguments[:-1])
-        else:
-            assert result.exit_code == 0, result.output.splitlines()[-1:]
-
-    assert_all_work(check, {command: flags or [""] for command, flags in release["commands"].items()})
+    assert_all_work(assert_flag_parses, {command: flags or [""] for command, flags in release["commands"].items()})
 
 
-def test_config_keys_load(release, tmp_path):
+@pytest.fixture(scope="module")
+def load_once(tmp_path_factory):
+    """Load a key with a value in JSON, unless both have already loaded for another release."""
+    file = tmp_path_factory.mktemp("config") / "c.yaml"
+    return cache(lambda service, key, value: load_config_key(service, key, json.loads(value), file))
+
+
+def test_config_keys_load(release, load_once):
     keys = release["config_keys"]
-    assert_all_work(lambda service, key: load_config_key(service, key, keys[service][key], tmp_path / "c.yaml"), keys)
+    assert_all_work(lambda service, key: load_once(service, key, json.dumps(keys[service][key])), keys)
 
 
 @pytest.mark.parametrize("section", ["environment_variables", "routes", "telemetry_names", "helm_values", "extras"])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 import torch
-from paceline.engine.interface import Scores
+from paceline.engine.interface import Scores, Slice
 from paceline.engine.torch_engine import TorchEngine
 from paceline.sampling.logprobs import compute_logprobs
 from torch import Tensor
@@ -16,6 +17,7 @@ from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tok
 LENGTH = 290  # three KV blocks of 128
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 TOKENS = random_tokens(1, LENGTH)
+BATCH_SIZES = (2, 3, 5, 9, 16, 20)
 
 
 KERNELS = ("native", "torch")
@@ -91,27 +93,32 @@ def test_logits_are_independent_of_draft_length_and_rollback(
         start += 1
 
 
-@pytest.mark.parametrize("batch_size", [2, 3, 5, 9, 16, 20])
-def test_logits_are_independent_of_batch_size_and_position(
-    engine: TorchEngine, reference: Tensor, session: str, batch_size: int
-) -> None:
-    start = 130
-    prefill(engine, session, start)
-    others = [f"other{i}" for i in range(batch_size - 1)]
+@pytest.fixture(scope="class")
+def neighbours(engine: TorchEngine) -> Iterator[list[Slice]]:
+    """The next slices of other sessions with histories of various lengths, which are prefilled once per engine."""
     slices = []
-    for index, other in enumerate(others):
-        history = (37 * index) % 700 + 1
-        tokens = random_tokens(100 + index, history)
+    for index in range(max(BATCH_SIZES) - 1):
+        other, history = f"other{index}", 37 * index + 1
         assert engine.reserve(other, history + 24)
-        prefill(engine, other, history, tokens)
+        prefill(engine, other, history, random_tokens(100 + index, history))
         slices.append(greedy_slice(other, history, random_tokens(index, 1 + 5 * index % 23)))
-    for batch_index in {0, batch_size // 2, batch_size - 1}:
-        own_slice = greedy_slice(session, start, TOKENS[start : start + 5])
-        row_offset = sum(len(other.tokens) for other in slices[:batch_index])
-        logits = engine.forward(plan(*slices[:batch_index], own_slice, *slices[batch_index:]))
-        assert torch.equal(logits[row_offset : row_offset + 5], reference[start : start + 5]), batch_index
-    for other in others:
-        engine.free(other)
+    yield slices
+    for neighbour in slices:
+        engine.free(neighbour.session_id)
+
+
+class TestWithNeighbours:
+    @pytest.mark.parametrize("batch_size", BATCH_SIZES)
+    def test_logits_are_independent_of_batch_size_and_position(
+        self, engine: TorchEngine, reference: Tensor, session: str, *, neighbours: list[Slice], batch_size: int
+    ) -> None:
+        start, slices = 130, neighbours[: batch_size - 1]
+        prefill(engine, session, start)
+        for batch_index in {0, batch_size // 2, batch_size - 1}:
+            own_slice = greedy_slice(session, start, TOKENS[start : start + 5])
+            row_offset = sum(len(other.tokens) for other in slices[:batch_index])
+            logits = engine.forward(plan(*slices[:batch_index], own_slice, *slices[batch_index:]))
+            assert torch.equal(logits[row_offset : row_offset + 5], reference[start : start + 5]), batch_index
 
 
 def test_stale_data_in_reused_kv_pages_has_no_effect(engine: TorchEngine, reference: Tensor) -> None:

@@ -19,6 +19,7 @@ from paceline.cli.main import COMMANDS, paceline
 from paceline.engine.loader.resolver import demo_folder
 
 from tests.waiting import PATIENCE_S, bounded
+from tools.compat.commands import Delegated, run_cli
 
 
 def test_help_imports_no_command_and_nothing_heavy() -> None:
@@ -43,9 +44,13 @@ def test_every_command_has_help(name: str) -> None:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_prints_its_version(name: str) -> None:
+    expected = (0, f"paceline, version {metadata.version('paceline')}\n")
+    if not isinstance(result := run_cli([name, "--version"]), Delegated):
+        assert (result.exit_code, result.stdout) == expected, result.stderr
+        return
     command = [sys.executable, "-m", "paceline.cli.main", name, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-    assert (done.returncode, done.stdout) == (0, f"paceline, version {metadata.version('paceline')}\n"), done.stderr
+    assert (done.returncode, done.stdout) == expected, done.stderr
 
 
 def test_a_shell_completes_commands() -> None:

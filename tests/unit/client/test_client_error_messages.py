@@ -31,7 +31,7 @@ class Quiet(BaseHTTPRequestHandler):
 @contextmanager
 def web() -> Iterator[str]:
     with ThreadingHTTPServer(("127.0.0.1", 0), Quiet) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         yield f"127.0.0.1:{server.server_port}"
         server.shutdown()

@@ -29,6 +29,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
+from tests.http_clients import plain_http_client
 from tests.unit.router.scripted_router import Round, ScriptedRouter
 from tests.waiting import PATIENCE_S, bounded
 
@@ -77,7 +78,7 @@ async def frontends(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Frontends
     await web.start()
     port = await rpc.start()
     async with (
-        httpx.AsyncClient(base_url=f"http://127.0.0.1:{address[1]}", timeout=PATIENCE_S) as http,
+        plain_http_client(f"http://127.0.0.1:{address[1]}") as http,
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
     ):
         stub = generation_grpc.GenerationServiceStub(channel)  # type: ignore[no-untyped-call]

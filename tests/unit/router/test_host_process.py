@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
-import httpx
 import psutil
 import pytest
 from paceline.router.serve.reaper import MARKER_VARIABLE
@@ -27,6 +26,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
+from tests.http_clients import plain_http_client
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
 from tests.waiting import PATIENCE_S, bounded, until
 
@@ -133,7 +133,7 @@ async def generate(address: str, tokens: int) -> AsyncIterator[int]:
 
 
 async def serving_pid(http: str) -> int:
-    async with httpx.AsyncClient(base_url=f"http://{http}", timeout=PATIENCE_S) as client:
+    async with plain_http_client(f"http://{http}") as client:
         return int((await client.get("/internal/status")).json()["pid"])
 
 
@@ -186,7 +186,7 @@ async def every_replica_reports_all_requests(ready: ReadyLine, count: int) -> No
     """The count includes requests that a killed replica started."""
     name = f"{FIRST_TOKEN.name}_count"
     for _ in range(8):  # to reach both replicas
-        async with httpx.AsyncClient(base_url=f"http://{ready.http}", timeout=PATIENCE_S) as client:
+        async with plain_http_client(f"http://{ready.http}") as client:
             text = (await client.get("/metrics")).raise_for_status().text
         assert [line for line in text.splitlines() if line.startswith(name)] == [
             f'{name}{{model="counting"}} {count}.0'

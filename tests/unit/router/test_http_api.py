@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from math import ceil
 from typing import Any
 
-import httpx
 import openai
 import pytest
 from paceline.router.http.app import http_app
@@ -21,8 +20,9 @@ from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import SpeculationMode
 from paceline.types.requests import Quota
 
+from tests.http_clients import plain_http_client
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import PATIENCE_S, bounded
+from tests.waiting import bounded
 
 TEXT = "Once upon a time."
 
@@ -43,9 +43,10 @@ async def served(router: ScriptedRouter, keys: Keys = OPEN) -> AsyncIterator[str
 
 @asynccontextmanager
 async def client_of(router: ScriptedRouter, keys: Keys = OPEN, key: str = "none") -> AsyncIterator[openai.AsyncOpenAI]:
+    http = openai.DefaultAsyncHttpxClient(verify=False)  # loading CA certificates takes longer than most tests
     async with (
         served(router, keys) as url,
-        openai.AsyncOpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0) as client,
+        openai.AsyncOpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0, http_client=http) as client,
     ):
         yield client
 
@@ -160,7 +161,7 @@ async def test_disconnect_cancels_a_streaming_request() -> None:
 
 async def test_disconnect_cancels_a_non_streaming_request() -> None:
     router = ScriptedRouter(hold=True)
-    async with served(router) as url, httpx.AsyncClient(timeout=PATIENCE_S) as client:
+    async with served(router) as url, plain_http_client() as client:
         call = asyncio.create_task(client.post(f"{url}/v1/completions", json={"prompt": "x"}))
         await router.asked.wait()
         call.cancel()
@@ -211,7 +212,7 @@ async def test_mid_stream_error_omits_done() -> None:
         with pytest.raises(openai.APIError, match="the target is gone"):
             await read_into(texts, stream)
         assert "".join(texts) == TEXT
-    async with served(router) as url, httpx.AsyncClient(timeout=PATIENCE_S) as http:
+    async with served(router) as url, plain_http_client() as http:
         text = (await http.post(f"{url}/v1/completions", json={"prompt": "x", "stream": True})).text
     assert "[DONE]" not in text
     assert text.rstrip().splitlines()[-1].startswith('data: {"error":')
@@ -222,7 +223,7 @@ async def test_models_health_and_status() -> None:
     async with (
         client_of(router) as client,
         served(router) as url,
-        httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http,
+        plain_http_client(url) as http,
     ):
         [model] = (await client.models.list()).data
         assert (await client.models.retrieve(model.id)).id == "fake"
@@ -243,7 +244,7 @@ async def test_all_routes_except_health_require_a_key() -> None:
     acme = Caller("acme", quota=Quota(3))
     keys = Keys({"2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b": acme})  # "secret"
     router = ScriptedRouter()
-    async with served(router, keys) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
+    async with served(router, keys) as url, plain_http_client(url) as http:
         for path in ("/v1/models", "/v1/models/fake", "/internal/status", "/metrics"):
             response = await http.get(path)
             assert (response.status_code, response.json()["error"]["code"]) == (401, "invalid_api_key"), path
@@ -261,7 +262,7 @@ async def test_all_routes_except_health_require_a_key() -> None:
 
 
 async def test_unknown_paths_and_methods_return_openai_errors() -> None:
-    async with served(ScriptedRouter()) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
+    async with served(ScriptedRouter()) as url, plain_http_client(url) as http:
         missing, wrong = await http.get("/v2/nothing"), await http.get("/v1/completions")
     assert (missing.status_code, missing.json()["error"]["code"]) == (404, "unknown_url")
     assert (wrong.status_code, wrong.headers["allow"]) == (405, "POST")
@@ -270,6 +271,6 @@ async def test_unknown_paths_and_methods_return_openai_errors() -> None:
 
 async def test_no_redirects() -> None:
     """A redirect would send the API key to whichever host the request names."""
-    async with served(ScriptedRouter()) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
+    async with served(ScriptedRouter()) as url, plain_http_client(url) as http:
         response = await http.post("/v1/completions/", json={"prompt": "x"}, headers={"host": "elsewhere"})
     assert (response.status_code, "location" in response.headers) == (404, False)

@@ -25,6 +25,7 @@ from paceline.telemetry.registry import MetricRegistry
 from paceline.types.requests import Request
 from paceline.v1 import generation_pb2 as generation
 
+from tests.http_clients import plain_http_client
 from tests.scripted_model import Script, scripted_cluster, scripted_workers
 from tests.waiting import PATIENCE_S
 
@@ -96,7 +97,7 @@ async def inventory() -> AsyncIterator[Inventory]:
         async with (
             scripted_workers(Script("ok"), None) as workers,
             grpc.aio.insecure_channel(rpc.address) as channel,
-            httpx.AsyncClient(base_url=f"http://{http.address}", timeout=PATIENCE_S) as client,
+            plain_http_client(f"http://{http.address}") as client,
         ):
             config = RouterConfig(**workers)
             metrics = RouterMetrics(MetricRegistry(None), config.vllm_metrics)
