@@ -7,7 +7,7 @@ from dataclasses import dataclass
 INDEX_ENTRY_BYTES = 128
 INDEX_SOURCE = f"{INDEX_ENTRY_BYTES} bytes per block including Redis overhead, an upper bound on MEMORY USAGE"
 
-RECOVERY_RECORD_S = 14 * (4 << 20) / 1e12  # from bench/results/segments-amd-epyc-25-1-1.txt
+RECOVERY_RECORD_S = 14 * (4 << 20) / 1e12  # from bench/results/segments.txt
 RECOVERY_SOURCE = "14 s per TB of 4 MiB records, reading one page per record (python -m bench segments)"
 
 
