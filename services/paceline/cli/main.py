@@ -12,6 +12,7 @@ except ModuleNotFoundError:
 
 from paceline.cli import aliases
 from paceline.runtime.arguments import print_deprecation_warnings
+from paceline.runtime.process import exit_on_sigterm_as_pid_1
 from paceline.terminal.internal_errors import report_internal_errors
 
 COMMANDS = {
@@ -92,6 +93,7 @@ def paceline() -> None:
 
 
 def main() -> None:
+    exit_on_sigterm_as_pid_1()
     report_internal_errors()
     paceline.main(prog_name="paceline")
 

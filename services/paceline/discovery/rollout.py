@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 import click
 
 from paceline.discovery.kube import Kube, KubeError, Object, connected
-from paceline.runtime import command
+from paceline.runtime import command, process
 from paceline.runtime.arguments import Command
 
 POLL_S = 1.0
@@ -85,6 +85,7 @@ def cli(selector: str, timeout: float, routers: str, pod: str) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
+    process.exit_on_sigterm_as_pid_1()
     cli.run(arguments)
 
 

@@ -77,6 +77,7 @@ def init_service(
     log_format: str = _LOG_FORMAT,
 ) -> ServiceOptions:
     """Parse arguments, set up logging, and arrange to exit with the parent if ``--parent-pid`` is given."""
+    process.exit_on_sigterm_as_pid_1()
     options: ServiceOptions = service_command(service, description, kind).run(arguments)
     handler = logging.StreamHandler()
     handler.addFilter(ErrorRateLimitFilter())

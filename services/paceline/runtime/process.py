@@ -101,6 +101,15 @@ def handled_signals(*numbers: int) -> tuple[int, ...]:
     )
 
 
+def exit_on_sigterm_as_pid_1() -> None:
+    """Make SIGTERM end a container's first process, as it does any other, until a later handler takes over.
+
+    Linux drops the signals that process 1 does not handle, so a pod would keep loading for its whole grace period.
+    """
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
 def follow_parent(parent_pid: int) -> None:
     """Exit immediately when the parent process exits.
 
