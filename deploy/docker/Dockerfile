@@ -1,12 +1,19 @@
 # One stage for each service; docker-bake.hcl builds them all, by default for both architectures, with their SBOMs.
 #   docker build --file deploy/docker/Dockerfile --target draft --build-arg DEVICE=cuda .
-FROM python:3.11.13-slim-bookworm AS python
+
+# Both need Python 3.11 and the same C library. The builder also needs pip and a C++ compiler.
+ARG PYTHON_IMAGE=docker.io/library/python:3.11.13-slim-bookworm
+ARG BUILDER_IMAGE=docker.io/library/python:3.11.13-bookworm
+ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.35.0
+
+FROM ${PYTHON_IMAGE} AS python
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # Otherwise gRPC logs every failed TLS handshake.
 ENV GRPC_VERBOSITY=ERROR
 
 # The wheel contains the compiled kernels, so no other stage needs a compiler.
-FROM python:3.11.13-bookworm AS wheel
+# They copy it, because buildah 1.28 mounts a cached stage without its last layer.
+FROM ${BUILDER_IMAGE} AS wheel
 WORKDIR /source
 COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
 COPY services services
@@ -19,20 +26,20 @@ RUN python -m venv /opt/venv && useradd --uid 10001 --user-group --home-dir /tmp
 LABEL org.opencontainers.image.title=paceline org.opencontainers.image.licenses=Apache-2.0
 
 FROM base AS router
-RUN --mount=from=wheel,source=/wheel,target=/wheel \
-    pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[router,cli]"
+COPY --from=wheel /wheel /wheel
+RUN pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[router,cli]"
 USER 10001:10001
 EXPOSE 8000 9000 9002
 ENTRYPOINT ["python", "-m", "paceline.router"]
 
 # Verifiers and draft models on GPUs. vLLM's image has the CUDA compiler and prebuilt kernels that it needs at run time.
-FROM vllm/vllm-openai:v0.35.0 AS verifier-vllm
+FROM ${VLLM_IMAGE} AS verifier-vllm
 ENV PYTHONUNBUFFERED=1 GRPC_VERBOSITY=ERROR VLLM_NO_USAGE_STATS=1
 LABEL org.opencontainers.image.title=paceline org.opencontainers.image.licenses=Apache-2.0
 # The image's GPU packages become constraints, so a conflict fails the build instead of replacing one of them.
 # Unlike pip, uv honours the image's override of torch's NCCL pin.
-RUN --mount=from=wheel,source=/wheel,target=/wheel \
-    uv pip list --system --format freeze | grep -E '^(vllm|torch|triton|flashinfer|nvidia|cuda)' > /tmp/pinned.txt \
+COPY --from=wheel /wheel /wheel
+RUN uv pip list --system --format freeze | grep -E '^(vllm|torch|triton|flashinfer|nvidia|cuda)' > /tmp/pinned.txt \
     && uv pip install --system --no-cache --constraint /tmp/pinned.txt "$(echo /wheel/*.whl)[vllm,cli]" \
     && rm /tmp/pinned.txt
 # The chart runs `python`, which this image lacks.
@@ -50,10 +57,12 @@ ENTRYPOINT ["python", "-m", "paceline.verifier"]
 # PyPI's torch includes the CUDA libraries; the node provides the driver.
 FROM base AS worker
 ARG DEVICE=cpu
-RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps --index-url https://download.pytorch.org/whl/cpu; fi \
+# The options with which pip finds the CPU build of torch.
+ARG TORCH_CPU_SOURCE="--index-url https://download.pytorch.org/whl/cpu"
+RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps $TORCH_CPU_SOURCE; fi \
     && pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$@" torch
-RUN --mount=from=wheel,source=/wheel,target=/wheel \
-    pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[verifier,draft,cli]" \
+COPY --from=wheel /wheel /wheel
+RUN pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[verifier,draft,cli]" \
     && ln -s /opt/venv/lib/python3.11/site-packages/paceline/drafters/shipped /opt/paceline/drafters \
     && install --directory --owner 10001 --group 10001 /models
 # GKE mounts the driver in this folder without registering it with the dynamic linker.

@@ -7,6 +7,7 @@ import re
 import shlex
 import tomllib
 from pathlib import Path
+from string import Template
 
 import pytest
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
@@ -16,8 +17,9 @@ from tests.deploy import helm
 from tests.deploy.helm import DEPLOY, ROOT, containers, objects_of, pod_specs
 
 DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text()
+BASE_IMAGES = dict(re.findall(r"(?m)^ARG (\w+_IMAGE)=(\S+)", DOCKERFILE.partition("\nFROM ")[0]))
 STAGES = {
-    name: (base, instructions)
+    name: (Template(base).substitute(BASE_IMAGES), instructions)
     for base, name, instructions in re.findall(r"(?ms)^FROM (\S+) AS (\S+)\n(.*?)(?=^FROM |\Z)", DOCKERFILE)
 }
 
@@ -32,8 +34,19 @@ def environment_of(stage: str) -> dict[str, str]:
 def test_the_extra_the_image_the_makefile_and_the_adapter_name_the_same_vllm_releases() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     assert f"vllm>={SUPPORTED_RELEASES[0]},<={SUPPORTED_RELEASES[-1]}" in extras["vllm"]
-    assert STAGES["verifier-vllm"][0] in [f"vllm/vllm-openai:v{release}" for release in SUPPORTED_RELEASES]
+    assert STAGES["verifier-vllm"][0] in [f"docker.io/vllm/vllm-openai:v{release}" for release in SUPPORTED_RELEASES]
     assert f"\nVLLM := {' '.join(SUPPORTED_RELEASES)}\n" in (ROOT / "Makefile").read_text()
+
+
+def test_every_base_image_is_a_build_argument_that_names_its_registry() -> None:
+    assert {base for base, _ in STAGES.values()} - STAGES.keys() == set(BASE_IMAGES.values())
+    assert all(image.startswith("docker.io/") for image in BASE_IMAGES.values())  # buildah assumes no registry
+
+
+def test_stages_copy_the_wheel_because_buildah_cannot_mount_a_cached_one() -> None:
+    installing = [instructions for _, instructions in STAGES.values() if "/wheel/*.whl" in instructions]
+    assert installing
+    assert all("COPY --from=wheel /wheel /wheel\n" in instructions for instructions in installing)
 
 
 def test_every_image_of_the_examples_is_built_from_a_stage_that_runs_its_service() -> None:
