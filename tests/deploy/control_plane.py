@@ -10,7 +10,7 @@ import itertools
 import ssl
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -33,12 +33,14 @@ MISSING_DIGEST = "sha256:" + 64 * "0"  # of an image that cannot be pulled
 NAMESPACE_PATH = "/api/v1/namespaces/llm"
 POLL_S = 0.3
 
+MakePod = Callable[[Path, str, Mapping[str, str]], Pod]
+
 
 class Kubelet:
     """Runs every pod of the namespace, with its probes, preStop hook, grace period and ServiceAccount."""
 
-    def __init__(self, api: httpx.Client, folder: Path, network: str) -> None:
-        self.api, self.folder, self._network = api, folder, network
+    def __init__(self, api: httpx.Client, folder: Path, network: str, make_pod: MakePod) -> None:
+        self.api, self.folder, self._network, self._make_pod = api, folder, network, make_pod
         self.history: list[str] = []  # events such as "verifier starts" and "verifier ends"
         self.hosts: dict[str, str] = {}  # each Service resolves to its most recently ready pod
         self._desired: dict[str, Object] = {}  # pods that aren't being deleted, by uid
@@ -68,7 +70,7 @@ class Kubelet:
     def _run_pod(self, resource: Object) -> None:
         metadata, spec = resource["metadata"], resource["spec"]
         name, component = metadata["name"], metadata["labels"]["app.kubernetes.io/component"]
-        pod = Pod(self.folder / name, f"{self._network}{next(self._host_numbers)}", self.hosts)
+        pod = self._make_pod(self.folder / name, f"{self._network}{next(self._host_numbers)}", self.hosts)
         self.call("POST", f"pods/{name}/binding", {"metadata": {"name": name}, "target": {"name": "node"}})
         token = self.call("POST", f"serviceaccounts/{spec['serviceAccountName']}/token", {"spec": {}})["status"][
             "token"
@@ -108,7 +110,8 @@ class Kubelet:
         while metadata["uid"] in self._desired and process.poll() is None:
             if probe is not None and pod.probe(probe) != ready:
                 ready = not ready
-                self.hosts[metadata["name"].rsplit("-", 2)[0]] = pod.address
+                num_suffixes = 2 if "pod-template-hash" in metadata["labels"] else 1  # Deployment or StatefulSet
+                self.hosts[metadata["name"].rsplit("-", num_suffixes)[0]] = pod.address
                 self._set_status(metadata["name"], pod, "Running", ready=ready)
             time.sleep(1)
 
@@ -122,7 +125,7 @@ class Kubelet:
 
 
 @contextmanager
-def control_plane(folder: Path, network: str = IPV4) -> Iterator[Kubelet]:
+def control_plane(folder: Path, network: str = IPV4, make_pod: MakePod = Pod) -> Iterator[Kubelet]:
     """Start a control plane whose namespace ``llm`` enforces the restricted Pod Security Standard.
 
     Within the block, ``$KUBECONFIG`` has the admin's credentials.
@@ -162,7 +165,7 @@ def control_plane(folder: Path, network: str = IPV4) -> Iterator[Kubelet]:
         api = httpx.Client(base_url=server, verify=ssl_context, headers=headers, timeout=PATIENCE_S, trust_env=False)
         stack.enter_context(api)
         until_blocking(ready, "the API server")
-        controllers = "deployment,replicaset,endpointslice,garbagecollector,disruption"
+        controllers = "deployment,replicaset,statefulset,endpointslice,garbagecollector,disruption"
         start(
             "kube-controller-manager",
             f"--kubeconfig={admin} --leader-elect=false --secure-port=0 --controllers={controllers}",
@@ -171,7 +174,7 @@ def control_plane(folder: Path, network: str = IPV4) -> Iterator[Kubelet]:
         api.post("/api/v1/namespaces", json={"metadata": {"name": "llm", "labels": restricted}}).raise_for_status()
         api.post("/api/v1/nodes", json={"metadata": {"name": "node"}}).raise_for_status()
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", admin)
-        kubelet = Kubelet(api, folder, network)
+        kubelet = Kubelet(api, folder, network, make_pod)
         running = stack.enter_context(ThreadPoolExecutor(1)).submit(kubelet.run)
         stack.callback(running.result)
         stack.callback(kubelet.stopping.set)

@@ -26,10 +26,14 @@ class ToolError(Exception):
     """A tool exited with an error. The message is its output."""
 
 
+def find_tool(name: str) -> str | None:
+    """Find a program from ``make tools`` or on PATH."""
+    return shutil.which(name, path=os.pathsep.join([*map(str, ROOT.glob(".tools/*/bin")), os.environ["PATH"]]))
+
+
 def tool(name: str) -> str:
-    """Find a program from ``make tools`` or on PATH. Skip the test if it is missing."""
-    executable = shutil.which(name, path=os.pathsep.join([*map(str, ROOT.glob(".tools/*/bin")), os.environ["PATH"]]))
-    if executable is None:
+    """Like ``find_tool``, but skip the test if the program is missing."""
+    if (executable := find_tool(name)) is None:
         pytest.skip(f"{name} is not installed; `make tools` installs it")
     return executable
 

@@ -9,6 +9,7 @@ import base64
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
@@ -48,14 +49,12 @@ class Pod:
         name, *arguments = map(self._rewrite, command)
         program = redis_servers.program() if name == "valkey-server" else str(Path(sys.executable).with_name(name))
         overrides = {name: self._rewrite(value) for name, value in environment.items() if name not in CACHE_VARIABLES}
+        return self._spawn([program, *arguments], os.environ | overrides)
+
+    def _spawn(self, command: list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         with (self.folder / "log").open("ab") as log:
             self.process = subprocess.Popen(
-                [program, *arguments],
-                env=os.environ | overrides,
-                cwd=self.folder,
-                stdout=log,
-                stderr=log,
-                process_group=0,
+                command, env=environment, cwd=self.folder, stdout=log, stderr=log, process_group=0
             )
         return self.process
 
@@ -66,7 +65,12 @@ class Pod:
                 self._rewrites[mount["mountPath"] + "/"] = f"{self.folder}/{mount['name']}/"
         for volume in spec.get("volumes", ()):
             self._mount(volume, find)
-        environment = dict(extra_env)
+        command, environment = self._resolve(container, find)
+        return self.start(command, extra_env | environment)
+
+    def _resolve(self, container: Object, find: Find) -> tuple[list[str], dict[str, str]]:
+        """Return a container's command and environment, with their references filled in."""
+        environment: dict[str, str] = {}
 
         def expand(text: str) -> str:
             return re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], text)
@@ -84,10 +88,14 @@ class Pod:
                 case _:
                     value = expand(variable["value"])
             environment[variable["name"]] = value
-        return self.start(list(map(expand, container["command"])), environment)
+        return list(map(expand, container["command"])), environment
 
     def probe(self, probe: Object) -> bool:
-        """Run an HTTP or gRPC probe as a kubelet does."""
+        """Run a TCP, HTTP or gRPC probe as a kubelet does."""
+        if tcp_socket := probe.get("tcpSocket"):
+            with suppress(OSError), socket.create_connection((self.address, tcp_socket["port"]), PATIENCE_S):
+                return True
+            return False
         if http_get := probe.get("httpGet"):
             with suppress(httpx.TransportError):
                 return httpx.get(
@@ -108,12 +116,15 @@ class Pod:
     def stop(self, grace_s: float = PATIENCE_S) -> None:
         """Send SIGTERM, then SIGKILL after the grace period."""
         if self.process is not None and self.process.poll() is None:
-            self.process.terminate()
+            self._terminate(self.process)
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(grace_s)
             with suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
+
+    def _terminate(self, process: subprocess.Popen[bytes]) -> None:
+        process.terminate()
 
     def assert_running(self) -> None:
         assert self.process is not None

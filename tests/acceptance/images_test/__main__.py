@@ -1,0 +1,115 @@
+"""Builds the router, verifier and draft images, and installs the chart on them with the Kubernetes guide's commands.
+
+It needs root, Debian's buildah, bubblewrap, debootstrap and iproute2, and the programs from `make images-test`.
+The control plane is real. A test kubelet runs each container as rendered, and the init containers download the demo
+model. The output lists what stood in for what. With only a few requests, --quick changes nothing.
+
+The bars: `helm test`, the SDK and HTTP get answers; the trace in Jaeger names the model of each token; the workers use
+native kernels; and every service passes its probes, fits its memory limit and stops cleanly on SIGTERM.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+import tempfile
+from argparse import Namespace
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from paceline.engine.loader.resolver import DEMO_MODEL_ID
+
+from bench.lib import stats
+from bench.lib.arguments import base_parser
+from bench.lib.progress import log_elapsed
+from bench.lib.report import benchmark_run
+from tests.acceptance.images_test import checks
+from tests.acceptance.images_test.build import DEBIAN_RELEASE, Builder, Image, local_torch_folder, pip_settings
+from tests.acceptance.images_test.cluster import Cluster
+from tests.deploy.helm import ROOT, find_tool
+
+REQUIRED_PROGRAMS = {
+    "apt-get install buildah bubblewrap debootstrap iproute2": ("buildah", "bwrap", "debootstrap", "ip"),
+    "make .tools/helm .tools/fleet .tools/jaeger": ("helm", "kubectl", "etcd", "kube-apiserver", "jaeger-all-in-one"),
+}
+
+
+def require_programs() -> None:
+    if os.geteuid():
+        raise SystemExit("images_test must run as root, because it mounts images and creates namespaces.")
+    for remedy, programs in REQUIRED_PROGRAMS.items():
+        if missing := [name for name in programs if not find_tool(name)]:
+            raise SystemExit(f"images_test needs {', '.join(missing)}. Run `{remedy}`.")
+
+
+def build(folder: Path, arguments: Namespace, stack: ExitStack) -> dict[str, Image]:
+    builder, settings = stack.enter_context(closing(Builder(folder))), pip_settings()
+    torch_folder = arguments.torch_wheels or local_torch_folder(settings)
+    options = builder.package_sources(settings, torch_folder)
+    if torch_folder:
+        print("stand-in for PyTorch's index: a local wheel of the CPU build")
+    if not arguments.pull:
+        print(f"stand-in for the Python base images: Debian {DEBIAN_RELEASE} from debootstrap, with Debian's Python")
+        options += builder.stand_in_bases(arguments.debian_mirror)
+    images = builder.images(options)
+    for service, image in images.items():
+        print(f"{service} image: {image.size_bytes / 1e6:.0f} MB unpacked", flush=True)
+    return images
+
+
+def guide_commands() -> str:
+    """Return the guide's first block of commands, without the one that builds and pushes."""
+    block = re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/guides/kubernetes.md").read_text())[0]
+    return re.sub(r"(?m)^.*docker buildx.*\n", "", block)
+
+
+def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStack) -> bool:
+    print("stand-in for a node: bubblewrap and a bridge, without cgroups, seccomp or network policies")
+    print("stand-in for the Valkey image: the Valkey server in the router image")
+    print("stand-in for the Jaeger 2 image: Jaeger 1 behind a relay from OTLP to Zipkin")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+    commands = guide_commands()
+    (repository,) = re.findall(r"export REPOSITORY=(\S+)", commands)
+    log_elapsed("installing the chart")
+    cluster = Cluster(folder, images, repository, stack)
+    output = cluster.shell(commands)
+    export_key = re.findall(r"export PACELINE_API_KEY=.*", output)[0]  # from Helm's notes
+    api_key = cluster.shell(f"{export_key}; printf %s $PACELINE_API_KEY")
+    bars = {"the guide's `helm test` prints an answer:": bool(re.search(rf"(?m)^{DEMO_MODEL_ID}: \S", output))}
+    log_elapsed("sending requests")
+    response = checks.generate(cluster, api_key)
+    bars |= checks.check_answers(cluster, api_key, response)
+    bars |= checks.check_trace(cluster, response)
+    bars |= checks.check_redis(cluster, api_key)
+    for service, image in images.items():
+        bars |= checks.check_container(service, cluster.pod(service), image)
+    return stats.bars(bars | checks.check_stop(cluster))
+
+
+def main() -> int:
+    options = base_parser(__doc__)
+    options.add_argument(
+        "--pull", action="store_true", help="pull the Dockerfile's base images instead of making stand-ins"
+    )
+    options.add_argument("--debian-mirror", metavar="URL", help="mirror for the stand-ins (default: debootstrap's)")
+    options.add_argument(
+        "--torch-wheels",
+        type=Path,
+        metavar="FOLDER",
+        help="folder with the CPU build of torch (default: one of pip's find-links, or else PyTorch's index)",
+    )
+    options.add_argument("--keep", type=Path, metavar="FOLDER", help="keep logs and layers here, and reuse the layers")
+    with benchmark_run(options) as arguments, ExitStack() as stack:
+        require_programs()
+        folder = Path(arguments.keep or stack.enter_context(tempfile.TemporaryDirectory())).resolve() / "images-test"
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        met = install_and_check(folder / "cluster", build(folder, arguments, stack), stack)
+    return 0 if met or not arguments.check else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

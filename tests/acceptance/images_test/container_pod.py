@@ -1,0 +1,132 @@
+"""Pods whose containers run in their images under bubblewrap, with nothing rewritten.
+
+A container is process 1 of its own namespace, and has the user, capabilities, mounts and read-only root of its spec.
+There are no cgroups and no seccomp profile. Services resolve through /etc/hosts.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from subprocess import Popen
+from urllib.parse import urlsplit
+
+import psutil
+
+from tests.acceptance.images_test import jaeger
+from tests.acceptance.images_test.build import Image
+from tests.acceptance.images_test.network import PodNetwork
+from tests.deploy.helm import ROOT, Object, tool
+from tests.deploy.pods import Find, Pod
+
+_HUB_VARIABLES = ("HF_HUB_", "HF_ENDPOINT", "HTTPS_PROXY", "NO_PROXY")  # prefixes
+_CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
+
+
+class ContainerPod(Pod):
+    def __init__(
+        self, folder: Path, address: str, hosts: Mapping[str, str], images: Mapping[str, Image], network: PodNetwork
+    ) -> None:
+        super().__init__(folder, address, hosts)
+        self.container: Object = {}  # the most recently started one
+        self._images, self._outside, self._namespace = images, network.outside, network.attach(address)
+        for name in ("hosts", "resolv.conf", "log"):
+            (folder / name).touch()
+
+    def run(self, spec: Object, container: Object, find: Find, **extra_env: str) -> Popen[bytes]:
+        self.container = container
+        if container["name"] == "jaeger":
+            command = [sys.executable, "-m", jaeger.__name__, tool("jaeger-all-in-one"), self.address]
+            return self._spawn(
+                ["nsenter", f"--net={self._namespace}", *command], os.environ | {"PYTHONPATH": str(ROOT)}
+            )
+        image = self._images[container["image"]]
+        command, environment = self._resolve(container, find)
+        kubeconfig = json.loads(Path(extra_env["KUBECONFIG"]).read_text())
+        server = urlsplit(kubeconfig["clusters"][0]["cluster"]["server"])
+        environment |= {"KUBERNETES_SERVICE_HOST": server.hostname, "KUBERNETES_SERVICE_PORT": str(server.port)}
+        self._prepare_volumes(spec, find, kubeconfig)
+        self._write_hosts()
+        os.chown(self.folder / "log", spec["securityContext"]["runAsUser"], -1)  # as runc does to standard output
+        namespace, etc = self._namespace, self.folder
+        mounts = self._mount_options(container)
+        if container["name"].startswith("fetch-"):  # it reaches the model hub in the same way as this machine
+            namespace, etc = self._outside, Path("/etc")
+            environment |= {
+                name: value for name, value in os.environ.items() if name.upper().startswith(_HUB_VARIABLES)
+            }
+            if bundle := ssl.get_default_verify_paths().cafile:
+                mounts += ["--ro-bind", bundle, _CA_BUNDLE]
+                environment["SSL_CERT_FILE"] = _CA_BUNDLE
+        for name in ("hosts", "resolv.conf"):
+            mounts += ["--ro-bind", str(etc / name), f"/etc/{name}"]
+        if container["securityContext"]["readOnlyRootFilesystem"]:
+            mounts += ["--remount-ro", "/"]
+        sandbox = [
+            *(tool("nsenter"), f"--net={namespace}", tool("bwrap"), "--die-with-parent", "--as-pid-1"),
+            *("--unshare-pid", "--unshare-ipc", "--unshare-uts", "--hostname", self.folder.name),
+            *("--bind", str(image.root), "/", "--chdir", "/", "--proc", "/proc", "--ro-bind", "/sys", "/sys"),
+            *("--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm", *mounts),
+        ]
+        return self._spawn(
+            [*sandbox, *_drop_privileges(spec, container), *command], {**image.environment, **environment}
+        )
+
+    def probe(self, probe: Object) -> bool:
+        self._write_hosts()  # the kubelet probes every second, which keeps the names current
+        return super().probe(probe)
+
+    @property
+    def processes(self) -> list[psutil.Process]:
+        """The container's processes, starting with its process 1."""
+        assert self.process is not None
+        return psutil.Process(self.process.pid).children(recursive=True)
+
+    def _terminate(self, process: Popen[bytes]) -> None:
+        with suppress(psutil.NoSuchProcess):
+            for child in psutil.Process(process.pid).children():  # bubblewrap forwards no signals
+                child.terminate()
+
+    def _rewrite(self, text: str) -> str:
+        return text
+
+    def _write_hosts(self) -> None:
+        names = {"localhost": "127.0.0.1", self.folder.name: self.address, **self._hosts}
+        with (self.folder / "hosts").open("r+") as file:  # in place, so that a lookup never finds it empty
+            file.write("".join(f"{address} {name}\n" for name, address in names.items()))
+            file.truncate()
+
+    def _prepare_volumes(self, spec: Object, find: Find, kubeconfig: Object) -> None:
+        for volume in spec.get("volumes", ()):
+            self._mount(volume, find)
+            folder = self.folder / volume["name"]
+            if "projected" in volume:  # the API server adds this volume for the ServiceAccount
+                authority = Path(kubeconfig["clusters"][0]["cluster"]["certificate-authority"])
+                (folder / "ca.crt").write_text(authority.read_text())
+                (folder / "token").write_text(kubeconfig["users"][0]["user"]["token"])
+                (folder / "namespace").write_text(kubeconfig["contexts"][0]["context"]["namespace"])
+            for path in (folder, *folder.iterdir()):
+                os.lchown(path, -1, spec["securityContext"]["fsGroup"])
+            folder.chmod(0o2777)  # as a kubelet leaves an emptyDir
+
+    def _mount_options(self, container: Object) -> list[str]:
+        options = []
+        for mount in container.get("volumeMounts", ()):
+            target = mount["mountPath"].replace("/var/run/", "/run/")  # bubblewrap cannot follow this absolute link
+            options += ["--perms", "755", "--dir", target]  # otherwise only root could enter the parents it creates
+            options += ["--ro-bind" if mount.get("readOnly") else "--bind", str(self.folder / mount["name"]), target]
+        return options
+
+
+def _drop_privileges(spec: Object, container: Object) -> list[str]:
+    ids = spec["securityContext"]
+    dropped = ",".join(f"-{name.lower()}" for name in container["securityContext"]["capabilities"]["drop"])
+    return [
+        *("setpriv", f"--reuid={ids['runAsUser']}", f"--regid={ids['runAsGroup']}", f"--groups={ids['fsGroup']}"),
+        *(f"--bounding-set={dropped}", "--inh-caps=-all", "--pdeathsig=KILL"),
+    ]
