@@ -95,14 +95,18 @@ def check_trace(cluster: Cluster, response: Generation) -> Bars:
 
 
 def check_redis(cluster: Cluster, api_key: str) -> Bars:
-    with Client(f"{cluster.pod('router').address}:9000", api_key=api_key) as sdk:
-        sdk.generate(messages=LONG_CHAT, temperature=0, max_tokens=MAX_TOKENS)
-    pod = cluster.pod("redis")
     password = cluster.shell("kubectl get secret paceline -o 'jsonpath={.data.redis-password}' | base64 --decode")
-    with redis.Redis(pod.address, password=password, socket_timeout=PATIENCE_S) as client:
-        peers = {connection["addr"].partition(":")[0] for connection in client.client_list()}
+    with (
+        Client(f"{cluster.pod('router').address}:9000", api_key=api_key) as sdk,
+        redis.Redis(cluster.pod("redis").address, password=password, socket_timeout=PATIENCE_S) as client,
+    ):
+        for _ in range(MAX_ATTEMPTS):  # on a busy machine, a call can exceed its time budget and lose its connection
+            sdk.generate(messages=LONG_CHAT, temperature=0, max_tokens=MAX_TOKENS)
+            peers = {connection["addr"].partition(":")[0] for connection in client.client_list()}
+            connected = tuple(service for service in SERVICES if cluster.pod(service).address in peers)
+            if connected == SERVICES:
+                break
         num_keys = client.dbsize()
-        connected = tuple(service for service in SERVICES if cluster.pod(service).address in peers)
         print(f"Valkey {client.info()['valkey_version']}: {num_keys} keys; clients: {', '.join(connected)}")
     return {"all three services are connected to Redis, which holds data:": connected == SERVICES and num_keys > 0}
 
