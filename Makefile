@@ -122,7 +122,7 @@ images: install ## Lint the Dockerfile (needs npx), measure the images' packages
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
 	$(BIN)/python -m bench images --report --sbom dist
 
-images-test: install .tools/helm .tools/jaeger ## Build the images with Docker or buildah and serve a request from them
+images-test: install .tools/helm .tools/fleet .tools/jaeger ## Build the images with buildah and serve a request from them
 	$(BIN)/python -m bench images_test --check --report
 
 traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and read it back (needs chromium)
