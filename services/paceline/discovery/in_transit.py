@@ -1,6 +1,6 @@
-"""Tells a round that a verifier has lost from one that had not reached it when it sent a heartbeat.
+"""Tracks verify tasks in flight, so that the router does not take them for lost when a heartbeat omits them.
 
-Arrival times cannot: a busy router reads heartbeats seconds late. If it reopened the sessions that those omit, it would
+A timeout is not enough, because a busy router reads heartbeats seconds late. If it reopened those sessions, it would
 fall further behind, and discard every verdict as outdated.
 """
 
@@ -13,7 +13,7 @@ from paceline.v1.verifier_pb2 import Heartbeat
 
 
 class TasksInTransit:
-    """The tasks of one stream that no heartbeat has acknowledged."""
+    """Verify tasks sent on one gRPC stream that the verifier has not yet reported as received."""
 
     def __init__(self, max_tasks: int) -> None:
         self._session_ids: deque[str] = deque(maxlen=max_tasks)  # oldest first

@@ -320,7 +320,7 @@ class SegmentFolder:
         return False
 
     def _evict_for_next_segment(self) -> None:
-        """Free space now, because ``_make_room`` would evict used records without copying them."""
+        """Evict ahead of need and keep records with cache hits, which ``_make_room`` would discard."""
         self._flush_used_flags()
         excess_bytes = self._reserved_bytes() + self.segment_bytes - self.budget_bytes
         excess_bytes = min(excess_bytes, MAX_REMOVED_SEGMENTS * self.segment_bytes)
@@ -332,7 +332,7 @@ class SegmentFolder:
                 excess_bytes -= segment.size_bytes
 
     def _evict(self, number: int) -> bool:
-        """Remove a finished segment but keep its used records. Return False if another process is evicting it."""
+        """Copy a segment's records with cache hits, then delete it. Return False if another process is doing so."""
         with ExitStack() as files:
             with suppress(FileNotFoundError):  # another process has removed it since the listing
                 fd = files.enter_context(open_fd(self._path(number)))

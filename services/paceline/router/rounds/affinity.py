@@ -32,7 +32,7 @@ def prefix_hashes(cache_scope: str, prompt: tuple[int, ...]) -> tuple[bytes, ...
     return tuple(hashes)
 
 
-@lru_cache(maxsize=1024)  # prefixes share the result, which halves the memory of each
+@lru_cache(maxsize=1024)  # prefixes with the same verifiers share one tuple, to save memory
 def _with_newest(addresses: tuple[str, ...], newest: str) -> tuple[str, ...]:
     return (*(address for address in addresses if address != newest), newest)[-MAX_VERIFIERS_PER_PREFIX:]
 

@@ -36,7 +36,10 @@ class RoundsState:
     def schedule(
         self, at: float, callback: Callable[[float], None], is_needed: Callable[[], bool] = lambda: True
     ) -> None:
-        """A distant timer must have ``is_needed``, which lets it be pruned in amortised constant time."""
+        """Run ``callback`` at time ``at``, unless ``is_needed`` returns False.
+
+        Pass ``is_needed`` for long timeouts, so that obsolete timers can be freed before they are due.
+        """
         self._timer_sequence += 1
         heapq.heappush(self._timers, (at, self._timer_sequence, callback, is_needed))
         if len(self._timers) >= self._prune_at_size:
