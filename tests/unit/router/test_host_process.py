@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 import psutil
 import pytest
+from paceline.router.serve.ray_environment import MAX_LOG_BYTES
 from paceline.router.serve.reaper import MARKER_VARIABLE
 from paceline.router.serve.replica import CONNECT_WAIT_S
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
@@ -146,6 +147,7 @@ async def test_two_replicas_share_a_port_survive_each_other_and_leave_nothing(tm
             assert (ready.service, ready.model_id, len(set(ready.pids))) == ("router", "counting", 2)
             assert [token async for token in generate(ready.address, 4)] == [3, 4, 5, 6]
             only_what_is_needed_runs(ray_folder)
+            rays_logs_are_bounded(ready)
             only_this_user_can_access(Path(ray_folder))
             await the_kernel_spreads_connections(ready)
             await every_replica_reports_all_requests(ready, 1)
@@ -163,6 +165,11 @@ def only_what_is_needed_runs(ray_folder: str) -> None:
     assert any("raylet" in line for line in lines)
     for script in ("dashboard/dashboard.py", "autoscaler/", "log_monitor.py"):
         assert not [line for line in lines if script in line and "raylet/raylet" not in line], lines
+
+
+def rays_logs_are_bounded(ready: ReadyLine) -> None:
+    words = " ".join(psutil.Process(raylet_pid(ready.pid)).cmdline()).split()
+    assert {f"--logging-rotate-bytes={MAX_LOG_BYTES}", "--logging-rotate-backup-count=1"} <= set(words)
 
 
 def only_this_user_can_access(ray_folder: Path) -> None:

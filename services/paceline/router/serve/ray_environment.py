@@ -11,6 +11,7 @@ import tempfile
 from paceline.router.serve import reaper
 from paceline.types.errors import Unavailable
 
+MAX_LOG_BYTES = 8 << 20
 _MAX_FOLDER_CHARS = 29  # Ray's Unix socket paths add up to 78 characters, and the limit is 107
 
 # Ray reads these on import, and the processes that it starts inherit them.
@@ -26,6 +27,9 @@ _ENVIRONMENT = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",  # the longest that this delays replacing a dead replica
     "RAY_enable_metrics_collection": "0",  # Ray's own metrics are unused
     "RAY_SERVE_LOG_TO_STDERR": "0",
+    # Ray logs over 100 MB a day, and by default keeps gigabytes of each log in the temporary folder.
+    "RAY_ROTATION_MAX_BYTES": str(MAX_LOG_BYTES),
+    "RAY_ROTATION_BACKUP_COUNT": "1",
     "RAY_worker_niceness": "0",  # at the default of 15, busy workers starve the replicas of CPU
     "SERVE_SOCKET_REUSE_PORT_ENABLED": "0",
 }
