@@ -40,6 +40,7 @@ _MASK = 0xFFFFFFFF
 _MULTIPLIERS = (0xD2511F53, 0xCD9E8D57)
 _WEYL = (0x9E3779B9, 0xBB67AE85)
 _ROUNDS = 10
+_KEY_OFFSETS = np.outer(range(_ROUNDS), _WEYL).astype(np.uint64)
 
 Word = TypeVar("Word", int, Tensor)
 
@@ -59,6 +60,23 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     Returns:
         int64 [4, …], words in 0 … 2^32 - 1.
     """
+    if counter.device.type == "cpu":  # NumPy's operations have a fraction of torch's overhead
+        words = _philox_numpy(counter.numpy().view(np.uint64), key.numpy().view(np.uint64))
+        return torch.from_numpy(words.view(np.int64))
+    return philox_on_device(counter, key)
+
+
+def _philox_numpy(counter: NDArray[np.uint64], key: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    multipliers = np.array(_MULTIPLIERS, np.uint64).reshape(2, *(1,) * (counter.ndim - 1))
+    even, odd = counter[0::2], counter[1::2]
+    for round_key in key + _KEY_OFFSETS.reshape(_ROUNDS, 2, *(1,) * (key.ndim - 1)):
+        products = (even * multipliers)[::-1]
+        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
+    return np.array((even[0], odd[0], even[1], odd[1]), np.uint64) & np.uint64(_MASK)
+
+
+def philox_on_device(counter: Tensor, key: Tensor) -> Tensor:
+    """``philox`` in torch's operations."""
     multipliers, weyl = _constants(counter.device)
     multipliers = multipliers.view(2, *(1,) * (counter.dim() - 1))
     weyl = weyl.view(2, *(1,) * (key.dim() - 1))
@@ -111,15 +129,11 @@ def dense_exponentials(coordinates: Sequence[tuple[int, int, int]], vocab_size: 
     """Return every token's noise in the target's stream, as [R, V] for R tuples of seed, choice and position."""
     seeds, choices, positions = np.array(coordinates, np.uint64).T
     num_blocks, num_quads = -(-vocab_size // BLOCK), -(-vocab_size // 4)
-    even, odd = np.empty((2, 2, num_blocks + num_quads, len(seeds)), np.uint64)  # level 0, then level 1
-    even[0], even[1] = np.concatenate((np.arange(num_blocks), np.arange(num_quads)))[:, None], choices
-    odd[0], odd[1, :num_blocks], odd[1, num_blocks:] = positions, 2 * STREAM_TARGET, 2 * STREAM_TARGET + 1
-    multipliers, weyl = np.array((_MULTIPLIERS, _WEYL), np.uint64)[..., None, None]
-    rounds = np.arange(_ROUNDS, dtype=np.uint64)[:, None, None, None]
-    for round_key in np.array((seeds, seeds >> 32))[:, None] + rounds * weyl:
-        products = (even * multipliers)[::-1]
-        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
-    words = np.array((even[0], odd[0], even[1], odd[1])).astype(np.uint32)
+    counter = np.empty((4, num_blocks + num_quads, len(seeds)), np.uint64)  # level 0, then level 1
+    counter[0] = np.concatenate((np.arange(num_blocks), np.arange(num_quads)))[:, None]
+    counter[1], counter[2] = positions, choices
+    counter[3, :num_blocks], counter[3, num_blocks:] = 2 * STREAM_TARGET, 2 * STREAM_TARGET + 1
+    words = _philox_numpy(counter, np.array((seeds, seeds >> 32))[:, None]).astype(np.uint32)
     high, low, offsets, _ = words[:, :num_blocks].astype(np.int64)
     minima = -np.log1p(-np.minimum((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
     excess = np.log1p((words[:, num_blocks:].T.reshape(len(seeds), -1) + 0.5) * -(2.0**-32))

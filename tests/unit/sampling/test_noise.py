@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from paceline.sampling.noise import BLOCK, Noise, _uniform53, philox
+from paceline.sampling.noise import BLOCK, Noise, _uniform53, philox, philox_on_device
 from torch import Tensor
 
 
@@ -30,6 +30,7 @@ def test_philox_matches_the_known_answer_vectors(
     counter: tuple[int, ...], key: tuple[int, ...], expected: tuple[int, ...]
 ) -> None:
     assert philox(_words(*counter), _words(*key)).tolist() == list(expected)
+    assert philox_on_device(_words(*counter), _words(*key)).tolist() == list(expected)
 
 
 def test_the_largest_uniform_is_below_1() -> None:
@@ -41,6 +42,7 @@ def test_batched_philox_matches_single_calls() -> None:
     counters = torch.randint(0, 2**32, (4, 3, 5), generator=torch.Generator().manual_seed(1))
     keys = torch.randint(0, 2**32, (2, 3, 5), generator=torch.Generator().manual_seed(2))
     together = philox(counters, keys)
+    assert torch.equal(philox(counters, keys[..., :1]), philox_on_device(counters, keys[..., :1]))
     for i in range(3):
         for j in range(5):
             assert torch.equal(together[:, i, j], philox(counters[:, i, j], keys[:, i, j]))
