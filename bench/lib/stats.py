@@ -5,10 +5,13 @@ from __future__ import annotations
 import math
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from scipy import stats as scipy_stats
+
+T = TypeVar("T")
 
 MIN_REPEATS = 5
 
@@ -53,6 +56,11 @@ def median(values: Sequence[float]) -> Interval | float | None:
     middle = statistics.median(values)
     rank = int(scipy_stats.binom.ppf(0.025, len(values), 0.5))
     return Interval(middle, ordered[rank - 1], ordered[-rank]) if rank else middle
+
+
+def alternating(turn: int, sides: Iterable[T]) -> list[T]:
+    """Reverse the order on odd turns, so that drift and warm caches favour no side."""
+    return list(sides)[:: -1 if turn % 2 else 1]
 
 
 def interleaved(repeats: int, *works: Callable[[], object]) -> list[list[float]]:

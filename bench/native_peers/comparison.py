@@ -8,11 +8,11 @@ from itertools import takewhile
 
 from bench.lib import stats
 from bench.lib.progress import log_elapsed
+from bench.lib.stats import alternating
 from bench.native_peers.ours import Ours, Reading, prefill_rate, prefill_s
 from bench.native_peers.peer import Completion, Engine, Setting
 from bench.native_peers.screening import warm_up
 from bench.speculation.pair.client import Response
-from bench.speculation.pair.pairs import alternating
 from bench.speculation.pair.testbed import SIDES
 from bench.speculation.pair.workload import Prompt
 

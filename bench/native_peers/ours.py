@@ -11,10 +11,11 @@ from itertools import pairwise
 
 from bench.lib import stats
 from bench.lib.progress import log_elapsed
+from bench.lib.stats import alternating
 from bench.native_peers import documents
 from bench.speculation.pair.auto.draft_replay import load_codec
 from bench.speculation.pair.client import DEFAULT, PLAIN, Client, Response, Speculation
-from bench.speculation.pair.pairs import Pair, alternating, round_summary
+from bench.speculation.pair.pairs import Pair, round_summary
 from bench.speculation.pair.testbed import SIDES
 from bench.speculation.pair.workload import WARM_UP, Prompt
 

@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 
 from bench.lib.arguments import NO_PREFIX_CACHING
 from bench.lib.progress import track
+from bench.lib.stats import alternating
 from bench.quality.client import Reply
 from bench.quality.variants import Variant, serving
-from bench.speculation.pair.pairs import alternating
 
 _KV_TOKENS = 2048
 _WARM_UP = "Count from one to twenty."

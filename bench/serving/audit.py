@@ -293,7 +293,7 @@ async def cpu_overhead(
             enabled = CostMeter(cluster, traced_workers)
             disabled = CostMeter(baseline, traced_workers)
             for seed, prompt in enumerate(track(prompts, label)):
-                for meter in (disabled, enabled) if seed % 2 else (enabled, disabled):
+                for meter in stats.alternating(seed, (enabled, disabled)):
                     await meter.measure_request(prompt, seed)
     num_spans = Counter(span.resource[SERVICE_NAME].removeprefix("paceline-") for span in collector.spans)
     if set(num_spans) != set(services):

@@ -70,7 +70,7 @@ def measure(checkouts: Mapping[str, Path], options: Sequence[str], repeats: int)
     with progress("starts", len(checkouts) * (repeats + 1)) as step:
         for repeat in range(repeats + 1):
             order = list(checkouts.items())
-            for name, checkout in order if repeat % 2 else reversed(order):
+            for name, checkout in stats.alternating(repeat, reversed(order)):
                 start = measure_start(checkout, options)
                 if repeat:  # The first start fills caches and builds kernels.
                     starts[name].append(start)

@@ -94,7 +94,7 @@ class Bench:
         sides = [(PLAIN, plain), (DRAFTED, drafted)]
         for index, text in enumerate(track(texts, label)):
             await self._client.generate(messages=_messages(text), max_tokens=1, speculation=PLAIN)
-            for speculation, measurements in sides if index % 2 == 0 else reversed(sides):
+            for speculation, measurements in stats.alternating(index, sides):
                 measurements.append(await self.complete(text, speculation))
             self.equality.compare(plain[-1].token_ids, drafted[-1].token_ids, f"{label}, request {index}")
         plain_rates = [request.tokens_per_second for request in plain]

@@ -102,7 +102,7 @@ class Bench:
         with progress(label, repeats * len(cases)) as done:
             for repeat in range(repeats):
                 for case in cases:
-                    for speculation in (PLAIN, AUTO) if repeat % 2 == 0 else (AUTO, PLAIN):
+                    for speculation in stats.alternating(repeat, (PLAIN, AUTO)):
                         result = await run_conversation(self.client, case.prompt, speculation, self.options)
                         (case.plain if speculation is PLAIN else case.auto).append(result)
                     self.equality.compare(case.plain[0].token_ids, case.auto[-1].token_ids, case.name)

@@ -33,7 +33,7 @@ class Timings:
 def in_turns(full: T, tenth: T, repeats: int) -> Iterator[T]:
     """Yield A B B A A B …, so that neither drift nor going first favours a size."""
     for repeat in range(repeats):
-        yield from (tenth, full) if repeat % 2 else (full, tenth)
+        yield from stats.alternating(repeat, (full, tenth))
 
 
 def compare(name: str, full: Timings, tenth: Timings, bar: float | None = MAX_OPERATION_RATIO) -> bool:

@@ -77,7 +77,7 @@ async def measure_in_turn(
     """Run each load with every setting in alternating order, and print the figures. The last load is streamed."""
     samples: dict[str, list[Sample]] = {name: [] for name in settings}
     for index, load in enumerate(loads):
-        for name in list(settings)[:: -1 if index % 2 else 1]:
+        for name in stats.alternating(index, settings):
             samples[name].append(await settings[name](load, index == len(loads) - 1))
     print(f"\n{label}")
     figures = {}

@@ -34,13 +34,14 @@ from paceline.types.errors import InvalidRequest
 
 from bench.lib import report, stats
 from bench.lib.arguments import PROMPTS, SampleSize, base_parser, parse
+from bench.lib.stats import alternating
 from bench.speculation.advise.advising import Split, run_advise, split_prompts
 from bench.speculation.advise.comparison import LoadCase, Setting
 from bench.speculation.advise.serving import Server, start_server
 from bench.speculation.pair import client
 from bench.speculation.pair.cases import exit_status, positive
 from bench.speculation.pair.client import Response, Speculation
-from bench.speculation.pair.pairs import alternating, check_identical, log_progress
+from bench.speculation.pair.pairs import check_identical, log_progress
 
 MAX_TIME_RATIO = 2.0
 _MODEL = "HuggingFaceTB/SmolLM2-{}-Instruct".format

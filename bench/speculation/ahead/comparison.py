@@ -15,7 +15,8 @@ from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Request
 
 from bench.lib import stats
-from bench.speculation.pair.pairs import alternating, log_progress
+from bench.lib.stats import alternating
+from bench.speculation.pair.pairs import log_progress
 
 AHEAD = "ahead"
 AUTO = SpeculationParams(continuations=False)

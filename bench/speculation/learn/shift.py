@@ -158,7 +158,7 @@ async def _accepted_length(cluster: LearningCluster, texts: Sequence[str]) -> st
 async def _speed(cluster: LearningCluster, texts: Sequence[str]) -> stats.Interval:
     rates: dict[str, list[float]] = {tenant: [] for tenant in TENANTS}
     for turn, prompt in enumerate(texts):
-        for tenant in TENANTS[:: -1 if turn % 2 else 1]:
+        for tenant in stats.alternating(turn, TENANTS):
             rates[tenant].append(await _timed(cluster, tenant, prompt))
     ratio = stats.ratio(*rates.values())
     print(

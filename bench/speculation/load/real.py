@@ -10,10 +10,10 @@ from pathlib import Path
 from paceline_client import AsyncClient
 
 from bench.lib import stats
+from bench.lib.stats import alternating
 from bench.speculation.load.curves import CALIBRATION_BAR, DEFAULT, PLAIN, LoadCurves, samples_by_load, setting_name
 from bench.speculation.load.scheduling import judge_scheduling_time
 from bench.speculation.pair import client
-from bench.speculation.pair.pairs import alternating
 from bench.speculation.pair.testbed import start_testbed
 from bench.speculation.replay.recording import load_recording, recording_file
 

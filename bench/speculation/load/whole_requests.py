@@ -14,10 +14,11 @@ from paceline.local.cluster import ClusterSpec
 
 from bench.lib import machine, stats
 from bench.lib.arguments import NO_PREFIX_CACHING
+from bench.lib.stats import alternating
 from bench.speculation.load.curves import DEFAULT, PLAIN, mean_ratio, samples_by_load
 from bench.speculation.pair import workload
 from bench.speculation.pair.client import Response
-from bench.speculation.pair.pairs import alternating, log_progress
+from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.testbed import SIDES, start_cluster
 
 BAR = 0.97

@@ -15,9 +15,10 @@ import transformers
 from paceline.engine.loader import resolver
 
 from bench.lib import machine, stats
+from bench.lib.stats import alternating
 from bench.speculation.pair.client import DEFAULT, PLAIN, Response
 from bench.speculation.pair.memory import peak_mb
-from bench.speculation.pair.pairs import alternating, log_progress
+from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.testbed import Testbed
 
 

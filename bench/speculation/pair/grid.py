@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from itertools import cycle, islice
 
 from bench.lib import stats
+from bench.lib.stats import alternating
 from bench.speculation.pair.client import DEFAULT, decode_rate, fixed
-from bench.speculation.pair.pairs import alternating, check_identical, log_progress
+from bench.speculation.pair.pairs import check_identical, log_progress
 from bench.speculation.pair.testbed import Testbed
 
 BAR = 0.95

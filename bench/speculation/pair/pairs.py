@@ -7,13 +7,10 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
-from typing import TypeVar
 
 from bench.lib import stats
 from bench.speculation.pair.client import Response
 from bench.speculation.pair.workload import Prompt
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +28,6 @@ class Pair:
     def __str__(self) -> str:
         rates = f"{self.plain.rate:.1f} -> {self.default.rate:.1f} tokens/s"
         return f"{self.prompt.kind}, {len(self.default.tokens)} tokens: {rates}, {self.speedup:.2f}x"
-
-
-def alternating(turn: int, sides: Iterable[T]) -> list[T]:
-    """Reverse the order on odd turns, so that drift and warm caches favour no side."""
-    return list(sides)[:: -1 if turn % 2 else 1]
 
 
 def log_progress(line: str) -> None:

@@ -18,9 +18,10 @@ from paceline.config.loading import load, read_config
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
+from bench.lib.stats import alternating
 from bench.speculation.pair import workload
 from bench.speculation.pair.client import DEFAULT, PLAIN, Client
-from bench.speculation.pair.pairs import Pair, alternating, log_pair, log_progress
+from bench.speculation.pair.pairs import Pair, log_pair, log_progress
 from bench.speculation.pair.workload import WARM_UP, Prompt
 
 SIDES = {"plain": PLAIN, "default": DEFAULT}

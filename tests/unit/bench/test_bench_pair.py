@@ -8,11 +8,12 @@ import pytest
 
 from bench.lib import report
 from bench.lib.arguments import prompts
+from bench.lib.stats import alternating
 from bench.speculation.pair import workload
 from bench.speculation.pair.__main__ import main
 from bench.speculation.pair.ceiling import near_ceiling, oracle_rate
 from bench.speculation.pair.client import Response, decode_rate
-from bench.speculation.pair.pairs import alternating, check_identical
+from bench.speculation.pair.pairs import check_identical
 
 
 def test_decode_rate_leaves_out_the_whole_first_chunk() -> None:

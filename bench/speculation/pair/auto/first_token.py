@@ -7,10 +7,11 @@ from dataclasses import replace
 from itertools import cycle, islice
 
 from bench.lib import stats
+from bench.lib.stats import alternating
 from bench.speculation.pair.auto.draft_replay import load_codec
 from bench.speculation.pair.auto.testbed import AutoTestbed
 from bench.speculation.pair.client import PLAIN
-from bench.speculation.pair.pairs import alternating, check_identical, round_summary
+from bench.speculation.pair.pairs import check_identical, round_summary
 from bench.speculation.pair.testbed import SIDES
 from bench.speculation.pair.workload import background, with_background
 

@@ -15,10 +15,11 @@ from paceline.types.params import SamplingParams
 from bench.lib import stats
 from bench.lib.arguments import prompts
 from bench.lib.progress import track
+from bench.lib.stats import alternating
 from bench.speculation.pair import ceiling
 from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_codec, load_drafter, open_session, replay
 from bench.speculation.pair.auto.testbed import AutoTestbed
-from bench.speculation.pair.pairs import Pair, alternating, by_kind, check_identical, log_pair, print_kinds, print_rates
+from bench.speculation.pair.pairs import Pair, by_kind, check_identical, log_pair, print_kinds, print_rates
 from bench.speculation.pair.testbed import SIDES
 from bench.speculation.pair.workload import Prompt
 
