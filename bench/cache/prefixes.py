@@ -43,7 +43,7 @@ from bench.lib.polling import wait_until
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 
-TIER_BARS = {"memory": 0.03, "redis": 0.1, "folder": 0.1}  # maximum TTFT over that of computing
+TIER_BARS = {"memory": 0.03, "redis": 0.1, "folder": 0.1}  # maximum TTFT as a share of the uncached one
 SLOW_STORE_BAR = 1.1
 KV_CACHE_PROMPTS = 1.5  # the engine's KV cache holds one prompt, but not two
 SERVER_BYTES = 2 << 30

@@ -65,7 +65,7 @@ async def long_prompts(bed: Testbed) -> bool:
         print(f"{pair} after {num_prompt_tokens} prompt tokens ({short.speedup:.2f}x after a short prompt)")
         print(f"  TTFT {pair.plain.ttft_s:.2f} -> {pair.default.ttft_s:.2f} s")
         print(f"  {round_summary([pair.default])}", flush=True)
-    met = stats.at_least("long-prompt speedup over short-prompt speedup", stats.median(retained), RETAINED_SPEEDUP_BAR)
-    met &= stats.at_most("time to first token over plain decoding's", stats.median(ttft_ratios), TTFT_BAR)
+    met = stats.at_least("long-prompt speedup / short-prompt speedup", stats.median(retained), RETAINED_SPEEDUP_BAR)
+    met &= stats.at_most("time to first token / plain decoding's", stats.median(ttft_ratios), TTFT_BAR)
     met &= stats.bars({f"no prompt token from a prefix cache: {num_cached_tokens}": not num_cached_tokens})
     return check_identical(compared) and met

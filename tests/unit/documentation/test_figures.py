@@ -48,6 +48,13 @@ def test_a_missing_figure_is_not_taken_from_another_line(reports, landmarks):
         str(reports.read("first", *landmarks))
 
 
+def test_a_run_with_wrong_output_is_not_quoted(reports, tmp_path):
+    with (tmp_path / "first.txt").open("a") as report:
+        report.write("bar: tokens that differ from plain decoding: 3 of 512 MISSED\n")
+    with pytest.raises(ValueError, match="3 of 512"):
+        reports.read("first", "plain")
+
+
 def test_a_caption_covers_the_reports_read_since_the_last_one(reports):
     reports.read("first")
     reports.read("same")

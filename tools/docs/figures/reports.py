@@ -19,6 +19,7 @@ _FIGURE = re.compile(
     rf"(?:[^\n]*? at (?:least|most) {_NUMBER})?+:? *"  # the rest of a bar's label, and its threshold
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
 )
+_WRONG_OUTPUT = re.compile(r"^bar: .*\bdiffer.* MISSED", re.MULTILINE)
 
 
 class MissingFigureError(Exception):
@@ -69,6 +70,8 @@ class Reports:
     def read(self, name: str, *landmarks: str) -> Excerpt:
         """Return what follows the landmarks, which are searched in order below the header."""
         _, commit, machine, body = (self._folder / f"{name}.txt").read_text(encoding="utf-8").split("\n", 3)
+        if wrong := _WRONG_OUTPUT.search(body):  # the pages say that no output differed
+            raise ValueError(f"the report {name} cannot be quoted: {wrong[0]}")
         processor = machine.partition(",")[0]
         processor = _PROCESSORS.get(" ".join(processor.split()[-3:]), processor)
         self._origins[name] = f"{processor} at " + re.sub(r"(\w{8})\w+", r"\1", commit.partition(",")[0])
