@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from paceline.engine.backends.cpu import amx, amx_self_test, native
+from paceline.engine.backends.cpu import amx, amx_self_test, native, openmp
 from paceline.engine.backends.cpu.backend import CpuBackend
 from paceline.engine.backends.cpu.variants import runnable
 from paceline.engine.backends.interface import MATMUL_ENV, FallbackReason
@@ -29,7 +29,7 @@ def choose(report, candidates=XEON, library=None):
 
 
 def test_the_model_passes_in_a_child_process():
-    command = amx.self_test_command(native._openmp_runtimes()[0], amx_model.library())
+    command = amx.self_test_command(openmp.shared_runtime(), amx_model.library())
     report = amx.run_self_test((*command, "32", "32"))
     assert (report.failure, len(report.min_rows)) == ("", len(FORMATS))
 

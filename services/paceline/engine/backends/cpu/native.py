@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from paceline.config.aliases import getenv
-from paceline.engine.backends.cpu import amx
+from paceline.engine.backends.cpu import amx, openmp
 from paceline.engine.backends.cpu.team import ThreadTeam
 from paceline.engine.backends.cpu.variants import AMX, NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
@@ -284,7 +284,7 @@ def choose(
 
 @cache  # so that all engines and cache keys of a process agree
 def _self_test(library: ctypes.CDLL) -> amx.Report:
-    return amx.run_self_test(amx.self_test_command(_openmp_runtimes()[0], library))
+    return amx.run_self_test(amx.self_test_command(openmp.shared_runtime(), library))
 
 
 def variants() -> tuple[Variant, ...]:
@@ -295,15 +295,12 @@ def variants() -> tuple[Variant, ...]:
 @cache  # bounded by the number of variants
 def load(variant: Variant) -> ctypes.CDLL | FallbackReason:
     """Load a variant's library: the bundled one, a cached build, or a new build."""
-    runtimes = _openmp_runtimes()  # a second runtime would compete with torch's for the cores
-    if [path.name.startswith("libgomp") for path in runtimes] != [True]:
-        names = ", ".join(path.name for path in runtimes) or "none"
-        return FallbackReason(
-            f"the kernels need libgomp as the only OpenMP runtime, but this process has {names}",
-            "install a torch built with libgomp, and load no library that brings another runtime",
-        )
     try:
-        ctypes.CDLL(str(runtimes[0]), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
+        runtime = openmp.shared_runtime()
+    except Unavailable as error:
+        return FallbackReason(str(error), "install a torch built with libgomp, and preload no other OpenMP runtime")
+    try:
+        ctypes.CDLL(str(runtime), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
         if variant.bundled.is_file():
             return ctypes.CDLL(str(variant.bundled))
         library = _build(variant).resolve()
@@ -348,12 +345,6 @@ def _writable_by_others(library: Path) -> Path | None:
         if status.st_uid not in {0, os.geteuid()} or status.st_mode & 0o022:
             return path
     return None
-
-
-def _openmp_runtimes() -> list[Path]:
-    maps = Path("/proc/self/maps")
-    found = {Path(line.split(maxsplit=5)[-1]) for line in (maps.read_text().splitlines() if maps.is_file() else [])}
-    return sorted(path for path in found if path.name.startswith(("libgomp", "libomp", "libiomp")))
 
 
 def _function(library: ctypes.CDLL, name: str, *types: type) -> ctypes._NamedFuncPointer:
