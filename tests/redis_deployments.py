@@ -126,13 +126,26 @@ class Sentinels(Deployment):
         if fault is Fault.ABANDONED:
             await until(lambda: self.sentinels[0].accepts("SENTINEL", "FAILOVER", MASTER_NAME), "a usable replica")
 
+    async def heal(self) -> None:
+        def switched(sentinel: Node) -> bool:
+            return sentinel.send("SENTINEL MASTER", MASTER_NAME)["port"] == self.replica.port
+
+        # A Sentinel that still takes the old primary for the current one would fail over again once that is a replica.
+        await until(lambda: all(map(switched, self.sentinels)), "every Sentinel to name the new primary")
+        await super().heal()
+
     async def _rejoin(self) -> None:
         await super()._rejoin()
         await self.until_settled()
 
     async def until_settled(self) -> None:
+        """Wait until the Sentinels agree, and adopt their choice: on a busy machine, they may fail over unasked."""
+
         def settled(sentinel: Node) -> bool:
             master = sentinel.send("SENTINEL MASTER", MASTER_NAME)
+            if master["port"] == self.replica.port:
+                self.primary, self.replica = self.replica, self.primary
+                return False
             replicas = [(item["port"], item["flags"]) for item in sentinel.send("SENTINEL SLAVES", MASTER_NAME)]
             seen = (master["port"], master["flags"], master["num-other-sentinels"], replicas)
             return seen == (self.primary.port, "master", len(self.sentinels) - 1, [(self.replica.port, "slave")])

@@ -76,6 +76,7 @@ async def inject_when_due(cluster: Cluster, faults: Sequence[Fault], progress: C
 
 async def _fail_over(cluster: Cluster, fault: Fault) -> None:
     redis, kind = cluster.redis, RedisFault(fault.action)
+    await redis.until_settled()
     fault.started_at = time.time()
     await redis.primary.fail(kind)
     await redis.promote(kind)
