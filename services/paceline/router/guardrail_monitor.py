@@ -266,14 +266,14 @@ class GuardrailMonitor:
     # Alerts -----------------------------------------------------------------------------------------------------------
 
     async def _send_alerts(self) -> None:
-        async with await asyncio.to_thread(webhook_client) as client:
-            while True:
-                decision, decided_at = await self._alerts.get()
-                # Replicas that reach the same decision before hearing of each other's send one alert between them.
-                identity = repr(decision if decision.event == "refused" else replace(decision, words=""))
-                if self._redis is not None and not await self._redis.claim(identity, self._replica):
-                    continue
-                alert = {"text": str(decision), "time": decided_at, **asdict(decision)}
+        while True:
+            decision, decided_at = await self._alerts.get()
+            # Replicas that reach the same decision before hearing of each other's send one alert between them.
+            identity = repr(decision if decision.event == "refused" else replace(decision, words=""))
+            if self._redis is not None and not await self._redis.claim(identity, self._replica):
+                continue
+            alert = {"text": str(decision), "time": decided_at, **asdict(decision)}
+            async with await asyncio.to_thread(webhook_client) as client:  # most routers never need one
                 for delay_s in ALERT_DELAYS_S:
                     await asyncio.sleep(delay_s)
                     if await post_alert(client, self._webhook, alert):
