@@ -19,6 +19,7 @@ from tests import scheduling, signals
 signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin after every import
+os.environ.setdefault("PACELINE_QUICK_TIMING", "1")  # on a busy machine, each model load would time steps for 1.5 s
 
 # Many containers disable the bytecode cache. Each of the hundreds of processes that tests start would compile Paceline.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -48,6 +49,13 @@ def seed_torch(request: pytest.FixtureRequest) -> None:
     """Seed torch's global generator for each test, without importing torch where it is not needed."""
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(zlib.crc32(str(request.config.getoption("hypothesis_seed")).encode()))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def torch_threads(request: pytest.FixtureRequest) -> None:
+    """Tiny models gain nothing from a second thread, and beside other tests each thread waits for the other."""
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(2 if request.node.get_closest_marker("multithreaded") else 1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

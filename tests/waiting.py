@@ -20,6 +20,7 @@ PATIENCE_S = 240.0
 FOREVER_S = 4 * PATIENCE_S
 """A duration that outlasts every wait, for work that the test expects to be interrupted."""
 POLL_S = 0.02
+MAX_POLL_S = 0.3
 PATIENT_ROUTER = {"draft_deadline_ms": 1e3 * PATIENCE_S, "heartbeat_timeout_ms": 1e3 * PATIENCE_S}
 """Router settings under which only injected faults, never a slow machine, make drafts and verdicts time out."""
 
@@ -28,6 +29,12 @@ T = TypeVar("T")
 
 def _no_details() -> str:
     return ""
+
+
+def _poll_interval_s(deadline: float) -> float:
+    """Poll less often in a long wait, which is usually for a process that needs the CPU to start."""
+    waited_s = PATIENCE_S - (deadline - time.monotonic())
+    return min(max(POLL_S, waited_s / 5), MAX_POLL_S)
 
 
 async def until(
@@ -42,7 +49,7 @@ async def until(
         if await result if isawaitable(result) else result:
             return
         assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {description}\n{details()}"
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(_poll_interval_s(deadline))
 
 
 def until_blocking(condition: Callable[[], object], description: str) -> None:
@@ -50,7 +57,7 @@ def until_blocking(condition: Callable[[], object], description: str) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {description}"
-        time.sleep(POLL_S)
+        time.sleep(_poll_interval_s(deadline))
 
 
 def doubling_deadlines() -> Iterator[float]:

@@ -7,6 +7,8 @@ from paceline.types.params import SamplingParams
 
 from tests.congruence.engine_tiny import GREEDY, configs, plan, random_tokens, tiny_engine
 
+pytestmark = pytest.mark.multithreaded
+
 SAMPLINGS = (GREEDY, SamplingParams(temperature=0.8, seed=2**40 + 1), SamplingParams(temperature=1, top_p=0.7, seed=3))
 
 

@@ -14,6 +14,8 @@ from torch import Tensor
 
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine
 
+pytestmark = pytest.mark.multithreaded
+
 LENGTH = 290  # three KV blocks of 128
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 TOKENS = random_tokens(1, LENGTH)

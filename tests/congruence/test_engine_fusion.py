@@ -12,6 +12,8 @@ from paceline.engine.torch_engine import TorchEngine
 from tests.congruence.engine_tiny import COMMON, GREEDY, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 from tests.congruence.test_engine_native import kernels_or_skip
 
+pytestmark = pytest.mark.multithreaded
+
 _GEMMA3 = {
     **COMMON, "num_hidden_layers": 3, "head_dim": 20, "query_pre_attn_scalar": 12, "sliding_window": 25,
     "layer_types": ["sliding_attention", "full_attention", "sliding_attention"],

@@ -11,6 +11,8 @@ from paceline.types.params import SamplingParams
 
 from tests.congruence.engine_tiny import GREEDY, VOCAB, configs, plan, random_tokens, tiny_engine
 
+pytestmark = pytest.mark.multithreaded
+
 SAMPLED = SamplingParams(temperature=0.3, seed=5)  # low, since the general step looks only at the highest logits
 
 

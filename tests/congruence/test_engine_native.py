@@ -31,6 +31,8 @@ from tests.congruence.engine_tiny import (
     tiny_model,
 )
 
+pytestmark = pytest.mark.multithreaded
+
 CPU = torch.device("cpu")
 DTYPES = [torch.float32, torch.bfloat16]
 

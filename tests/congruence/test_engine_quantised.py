@@ -26,6 +26,8 @@ from bench.lib.small_cluster import small_cluster
 from tests.congruence.blocks_kit import random_blocks, stored
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 
+pytestmark = pytest.mark.multithreaded
+
 TOKENS = random_tokens(1, 90)
 QUANTISERS = {"int8": PER_OUTPUT_INT8, "w8a8": FORMATS["Q8_0"], "int4": FORMATS["Q4_1"]}
 

@@ -26,6 +26,8 @@ from torch import Tensor
 from tests.congruence.blocks_kit import gguf_values, random_blocks, stored
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, variant_kernels
 
+pytestmark = pytest.mark.multithreaded
+
 CPU = torch.device("cpu")
 DTYPES = [torch.float32, torch.bfloat16]
 NAMES = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]

@@ -15,6 +15,8 @@ from paceline.sampling.sampler import Row, sample
 from paceline.types.params import SamplingParams
 from torch import Tensor
 
+pytestmark = pytest.mark.multithreaded
+
 DTYPES = [torch.float32, torch.bfloat16]
 ROWS = 40
 

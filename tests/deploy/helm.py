@@ -40,9 +40,9 @@ def tool(name: str) -> str:
 
 def run(program: str, *arguments: object, stdin: str = "") -> str:
     """Run a tool and return its standard output. Raises ToolError."""
-    result = subprocess.run(
-        [tool(program), *map(str, arguments)], input=stdin, capture_output=True, text=True, check=False
-    )
+    command = [tool(program), *map(str, arguments)]
+    environment = {"GOGC": "1000", **os.environ}  # these Go programs end too soon to gain from collecting garbage
+    result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
     if result.returncode:
         raise ToolError(result.stdout + result.stderr)
     return result.stdout

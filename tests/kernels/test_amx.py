@@ -26,7 +26,10 @@ from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens, vari
 from tests.kernels import amx_model, driving
 from tests.unit.engine.test_weight_cache import save_model
 
-pytestmark = pytest.mark.skipif(bool(driving.lacking_here()), reason=driving.lacking_here())
+pytestmark = [
+    pytest.mark.multithreaded,
+    pytest.mark.skipif(bool(driving.lacking_here()), reason=driving.lacking_here()),
+]
 ALWAYS_TILES = amx.Report(min_rows=(1,) * len(FORMATS))
 
 

@@ -17,7 +17,10 @@ from paceline.engine.layers.block_formats import FORMATS
 
 from tests.kernels import amx_model, driving
 
-pytestmark = pytest.mark.skipif(bool(driving.lacking_here()), reason=driving.lacking_here())
+pytestmark = [
+    pytest.mark.multithreaded,
+    pytest.mark.skipif(bool(driving.lacking_here()), reason=driving.lacking_here()),
+]
 XEON = runnable(amx_model.VARIANT.cpu_flags, "x86_64")
 
 

@@ -20,7 +20,8 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
 from paceline.sampling.alternatives import likeliest_tokens
-from paceline.sampling.sampler import Row, sample
+from paceline.sampling.dense_sampler import sample_dense
+from paceline.sampling.sampler import Row
 from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
@@ -30,6 +31,7 @@ from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, Ver
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.sessions import VerifierLimits
+from torch import Tensor
 
 from tests.sim.credit import CheckedVerifier
 from tests.sim.world import World
@@ -60,11 +62,20 @@ class StepCost:
         return tuple((rows, self.seconds(rows)) for rows in (1, 16, 64, 128))
 
 
+@functools.cache
+def _shared_engine(options: FakeOptions) -> FakeEngine:
+    """Its cache of logits outlives the simulated processes."""
+    return FakeEngine(options)
+
+
 class SimEngine(FakeEngine):
     """A fake engine that memoises samples, which depend only on the context, sampling options, position and choice."""
 
     _sample_cache: ClassVar[dict[tuple[object, ...], int]] = {}
     poison: Mapping[str, int] = MappingProxyType({})  # see World
+
+    def next_logits(self, tokens: list[int] | tuple[int, ...]) -> Tensor:
+        return _shared_engine(self.options).next_logits(tokens)
 
     def step(self, plan: StepPlan) -> StepResult:
         logits = self.forward(plan)
@@ -81,7 +92,7 @@ class SimEngine(FakeEngine):
                 rows.append(Row(step_slice.sampling, position, step_slice.choice))
         new = [index for index, key in enumerate(keys) if key not in self._sample_cache]
         if new:
-            sampled = sample(logits[new], [rows[index] for index in new]).tolist()
+            sampled = sample_dense(logits[new], [rows[index] for index in new]).tolist()
             self._sample_cache.update(zip((keys[index] for index in new), sampled, strict=True))
         tokens_by_row = iter([self._sample_cache[key] for key in keys])
         samples = tuple(tuple(next(tokens_by_row) for _ in range(step_slice.samples)) for step_slice in plan.slices)

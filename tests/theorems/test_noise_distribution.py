@@ -64,6 +64,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("vocabulary", [5, 300])
 @pytest.mark.parametrize("name", OPTIONS)
+@torch.inference_mode()
 def test_samples_follow_the_exact_distribution(name: str, vocabulary: int) -> None:
     """A chi-square test over one draw per position. The seed is fixed, so the test cannot be flaky."""
     params = OPTIONS[name]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.engine import probe
+from paceline.engine import probe, timing
 from paceline.engine.backends.interface import torch_matmuls_requested
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.hardware import processor
@@ -76,7 +76,7 @@ class ModelLoader:
                     "trace": engine.prepared.trace.to_json(),
                     "numerics_class": engine.info.numerics_class,
                     "threads": torch.get_num_threads(),
-                    "cost_curve": engine.cost_curve(),
+                    "cost_curve": () if timing.is_quick() else engine.cost_curve(),  # too rough for later starts
                     "quality": quality and asdict(quality),
                 }
             )

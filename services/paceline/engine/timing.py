@@ -12,8 +12,10 @@ disproves them. A slower one does not, since the machine may be busy now.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Sequence
 
+QUICK_ENV = "PACELINE_QUICK_TIMING"
 BUDGET_S = 1.5
 CHECK_BUDGET_S = 0.5  # while no step has disproved the stored times
 CLOSE_RATIO = 1.1  # a run within this factor of the minimum confirms it
@@ -24,6 +26,11 @@ NUM_REQUIRED = 2  # this many of the smallest row counts run this many times, ev
 
 Step = Callable[[], object]
 Curve = tuple[tuple[int, float], ...]
+
+
+def is_quick() -> bool:
+    """Whether engines only run the required steps. Test suites load hundreds of models, and ignore their speed."""
+    return os.environ.get(QUICK_ENV) == "1"
 
 
 def measure(
@@ -55,7 +62,7 @@ def measure(
         return bool(stored) and not any(0 < CLOSE_RATIO * timings.min_s(rows) < seconds for rows, seconds in stored)
 
     def may_run(rows: int) -> bool:
-        allowed_s, up_to = (CHECK_BUDGET_S, 0) if stored_holds() else (budget_s, required_rows)
+        allowed_s, up_to = (min(budget_s, CHECK_BUDGET_S), 0) if stored_holds() else (budget_s, required_rows)
         return timings.required(rows, up_to) or clock() + timings.min_s(rows) <= started_at + allowed_s
 
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:

@@ -265,7 +265,12 @@ class TorchEngine:
             scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
             step_of = partial(self._synthetic_step, scratch)
             self._cost_curve = timing.measure(
-                step_of, row_counts, time.perf_counter, stored=self._stored_curve, required_rows=2 * _PROBE_ROWS
+                step_of,
+                row_counts,
+                time.perf_counter,
+                budget_s=0 if timing.is_quick() else timing.BUDGET_S,
+                stored=self._stored_curve,
+                required_rows=2 * _PROBE_ROWS,
             )
         return self._cost_curve
 

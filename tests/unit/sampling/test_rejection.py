@@ -136,6 +136,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("vocabulary", [5, 300])
 @pytest.mark.parametrize("name", OPTIONS)
+@torch.inference_mode()
 def test_committed_tokens_follow_the_targets_distribution(name: str, vocabulary: int) -> None:
     """A chi-square test over one drafted and verified token per position. The fixed seed keeps it from being flaky."""
     chosen = OPTIONS[name]
