@@ -60,23 +60,6 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     Returns:
         int64 [4, …], words in 0 … 2^32 - 1.
     """
-    if counter.device.type == "cpu":  # NumPy's operations have a fraction of torch's overhead
-        words = _philox_numpy(counter.numpy().view(np.uint64), key.numpy().view(np.uint64))
-        return torch.from_numpy(words.view(np.int64))
-    return philox_on_device(counter, key)
-
-
-def _philox_numpy(counter: NDArray[np.uint64], key: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    multipliers = np.array(_MULTIPLIERS, np.uint64).reshape(2, *(1,) * (counter.ndim - 1))
-    even, odd = counter[0::2], counter[1::2]
-    for round_key in key + _KEY_OFFSETS.reshape(_ROUNDS, 2, *(1,) * (key.ndim - 1)):
-        products = (even * multipliers)[::-1]
-        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
-    return np.array((even[0], odd[0], even[1], odd[1]), np.uint64) & np.uint64(_MASK)
-
-
-def philox_on_device(counter: Tensor, key: Tensor) -> Tensor:
-    """``philox`` in torch's operations."""
     multipliers, weyl = _constants(counter.device)
     multipliers = multipliers.view(2, *(1,) * (counter.dim() - 1))
     weyl = weyl.view(2, *(1,) * (key.dim() - 1))
@@ -88,6 +71,16 @@ def philox_on_device(counter: Tensor, key: Tensor) -> Tensor:
         even = (products >> 32).bitwise_and_(_MASK).bitwise_xor_(odd).bitwise_xor_(round_key)
         odd = products.bitwise_and_(_MASK)
     return torch.stack((even, odd), dim=1).flatten(0, 1)
+
+
+def _philox_numpy(counter: NDArray[np.uint64], key: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    """``philox`` in NumPy, whose operations have a fraction of torch's overhead."""
+    multipliers = np.array(_MULTIPLIERS, np.uint64).reshape(2, *(1,) * (counter.ndim - 1))
+    even, odd = counter[0::2], counter[1::2]
+    for round_key in key + _KEY_OFFSETS.reshape(_ROUNDS, 2, *(1,) * (key.ndim - 1)):
+        products = (even * multipliers)[::-1]
+        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
+    return np.array((even[0], odd[0], even[1], odd[1]), np.uint64) & np.uint64(_MASK)
 
 
 def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word], ones: int = 1) -> tuple[Word, Word, Word, Word]:
@@ -173,7 +166,10 @@ class TensorNoise:
         counter = (index + torch.zeros_like(position), position, choice, tag)
         if torch.compiler.is_compiling():
             return torch.stack(_philox_unpacked(counter, self._key[:, rows].unbind()))
-        return philox(torch.stack(counter), self._key[:, rows])
+        return self._philox(torch.stack(counter), self._key[:, rows])
+
+    def _philox(self, counter: Tensor, key: Tensor) -> Tensor:
+        return philox(counter, key)
 
     def uniforms(self) -> Tensor:
         """Return one 53-bit uniform in (0, 1) per row, as float64 [R]."""
@@ -233,3 +229,10 @@ class Noise(TensorNoise):
         words = [(seed & _MASK, seed >> 32) for seed in seeds]
         key = torch.tensor(words, dtype=torch.int64, device=device).T.reshape(2, -1)
         super().__init__(key, torch.tensor([positions, choices], dtype=torch.int64, device=device), stream)
+
+    def _philox(self, counter: Tensor, key: Tensor) -> Tensor:
+        """No graph captures this noise, so on a CPU it need not consist of torch operations."""
+        if counter.device.type != "cpu":
+            return philox(counter, key)
+        words = _philox_numpy(counter.numpy().view(np.uint64), key.numpy().view(np.uint64))
+        return torch.from_numpy(words.view(np.int64))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from paceline.sampling.noise import BLOCK, Noise, _uniform53, philox, philox_on_device
+from paceline.sampling.noise import BLOCK, Noise, TensorNoise, _uniform53, philox
 from torch import Tensor
 
 
@@ -30,7 +30,6 @@ def test_philox_matches_the_known_answer_vectors(
     counter: tuple[int, ...], key: tuple[int, ...], expected: tuple[int, ...]
 ) -> None:
     assert philox(_words(*counter), _words(*key)).tolist() == list(expected)
-    assert philox_on_device(_words(*counter), _words(*key)).tolist() == list(expected)
 
 
 def test_the_largest_uniform_is_below_1() -> None:
@@ -42,10 +41,16 @@ def test_batched_philox_matches_single_calls() -> None:
     counters = torch.randint(0, 2**32, (4, 3, 5), generator=torch.Generator().manual_seed(1))
     keys = torch.randint(0, 2**32, (2, 3, 5), generator=torch.Generator().manual_seed(2))
     together = philox(counters, keys)
-    assert torch.equal(philox(counters, keys[..., :1]), philox_on_device(counters, keys[..., :1]))
     for i in range(3):
         for j in range(5):
             assert torch.equal(together[:, i, j], philox(counters[:, i, j], keys[:, i, j]))
+
+
+def test_noise_is_the_same_in_numpy_and_torch() -> None:
+    in_numpy = Noise([2**64 - 1, 7], [0, 3], [ONES, 5])
+    in_torch = TensorNoise(torch.tensor([[ONES, 7], [ONES, 0]]), torch.tensor([[ONES, 5], [0, 3]]))
+    rows, tokens = torch.arange(2)[:, None], torch.arange(600).view(2, -1)
+    assert torch.equal(in_numpy.at(rows, tokens), in_torch.at(rows, tokens))
 
 
 def test_a_tokens_noise_is_the_same_on_every_access_path() -> None:
