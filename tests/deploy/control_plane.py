@@ -165,7 +165,7 @@ def control_plane(folder: Path, network: str = IPV4, make_pod: MakePod = Pod) ->
         api = httpx.Client(base_url=server, verify=ssl_context, headers=headers, timeout=PATIENCE_S, trust_env=False)
         stack.enter_context(api)
         until_blocking(ready, "the API server")
-        controllers = "deployment,replicaset,statefulset,endpointslice,garbagecollector,disruption"
+        controllers = "deployment,replicaset,statefulset,endpointslice,garbagecollector,disruption,pvc-protection"
         start(
             "kube-controller-manager",
             f"--kubeconfig={admin} --leader-elect=false --secure-port=0 --controllers={controllers}",

@@ -2,7 +2,8 @@
 
 It needs root, Debian's buildah, bubblewrap, debootstrap and iproute2, and the programs from `make images-test`.
 The control plane is real. A test kubelet runs each container as rendered, and the init containers download the demo
-model. The output lists what stood in for what. With only a few requests, --quick changes nothing.
+model. The output lists what stood in for what. The guide's values for SmolLM3-3B with a draft model and a learner
+follow, online and offline. They need 13 GB of disk, and --quick skips them.
 
 The bars: `helm test`, the SDK and HTTP get answers; the trace in Jaeger names the model of each token; the workers use
 native kernels; and every service passes its probes, fits its memory limit and stops cleanly on SIGTERM.
@@ -29,7 +30,8 @@ from bench.lib.report import benchmark_run
 from tests.acceptance.images_test import checks
 from tests.acceptance.images_test.build import DEBIAN_RELEASE, Builder, Image, local_torch_folder, pip_settings
 from tests.acceptance.images_test.cluster import Cluster
-from tests.deploy.helm import ROOT, find_tool
+from tests.acceptance.images_test.guide_values import GUIDE, check_guide_values
+from tests.deploy.helm import find_tool
 
 REQUIRED_PROGRAMS = {
     "apt-get install buildah bubblewrap debootstrap iproute2": ("buildah", "bwrap", "debootstrap", "ip"),
@@ -62,11 +64,11 @@ def build(folder: Path, arguments: Namespace, stack: ExitStack) -> dict[str, Ima
 
 def guide_commands() -> str:
     """Return the guide's first block of commands, without the one that builds and pushes."""
-    block = re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/guides/kubernetes.md").read_text())[0]
+    block = re.findall(r"(?s)```sh\n(.*?)```", GUIDE.read_text())[0]
     return re.sub(r"(?m)^.*docker buildx.*\n", "", block)
 
 
-def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStack) -> bool:
+def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStack, *, quick: bool) -> bool:
     print("stand-in for a node: bubblewrap and a bridge, without cgroups, seccomp or network policies")
     print("stand-in for the Valkey image: the Valkey server in the router image")
     print("stand-in for the Jaeger 2 image: Jaeger 1 behind a relay from OTLP to Zipkin")
@@ -77,8 +79,7 @@ def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStac
     log_elapsed("installing the chart")
     cluster = Cluster(folder, images, repository, stack)
     output = cluster.shell(commands)
-    export_key = re.findall(r"export PACELINE_API_KEY=.*", output)[0]  # from Helm's notes
-    api_key = cluster.shell(f"{export_key}; printf %s $PACELINE_API_KEY")
+    api_key = cluster.api_key(output)
     bars = {"the guide's `helm test` prints an answer:": bool(re.search(rf"(?m)^{DEMO_MODEL_ID}: \S", output))}
     log_elapsed("sending requests")
     response = checks.generate(cluster, api_key)
@@ -87,7 +88,8 @@ def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStac
     bars |= checks.check_redis(cluster, api_key)
     for service, image in images.items():
         bars |= checks.check_container(service, cluster.pod(service), image)
-    return stats.bars(bars | checks.check_stop(cluster))
+    met = stats.bars(bars | checks.check_stop(cluster))
+    return (quick or stats.bars(check_guide_values(cluster, folder, repository))) and met
 
 
 def main() -> int:
@@ -107,7 +109,7 @@ def main() -> int:
         require_programs()
         folder = Path(arguments.keep or stack.enter_context(tempfile.TemporaryDirectory())).resolve() / "images-test"
         folder.mkdir(0o700, parents=True, exist_ok=True)
-        met = install_and_check(folder / "cluster", build(folder, arguments, stack), stack)
+        met = install_and_check(folder / "cluster", build(folder, arguments, stack), stack, quick=arguments.quick)
     return 0 if met or not arguments.check else 1
 
 

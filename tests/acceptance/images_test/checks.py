@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,11 +35,11 @@ MAX_ATTEMPTS = 10
 TRACE_POLL_S = 3.0
 
 
-def generate(cluster: Cluster, api_key: str) -> Generation:
+def generate(cluster: Cluster, api_key: str, drafter: str = "dspark") -> Generation:
     """Repeat a request until a draft is accepted: on a busy machine, drafts can miss the default deadline."""
     with Client(f"{cluster.pod('router').address}:9000", api_key=api_key) as client:
         until_blocking(lambda: client.models()[0].drafts, "the router to find the draft worker")
-        speculation = Speculation("fixed", 4, drafter="dspark")
+        speculation = Speculation("fixed", 4, drafter=drafter)
         for _ in range(MAX_ATTEMPTS):
             response = client.generate(messages=CHAT, temperature=0, max_tokens=MAX_TOKENS, speculation=speculation)
             print(f"SDK: {response.text!r}")
@@ -116,14 +117,12 @@ def check_container(service: str, pod: ContainerPod, image: Image) -> Bars:
     user = f"{main.uids().effective}:{main.gids().effective}"
     read_only = bool(os.statvfs(f"/proc/{main.pid}/root").f_flag & os.ST_RDONLY)
     no_capabilities = bool(re.search(r"CapEff:\s0+\n", Path(f"/proc/{main.pid}/status").read_text()))
-    memory_bytes, kernels = 0, set()
+    kernels = set()
     for process in pod.processes:
         with suppress(psutil.NoSuchProcess):
-            memory_bytes += process.memory_full_info().pss
             kernels |= set(re.findall(r"kernels/built/(\w+)", " ".join(area.path for area in process.memory_maps())))
-    limit = pod.container["resources"]["limits"]["memory"]
     print(
-        f"{service}: user {user}, {memory_bytes / 2**30:.2f} GiB of {limit}",
+        f"{service}: user {user}",
         *(f"kernels {name}" for name in kernels),
         sep=", ",
     )
@@ -133,20 +132,30 @@ def check_container(service: str, pod: ContainerPod, image: Image) -> Bars:
         and read_only
         and no_capabilities,
         f"{service} passes its three probes:": all(map(pod.probe, probes)),
-        f"{service} fits its memory limit:": 0 < memory_bytes < parse_quantity(limit),
     }
     if service != "router":
         bars[f"{service} has loaded the image's native kernels:"] = bool(kernels)
-    return bars
+    return bars | check_memory(service, pod)
 
 
-def check_stop(cluster: Cluster) -> Bars:
+def check_memory(service: str, pod: ContainerPod) -> Bars:
+    memory_bytes = 0
+    for process in pod.processes:
+        with suppress(psutil.NoSuchProcess):
+            memory_bytes += process.memory_full_info().pss
+    limit = pod.container["resources"]["limits"]["memory"]
+    print(f"{service}: {memory_bytes / 2**30:.2f} GiB of {limit}")
+    return {f"{service} fits its memory limit:": 0 < memory_bytes < parse_quantity(limit)}
+
+
+def check_stop(cluster: Cluster, services: Sequence[str] = SERVICES) -> Bars:
     """Uninstall. The kubelet runs the preStop hooks, sends SIGTERM, and kills what outlasts its grace period."""
     started = time.monotonic()
     cluster.shell("helm uninstall paceline")
-    pods = {service: cluster.pod(service) for service in SERVICES}
+    pods = {service: cluster.pod(service) for service in services}
     codes = {service: pod.process and pod.process.wait(PATIENCE_S) for service, pod in pods.items()}
     print(f"helm uninstall: stopped in {time.monotonic() - started:.0f} s, with exit codes {codes}")
+    cluster.shell("kubectl delete pods,persistentvolumeclaims --all")  # waits, so that the names are free again
     return {
         "SIGTERM stops every service with exit code 0:": set(codes.values()) == {0},
         "no service logged a traceback:": not any("Traceback" in pod.log for pod in pods.values()),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import ssl
 import subprocess
@@ -61,6 +62,11 @@ class Cluster:
                 if shell.poll() is None:
                     os.killpg(shell.pid, signal.SIGKILL)
         raise ToolError("\n".join(f"{pod.folder.name} failed:\n{pod.log}" for pod in failed))
+
+    def api_key(self, notes: str) -> str:
+        """Read the key as Helm's notes say."""
+        export_key = re.findall(r"export PACELINE_API_KEY=.*", notes)[0]
+        return self.shell(f"{export_key}; printf %s $PACELINE_API_KEY")
 
     def _make_pod(self, folder: Path, address: str, hosts: Mapping[str, str]) -> ContainerPod:
         self.pods.append(pod := ContainerPod(folder, address, hosts, self._images, self._network))

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from subprocess import Popen
+from subprocess import Popen, check_output
 from urllib.parse import urlsplit
 
 import psutil
@@ -23,7 +23,9 @@ from tests.acceptance.images_test.build import Image
 from tests.acceptance.images_test.network import PodNetwork
 from tests.deploy.helm import ROOT, Object, tool
 from tests.deploy.pods import Find, Pod
+from tests.waiting import PATIENCE_S
 
+CLAIMS_FOLDER = "claims"  # beside the pods' folders, with a folder for each PersistentVolumeClaim
 _HUB_VARIABLES = ("HF_HUB_", "HF_ENDPOINT", "HTTPS_PROXY", "NO_PROXY")  # prefixes
 _CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
@@ -55,7 +57,7 @@ class ContainerPod(Pod):
         os.chown(self.folder / "log", spec["securityContext"]["runAsUser"], -1)  # as runc does to standard output
         namespace, etc = self._namespace, self.folder
         mounts = self._mount_options(container)
-        if container["name"].startswith("fetch-"):  # it reaches the model hub in the same way as this machine
+        if container["name"].startswith("fetch"):  # it reaches the model hub in the same way as this machine
             namespace, etc = self._outside, Path("/etc")
             environment |= {
                 name: value for name, value in os.environ.items() if name.upper().startswith(_HUB_VARIABLES)
@@ -81,6 +83,13 @@ class ContainerPod(Pod):
         self._write_hosts()  # the kubelet probes every second, which keeps the names current
         return super().probe(probe)
 
+    def execute(self, command: list[str]) -> str:
+        """Like `kubectl exec`, run a command with the container's files, user and environment."""
+        main = self.processes[0]
+        ids = f"--setuid={main.uids().effective}", f"--setgid={main.gids().effective}"
+        enter = [tool("nsenter"), f"--target={main.pid}", "--mount", "--pid", "--net", "--root", "--wd", *ids]
+        return check_output([*enter, *command], env=main.environ(), text=True, timeout=PATIENCE_S)
+
     @property
     def processes(self) -> list[psutil.Process]:
         """The container's processes, starting with its process 1."""
@@ -103,8 +112,11 @@ class ContainerPod(Pod):
 
     def _prepare_volumes(self, spec: Object, find: Find, kubeconfig: Object) -> None:
         for volume in spec.get("volumes", ()):
-            self._mount(volume, find)
             folder = self.folder / volume["name"]
+            if (claim := volume.get("persistentVolumeClaim")) and not folder.is_symlink():
+                folder.symlink_to(self.folder.parent / CLAIMS_FOLDER / claim["claimName"])
+            (folder := folder.resolve()).mkdir(parents=True, exist_ok=True)
+            self._mount(volume, find)
             if "projected" in volume:  # the API server adds this volume for the ServiceAccount
                 authority = Path(kubeconfig["clusters"][0]["cluster"]["certificate-authority"])
                 (folder / "ca.crt").write_text(authority.read_text())
