@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bench.lib import stats
+from bench.lib.stats import alternating
 from bench.speculation.pair import ceiling
 from bench.speculation.pair.client import PLAIN
 from bench.speculation.pair.pairs import (
     Pair,
-    alternating,
     by_kind,
     check_identical,
     log_progress,
