@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import zlib
@@ -71,7 +72,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from rescanning the imported modules and the collected tests, as the services do."""
     with loading():
-        return (yield)
+        result = yield
+    gc.set_threshold(200_000)  # simulations keep hundreds of thousands of objects alive
+    return result
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the marks in the same hook

@@ -40,7 +40,7 @@ def hosted() -> Iterator[HostedCluster]:
         model=MODEL,
         draft_model="fake:quality=0.8,eos=0",
         restart=KILLABLE,
-        settings=(*PATIENT, *drain_timeouts),
+        settings=(*PATIENT, *drain_timeouts, "draft.max_ahead_outcomes=2"),
     )
     with hosted_cluster(spec) as started:
         yield started
