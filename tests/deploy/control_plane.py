@@ -87,6 +87,8 @@ class Kubelet:
                 if main := container in spec["containers"]:
                     self.history.append(f"{component} starts")
                 process = pod.run(spec, container, self._find, KUBECONFIG=account)
+                if main and "readinessProbe" not in container:
+                    self._set_status(name, pod, "Running", ready=True)
                 self._watch_container(metadata, pod, process, container.get("readinessProbe"))
                 if process.returncode or (main and process.returncode == 0):
                     self._set_status(name, pod, "Failed" if process.returncode else "Succeeded", ready=False)
