@@ -13,11 +13,13 @@ from typing import Any
 import psutil
 from paceline.redis_client.local_server import LocalRedisServer
 from redis import Redis, RedisError
+from redis.backoff import ConstantBackoff
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
+from redis.retry import Retry
 
 from bench.cache.endpoints import free_endpoints
 from tests.redis_servers import MAX_BYTES, program, redis_server
-from tests.waiting import PATIENCE_S, until
+from tests.waiting import PATIENCE_S, POLL_S, until
 
 MASTER_NAME = "main"
 SENTINEL_PASSWORD = "for/the#sentinels"
@@ -50,7 +52,8 @@ class Node:
         return self.server.url.removeprefix("unix://")
 
     def send(self, *words: object) -> Any:
-        options = {"password": self.password, "socket_timeout": PATIENCE_S}
+        retry = Retry(ConstantBackoff(POLL_S), 3)  # a Sentinel disconnects the clients of a server that it reconfigures
+        options = {"password": self.password, "socket_timeout": PATIENCE_S, "retry": retry}
         with Redis.from_url(self.server.url, protocol=2, decode_responses=True, **options) as client:
             return client.execute_command(*words)
 
