@@ -81,12 +81,18 @@ class Node:
             await self.server.launch()
         self.frozen, self.killed = None, False
 
-    async def replicate(self, primary: Node) -> None:
+    async def follow(self, primary: Node) -> None:
         await until(lambda: self.accepts("REPLICAOF", primary.host, primary.port), "REPLICAOF")
+
+    async def replicate(self, primary: Node) -> None:
+        await self.follow(primary)
         await self.until_linked()
 
+    def is_linked(self) -> bool:
+        return self.send("INFO").get("master_link_status") == "up"
+
     async def until_linked(self) -> None:
-        await until(lambda: self.send("INFO").get("master_link_status") == "up", "a replica to connect")
+        await until(self.is_linked, "a replica to connect")
 
 
 @dataclass
@@ -138,8 +144,8 @@ class Sentinels(Deployment):
         await super().heal()
 
     async def _rejoin(self) -> None:
-        await super()._rejoin()
-        await self.until_settled()
+        await self.replica.follow(self.primary)
+        await self.until_settled()  # waiting for its link would hang if the Sentinels promoted it again
 
     async def until_settled(self) -> None:
         """Wait until the Sentinels agree, and adopt their choice: on a busy machine, they may fail over unasked."""
@@ -153,7 +159,7 @@ class Sentinels(Deployment):
             seen = (master["port"], master["flags"], master["num-other-sentinels"], replicas)
             return seen == (self.primary.port, "master", len(self.sentinels) - 1, [(self.replica.port, "slave")])
 
-        await until(lambda: all(map(settled, self.sentinels)), "the Sentinels to agree")
+        await until(lambda: all(map(settled, self.sentinels)) and self.replica.is_linked(), "the Sentinels to agree")
 
 
 @dataclass
