@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 import yaml
 
+from tests import installed
+
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 CHART = DEPLOY / "helm/paceline"
@@ -32,9 +34,10 @@ def find_tool(name: str) -> str | None:
 
 
 def tool(name: str) -> str:
-    """Like ``find_tool``, but skip the test if the program is missing."""
+    """Like ``find_tool``, but skip the test if the program is missing. In CI, a missing Helm fails it."""
     if (executable := find_tool(name)) is None:
-        pytest.skip(f"{name} is not installed; `make tools` installs it")
+        give_up = installed.missing if name == "helm" else pytest.skip  # `make test` installs only Helm
+        give_up(f"{name} is not installed; `make tools` installs it")
     return executable
 
 
