@@ -144,6 +144,15 @@ def test_each_choice_of_matmuls_has_its_own_entry(tmp_path, monkeypatch):
         starts_from_cache("amx")
 
 
+@pytest.mark.parametrize("quick", ["", "1"])
+def test_only_fully_measured_step_times_are_stored(quick, tmp_path, monkeypatch):
+    monkeypatch.setenv("PACELINE_QUICK_TIMING", quick)
+    save_model("qwen3", tmp_path)
+    first, second = (load_engine(EngineSpec(str(tmp_path), kv_tokens=128)).engine for _ in range(2))
+    assert len(first.cost_curve()) >= 2
+    assert second._stored_curve == (() if quick else first.cost_curve())
+
+
 @pytest.mark.parametrize(("stored_s", "kept"), [(1e-9, True), (1e9, False)])
 def test_an_engine_checks_stored_step_times(stored_s, kept):
     model, warm = tiny_model(configs()["llama"], torch.float32), WarmStart(cost_curve=((1, stored_s), (8, stored_s)))
