@@ -8,8 +8,6 @@ from typing import Any
 
 import httpx
 import psutil
-from paceline.config.common import EngineConfig
-from paceline.config.draft import DraftConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline_client import AsyncClient
 
@@ -31,9 +29,7 @@ async def check_for_leaks(num_requests: int) -> str:
     Raises AssertionError if a KV page, session, task or file descriptor leaks, or if nothing was preempted.
     """
     target = VerifierConfig(engine=TargetEngineConfig(model=TARGET, kv_tokens=KV_TOKENS))
-    # Two outcomes fork pages as the default does, in a fraction of the time.
-    draft = DraftConfig(engine=EngineConfig(model=DRAFT_MODEL), default_drafter="model", max_ahead_outcomes=2)
-    async with small_cluster(target, draft) as (http, client):
+    async with small_cluster(target, DRAFT_MODEL) as (http, client):
         rng = random.Random(1)  # noqa: S311
         await _send_requests(client, CONCURRENCY * 2, rng)  # creates the connections, caches and threads that persist
         tasks_before, descriptors_before = await _count_tasks_and_descriptors(http)

@@ -17,6 +17,7 @@ from paceline.local.cluster import ClusterSpec, ProcessInfo
 from paceline_client import AsyncClient, Speculation
 
 from tests.acceptance.chaos.probes import ResponseOutcome, probe_clients
+from tests.e2e.conftest import FAKE
 from tests.e2e.hosting import ENDLESS_TOKENS, KILLABLE, PATIENT, HostedCluster, hosted_cluster, logs_on_failure
 from tests.e2e.responses import PROMPT, SAMPLINGS, fixed_length_options, fixed_speculation
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, running, until
@@ -24,8 +25,7 @@ from tests.waiting import FOREVER_S, PATIENCE_S, bounded, running, until
 pytestmark = pytest.mark.e2e
 
 CLIENTS = 8
-MODEL = "fake:step_ms=40,eos=0"  # slow steps leave the CPU to the processes that restart
-TOKENS = 64  # 2.6 s without speculation
+TOKENS = 300  # 1.5 s without speculation
 NO_SPECULATION = Speculation("off")
 Report = Callable[[str], None]
 
@@ -37,10 +37,10 @@ def hosted() -> Iterator[HostedCluster]:
     spec = ClusterSpec(
         verifiers=2,
         drafts=2,
-        model=MODEL,
+        model=FAKE,
         draft_model="fake:quality=0.8,eos=0",
         restart=KILLABLE,
-        settings=(*PATIENT, *drain_timeouts, "draft.max_ahead_outcomes=2"),
+        settings=(*PATIENT, *drain_timeouts),
     )
     with hosted_cluster(spec) as started:
         yield started
