@@ -76,7 +76,8 @@ class ModelLoader:
                     "trace": engine.prepared.trace.to_json(),
                     "numerics_class": engine.info.numerics_class,
                     "threads": torch.get_num_threads(),
-                    "cost_curve": () if timing.is_quick() else engine.cost_curve(),  # too rough for later starts
+                    # Quick timings are too rough for later starts to reuse.
+                    "cost_curve": () if timing.is_quick() else engine.cost_curve(),
                     "quality": quality and asdict(quality),
                 }
             )

@@ -29,7 +29,7 @@ Curve = tuple[tuple[int, float], ...]
 
 
 def is_quick() -> bool:
-    """Whether engines only run the required steps. Test suites load hundreds of models, and ignore their speed."""
+    """Whether to cut start-up profiling to the minimum. Tests set this, because they load hundreds of models."""
     return os.environ.get(QUICK_ENV) == "1"
 
 

@@ -231,7 +231,7 @@ class Noise(TensorNoise):
         super().__init__(key, torch.tensor([positions, choices], dtype=torch.int64, device=device), stream)
 
     def _philox(self, counter: Tensor, key: Tensor) -> Tensor:
-        """No graph captures this noise, so on a CPU it need not consist of torch operations."""
+        """Use NumPy on a CPU, where it is faster. ``TensorNoise`` stays in torch, for CUDA graph capture."""
         if counter.device.type != "cpu":
             return philox(counter, key)
         words = _philox_numpy(counter.numpy().view(np.uint64), key.numpy().view(np.uint64))

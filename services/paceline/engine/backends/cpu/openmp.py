@@ -11,7 +11,7 @@ from paceline.types.errors import Unavailable
 
 
 def shared_runtime() -> Path:
-    """Return the library that torch's OpenMP calls reach. Raises Unavailable unless it is libgomp.
+    """Return the path of the OpenMP library that torch uses. Raises Unavailable unless it is libgomp.
 
     Packages such as sentencepiece and scikit-learn load private copies, which neither torch nor the kernels call.
     """
