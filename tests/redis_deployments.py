@@ -17,7 +17,7 @@ from redis.backoff import ConstantBackoff
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 from redis.retry import Retry
 
-from bench.cache.endpoints import free_endpoints
+from bench.lib.ports import free_endpoints
 from tests.redis_servers import MAX_BYTES, program, redis_server
 from tests.waiting import PATIENCE_S, POLL_S, until
 

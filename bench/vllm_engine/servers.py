@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import signal
-import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -16,6 +15,8 @@ from typing import Any, NamedTuple
 
 import aiohttp
 import httpx
+
+from bench.lib.ports import free_port
 
 MODEL_NAME = "target"
 TIMEOUT_S = 1800.0
@@ -30,9 +31,7 @@ class StartFailed(Exception):
 @asynccontextmanager
 async def vllm_serve(folder: Path, args: Sequence[str], log: Path) -> AsyncIterator[str]:
     """Yield the server's URL. Raises StartFailed."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     command = ["-m", "vllm.entrypoints.cli.main", "serve", str(folder), f"--served-model-name={MODEL_NAME}"]
     command += ["--host=127.0.0.1", f"--port={port}", "--generation-config=vllm", *args]
     with log.open("wb") as output:

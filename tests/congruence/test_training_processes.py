@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from bench.lib.ports import free_port
 from tests.unit.training.training_kit import recipe_for, write_cache
 from tests.waiting import PATIENCE_S
 
 
 def _run(arguments: list[str], home: Path, world_size: int) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     children = []
     for rank in range(world_size):
         environment = os.environ | {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +14,7 @@ from paceline.runtime.process import READY_PREFIX
 from paceline.telemetry import names
 
 from bench.lib.otlp_collector import ThreadedCollector
+from bench.lib.ports import free_port
 from tests.unit.documentation.pages import ROOT, blocks
 from tests.waiting import PATIENCE_S, until_blocking
 
@@ -25,11 +25,7 @@ PORT = re.compile(r"\b(?:8000|8443|900[012]|9443)\b")
 
 def guide_blocks():
     found = blocks(ROOT / "docs/guides/fleet.md", "sh")
-    with contextlib.ExitStack() as stack:
-        ports = {
-            port: str(stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1])
-            for port in set(PORT.findall("".join(found)))
-        }
+    ports = {port: str(free_port()) for port in set(PORT.findall("".join(found)))}
     return [PORT.sub(lambda port: ports[port[0]], block).replace("MODEL=demo", "MODEL=fake:") for block in found]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -16,6 +15,7 @@ from paceline.telemetry import metrics
 from paceline_client import AsyncClient, Generation, Speculation
 from prometheus_client.parser import text_string_to_metric_families
 
+from bench.lib.ports import free_port
 from tests.e2e.conftest import FALLING_BACK, MAX_SESSIONS
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
@@ -93,8 +93,7 @@ async def test_metrics_match_the_totals_of_the_responses(fake_cluster: HostedClu
 @asynccontextmanager
 async def prometheus_server(folder: Path, addresses: dict[str, str]) -> AsyncIterator[httpx.AsyncClient]:
     """Start a Prometheus that scrapes these addresses, and yield a client for it."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     jobs = [{"job_name": name, "static_configs": [{"targets": [target]}]} for name, target in addresses.items()]
     config = folder / "prometheus.yaml"
     config.write_text(yaml.safe_dump({"global": {"scrape_interval": "500ms"}, "scrape_configs": jobs}))

@@ -16,6 +16,7 @@ from paceline.runtime.process import parse_ready
 from paceline.types.params import SamplingParams
 from prometheus_client.parser import text_string_to_metric_families
 
+from bench.lib.ports import free_port
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import K, reference_tokens, save_tiny
 from tests.waiting import FOREVER_S, PATIENCE_S, until_blocking
@@ -61,8 +62,7 @@ def speculative_config(address):
 
 @contextmanager
 def vllm_serve(folder, address, log_path, *args):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     command = (Path(sys.executable).with_name("vllm"), "serve", folder, "--host=127.0.0.1", f"--port={port}", *CPU_ARGS)
     config = f"--speculative-config={json.dumps(speculative_config(address))}"
     with (

@@ -12,8 +12,8 @@ from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 
-from bench.cache.endpoints import free_endpoints
 from bench.lib.polling import TIMEOUT_S, wait_until
+from bench.lib.ports import free_endpoints
 from bench.lib.progress import track
 
 NUM_SHARDS = 3  # slot s starts on shard s * NUM_SHARDS // REDIS_CLUSTER_HASH_SLOTS

@@ -6,7 +6,6 @@ import asyncio
 import os
 import random
 import signal
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -17,6 +16,8 @@ from paceline.redis_client.keyspace import RECORD_PREFIX
 from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.exceptions import OutOfMemoryError
+
+from bench.lib.ports import free_port
 
 REPEAT_INTERVAL_S = 0.5
 JUNK_BYTES = 1 << 20
@@ -30,9 +31,7 @@ class RedisUnderTest:
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self._port = int(probe.getsockname()[1])
+        self._port = free_port()
         self.url = f"redis://127.0.0.1:{self._port}"
 
     async def __aenter__(self) -> Self:

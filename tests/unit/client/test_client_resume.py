@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from dataclasses import replace
 from typing import Any
 
@@ -17,6 +16,7 @@ from paceline_client import (
     UnavailableError,
 )
 
+from bench.lib.ports import free_port
 from tests.unit.client.test_client_scripted import (
     OUTPUT_TOKENS,
     PROMPT,
@@ -334,9 +334,7 @@ async def test_a_stopped_router_is_replaced_by_the_next(kind: str) -> None:
 
 
 async def test_an_unreachable_address_is_skipped(kind: str) -> None:
-    with socket.socket() as taken:  # and given back at once
-        taken.bind(("127.0.0.1", 0))
-        free = f"127.0.0.1:{taken.getsockname()[1]}"
+    free = f"127.0.0.1:{free_port()}"
     async with Server(FakeRouter()) as server, AnyClient(kind, f"{free}, {server.address}") as client:
         assert_complete(await client.generate())
         assert len(await client.models()) == 1
