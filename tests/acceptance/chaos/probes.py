@@ -17,7 +17,7 @@ from paceline_client import AsyncClient, GenerateOptions, PacelineError, Specula
 
 DEADLINE_S = 180.0
 """The deadline of a request. It is long because the SDK must outlast every outage within it."""
-HTTP_RETRY_DELAY_S = 0.5
+RETRY_DELAY_S = 0.5
 """The delay before a plain HTTP client retries after an error, as in OpenAI's clients."""
 
 
@@ -84,8 +84,9 @@ class ProbeClient:
     async def repeat_until(self, should_stop: Callable[[], bool]) -> None:
         while not should_stop():
             response = await self.request_once()
-            if response.outcome is ResponseOutcome.HTTP_ERROR:
-                await asyncio.sleep(HTTP_RETRY_DELAY_S)
+            # A closed SDK client fails without awaiting, so retrying at once would block the event loop for good.
+            if response.outcome in (ResponseOutcome.HTTP_ERROR, ResponseOutcome.LOST):
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def request_once(self) -> ResponseRecord:
         response = ResponseRecord([time.monotonic()])
@@ -153,7 +154,7 @@ async def _sse_events(response: httpx.Response) -> AsyncIterator[dict[str, Any]]
     async for line in response.aiter_lines():
         if line == "data: [DONE]":
             return
-        if line:
+        if line.startswith("data: "):
             yield (event := json.loads(line.removeprefix("data: ")))
     raise _TruncatedResponse(f"the last event was {event}")
 

@@ -17,7 +17,7 @@ from paceline.engine.fake.tokenizer import IM_END
 from paceline_client import AsyncClient, PacelineError
 
 from bench.lib import stats
-from tests.acceptance.chaos.probes import DEADLINE_S, HTTP_RETRY_DELAY_S
+from tests.acceptance.chaos.probes import DEADLINE_S, RETRY_DELAY_S
 from tests.acceptance.soak import workload
 from tests.acceptance.soak.apis import ErrorReply, Reply, send_http, send_sdk
 from tests.acceptance.soak.cluster import Cluster, Member
@@ -104,7 +104,7 @@ class Traffic:
             while not should_stop():
                 await asyncio.sleep(-time.monotonic() % WAVE_S)
                 if (await self._exchange(http, next(self._requests))).failed_over_http:
-                    await asyncio.sleep(HTTP_RETRY_DELAY_S)
+                    await asyncio.sleep(RETRY_DELAY_S)
 
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._close_sdk_clients)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
+from paceline.router.http.event_stream import COMMENT
 from paceline_client import UnavailableError
 
 from tests.acceptance.chaos.__main__ import CLUSTER, QUICK_PAUSE_S
@@ -34,6 +36,7 @@ async def one_response(send: SendRequest, expected: object) -> ResponseRecord:
     ("body", "stream", "outcome"),
     [
         (event() + event() + DONE, True, ResponseOutcome.IDENTICAL),
+        (event() + COMMENT.decode() + event() + DONE, True, ResponseOutcome.IDENTICAL),
         (event() + DONE, True, ResponseOutcome.DIFFERENT),
         (event() + event(), True, ResponseOutcome.TRUNCATED),
         (event() + ERROR, True, ResponseOutcome.HTTP_ERROR),
@@ -66,6 +69,14 @@ async def test_a_response_is_lost_if_the_sdk_gives_up() -> None:
     response = await one_response(give_up, expected=None)
     assert response.outcome is ResponseOutcome.LOST
     assert response.detail == "UnavailableError: no server took the request"
+
+
+async def test_a_client_whose_requests_fail_at_once_lets_other_tasks_run() -> None:
+    probe = ProbeClient("probe", give_up)
+    stop = asyncio.Event()
+    asyncio.get_running_loop().call_soon(stop.set)
+    await probe.repeat_until(lambda: stop.is_set() or len(probe.responses) == 10)
+    assert len(probe.responses) == 1
 
 
 def test_a_stall_is_clipped_to_the_interval() -> None:
