@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from paceline.audit.chain import list_log_files
+from paceline.audit.chain import is_being_written, list_log_files
 from paceline.audit.reading import read_responses
 from paceline.audit.verification import verify
 from paceline.config.router import AuditConfig, RouterConfig
@@ -24,6 +24,7 @@ from paceline.router.tenants.auth import OPEN
 from paceline_client import AsyncClient, PacelineError
 
 from bench.lib import stats
+from bench.lib.polling import wait_until
 
 COMMAND = ("unshare", "--map-root-user", "--mount", sys.executable, "-m", __name__)
 STREAMS = 8
@@ -127,6 +128,8 @@ async def check(name: str, mode: Literal["degrade", "block"], workers: LocalWork
                 await stream("after", 10)
             await server.stop(0)
             await router.close()
+    # A real router's exit unlocks its file. This one's writer thread may still be in a failing write.
+    await wait_until(lambda: not any(map(is_being_written, folder.glob("*.log"))), "the router to unlock its log")
     recorded = recorded_tokens(folder)
     missing = delivered.keys() - recorded
     # A token cannot be marked for a record that is deleted after it was sent.
