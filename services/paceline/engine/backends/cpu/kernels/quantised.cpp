@@ -15,7 +15,7 @@ namespace {
 
 constexpr int HELD_COLUMNS = REGISTER == 16 || REGISTER == 4 ? 2 : 1;  // registers of outputs; these have 32 registers
 constexpr int TILE_ROWS = REGISTER == 16 ? 4 : 2;                      // enough independent sums to hide the latency
-constexpr long PREFETCH_BYTES = 2048;
+constexpr long PREFETCH_BYTES = 8192;
 
 // Returns [passes of up to MAX_ROWS rows][groups][rows of the pass].
 template <class F, class T> const void* quantise(Barrier& team, const T* x, long rows, long k) {
@@ -59,8 +59,10 @@ INLINE void accumulate(const Column<F> (&columns)[HELD_COLUMNS], const Input<F::
 
 template <class F> INLINE void add_group(const uint8_t* block, int group, const Input<F::QUADS>* x, long rows, float* sums) {
     constexpr int SHARE_BYTES = F::BLOCK_BYTES / F::GROUPS;
+    // Into the L2 cache: on Zen 4, such bursts of prefetches into the L1 cache read memory at only 0.6 times the rate.
+    const uint8_t* ahead = block + group * SHARE_BYTES + PREFETCH_BYTES;
 #pragma GCC unroll 20
-    for (int line = 0; line < SHARE_BYTES; line += 64) __builtin_prefetch(block + group * SHARE_BYTES + PREFETCH_BYTES + line);
+    for (int line = 0; line < SHARE_BYTES; line += 64) __builtin_prefetch(ahead + line, 0, 2);
 #pragma GCC unroll 1
     for (int output = 0; output < PANEL; output += HELD_COLUMNS * REGISTER) {
         Column<F> columns[HELD_COLUMNS];
