@@ -2,7 +2,7 @@
 
 Step times take their shape from the verifier's own cost curve. Its scale is fitted, because the verifier measured it
 while other processes were starting. Everything else is fitted to completions with K = 1 and K = ``k`` at several
-concurrency levels. The cost of long contexts is not measured.
+concurrency levels. The cost of long contexts is not measured, nor is drafting that overlaps with verification.
 """
 
 from __future__ import annotations
@@ -33,6 +33,14 @@ class TimedCompletion:
     prompt_tokens: int
 
 
+@dataclass(frozen=True, slots=True)
+class RoundTiming:
+    sessions: int
+    k: int
+    round_ms: float
+    draft_wait_ms: float  # part of round_ms
+
+
 async def time_completion(
     client: AsyncClient, prompt: Prompt, tokens: int, speculation: Speculation
 ) -> TimedCompletion:
@@ -53,24 +61,33 @@ async def measure(
     if (sizes := [(model.verifiers, model.drafts) for model in models]) != [(1, 1)]:
         raise InvalidRequest("--address", expected="a cluster of one verifier and one draft worker", got=sizes)
     remaining = cycle(prompts)
-    runs = list(product(CONCURRENCY_LEVELS, (1, k)))
-    draft_ms, other_ms, accepted_per_round = [], [], []
-    for sessions, run_k in runs:
+    timings, accepted_per_round = [], []
+    for sessions, run_k in product(CONCURRENCY_LEVELS, (1, k)):
         speculation = Speculation("fixed", run_k, drafter, continuations=False)
         calls = (time_completion(client, prompt, tokens, speculation) for prompt in islice(remaining, sessions))
         completions = await asyncio.gather(*calls)
         all_stats = [completion.metrics for completion in completions]
-        draft_ms.append(statistics.mean(stats.draft_wait_us / stats.rounds for stats in all_stats) / 1e3)
-        other_ms.append(1e3 * _median_cycle_s(completions) - draft_ms[-1])
+        wait_ms = statistics.mean(stats.draft_wait_us / stats.rounds for stats in all_stats) / 1e3
+        timings.append(RoundTiming(sessions, run_k, 1e3 * _median_cycle_s(completions), wait_ms))
         for stats in all_stats if run_k == k else ():
             accepted_per_round += [*stats.per_round_accepted, *[0] * (stats.rounds - stats.verify_rounds - 1)]
-    fixed_ms, position_ms, token_ms = _fit([(1, run_k, run_k * sessions) for sessions, run_k in runs], draft_ms)
-    curve = CostCurve(models[0].cost_curve)
-    terms = [(1, sessions, 1e3 * curve.seconds(sessions * (1 + run_k))) for sessions, run_k in runs]
-    network_ms, session_ms, scale = _fit(terms, other_ms)
+    return fit_profile(timings, models[0].cost_curve, accepted_per_round, k)
+
+
+def fit_profile(
+    timings: Sequence[RoundTiming], cost_curve: Sequence[tuple[int, float]], accepted_per_round: Sequence[int], k: int
+) -> Profile:
+    # Errors count relative to the whole round. Relative to itself, a wait that drafting ahead nearly removed
+    # would outweigh all the others.
+    round_ms = [run.round_ms for run in timings]
+    draft_terms = [(1, run.k, run.k * run.sessions) for run in timings]
+    fixed_ms, position_ms, token_ms = _fit(draft_terms, [run.draft_wait_ms for run in timings], round_ms)
+    curve = CostCurve(cost_curve)
+    terms = [(1, run.sessions, 1e3 * curve.seconds(run.sessions * (1 + run.k))) for run in timings]
+    network_ms, session_ms, scale = _fit(terms, [run.round_ms - run.draft_wait_ms for run in timings], round_ms)
     reached = [sum(accepted >= position for accepted in accepted_per_round) for position in range(k + 1)]
     return Profile(
-        step_ms=tuple((size, max(0.001, round(1e3 * scale * step_s, 3))) for size, step_s in models[0].cost_curve),
+        step_ms=tuple((size, max(0.001, round(1e3 * scale * step_s, 3))) for size, step_s in cost_curve),
         context_ms=0,
         draft_ms=fixed_ms,
         draft_position_ms=position_ms,
@@ -91,9 +108,10 @@ def _median_cycle_s(completions: Sequence[TimedCompletion]) -> float:
     return statistics.median(end - start for start, end in concurrent or gaps)
 
 
-def _fit(rows: Sequence[Sequence[float]], values: Sequence[float]) -> list[float]:
-    """Fit coefficients by least squares on relative errors, dropping any term whose coefficient would be negative."""
-    terms = np.array(rows) / np.maximum(values, 1e-3)[:, None]
-    while (coefficients := np.linalg.lstsq(terms, np.ones(len(terms)))[0]).min() < -1e-9:
+def _fit(rows: Sequence[Sequence[float]], values: Sequence[float], scales: Sequence[float]) -> list[float]:
+    """Fit by least squares on errors relative to ``scales``, dropping any term whose coefficient would be negative."""
+    weights = 1 / np.maximum(scales, 1e-3)
+    terms = np.array(rows) * weights[:, None]
+    while (coefficients := np.linalg.lstsq(terms, np.array(values) * weights)[0]).min() < -1e-9:
         terms[:, coefficients.argmin()] = 0
     return [abs(round(float(coefficient), 3)) for coefficient in coefficients]
