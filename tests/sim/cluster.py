@@ -31,10 +31,10 @@ DRAIN_TIMEOUT_S = 1.0
 class Cluster(VirtualRouter):
     """Runs a scenario."""
 
-    def __init__(self, seed: int, scenario: Scenario) -> None:
+    def __init__(self, seed: int, scenario: Scenario, observers=()) -> None:
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
-        super().__init__(self.world, scenario.policy)
+        super().__init__(self.world, scenario.policy, observers)
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
         self.links: dict[tuple[Side, str], Connection] = {}
@@ -57,9 +57,15 @@ class Cluster(VirtualRouter):
         for index in range(scenario.drafts):
             make_feature_drafter = self._new_feature_drafter if scenario.features else None
             send_drafts = partial(self._send_drafts, f"d{index}")
-            self._add(
-                Side.DRAFT, SimDraft(self.world, f"d{index}", send_drafts, self._draft_duration_s, make_feature_drafter)
+            worker = SimDraft(
+                self.world,
+                f"d{index}",
+                send_drafts,
+                self._draft_duration_s,
+                make_feature_drafter,
+                quality=scenario.draft_quality,
             )
+            self._add(Side.DRAFT, worker)
         if scenario.features:
             self._create_feature_streams()
 

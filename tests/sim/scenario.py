@@ -54,6 +54,7 @@ class Scenario:
     feature_capacity: int = 10_000  # positions that the feature drafter can store
     poisoned: int = 0  # number of sessions that make every step and draft batch fail from some position on
     session_losses: int = 0  # number of times a worker silently loses all its sessions
+    draft_quality: float = 0.8
     draft_run_s: tuple[float, float] = (0.0005, 0.004)  # range of a draft batch's duration
     output: tuple[int, int] = (1, 50)  # half-open range of a request's max_tokens
     full_length: bool = False  # whether every output runs to its max_tokens

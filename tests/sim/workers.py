@@ -37,7 +37,7 @@ from tests.sim.credit import CheckedVerifier
 from tests.sim.world import World
 
 TARGET_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
-DRAFT_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01, quality=0.8)
+DRAFT_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
 CONTEXT_LENGTH = 512
 OUTDATED_FOLLOW_UP_RATE = 0.3  # the engine's thread may start a follow-up before the event loop has replanned it
 
@@ -271,9 +271,12 @@ class SimDraft(SimProcess):
         send: SendDrafts,
         batch_duration_s: Callable[[], float],
         make_feature_drafter: Callable[[], FeatureDrafter] | None = None,
+        *,
+        quality: float,
     ) -> None:
         """``make_feature_drafter``, if given, creates an additional drafter that becomes the default."""
         self._send, self._batch_duration_s = send, batch_duration_s
+        self._options = replace(DRAFT_OPTIONS, quality=quality)
         self._make_feature_drafter = make_feature_drafter
         self.send_feature_replies: Callable[[], None] = lambda: None  # sends flow-control replies to verifiers
         self.received_tasks: list[DraftTask] = []
@@ -281,7 +284,7 @@ class SimDraft(SimProcess):
 
     def start(self) -> None:
         super().start()
-        self.engine = draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
+        self.engine = draft_engine = SimEngine(self._options, sleep=None, duration=lambda _: 0.0, model_id="guess")
         draft_engine.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
             create_auto_drafter(ModelDrafter(draft_engine), NgramDrafter(), PredictionDrafter()),

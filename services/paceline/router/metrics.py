@@ -123,6 +123,10 @@ class RouterMetrics:
             verdict.sources[-1] if num_tokens else TokenSource.TARGET_ONLY,
         )
         self._pending_rounds[shape] = self._pending_rounds.get(shape, 0) + num_rounds
+        for score in fact.late_scores:
+            series = partial(self._scalar, metrics.LATE_DRAFT_VERDICTS, verdict.verifier_model_id, score.drafter)
+            series("accepted").inc(score.num_matching)
+            series("rejected").inc(score.is_refuted)
         if num_tokens:
             model = self._model(verdict.verifier_model_id)
             if committed.index:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
 
-from paceline.router.rounds.actions import Open
+from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import Workers
@@ -18,10 +18,9 @@ from paceline.types.workers import Release
 
 
 class VirtualRouter(ABC):
-    def __init__(self, events: EventQueue, policy: RoundPolicy) -> None:
-        self.rounds = Rounds(
-            policy, Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
-        )
+    def __init__(self, events: EventQueue, policy: RoundPolicy, observers: Sequence[RoundObserver] = ()) -> None:
+        workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
+        self.rounds = Rounds(policy, workers, observers=observers, traced=False)
         self._events = events
         self._tick_at: float | None = None
 

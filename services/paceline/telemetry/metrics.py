@@ -139,6 +139,14 @@ LATE_DRAFT_TOKENS = _counter(
     "Draft tokens that arrived while no round was waiting for them.",
     "rate(paceline_late_draft_tokens_total[5m])",
 )
+LATE_DRAFT_VERDICTS = _counter(
+    "paceline_late_draft_verdicts_total",
+    "Tokens of late drafts compared with the output, up to the first that differs. Most poor drafts are never "
+    "verified, so they show only here.",
+    'sum by (drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[5m]))'
+    " / sum by (drafter) (rate(paceline_late_draft_verdicts_total[5m]))",
+    ("model", "drafter", "verdict"),
+)
 DRAFT_POSITIONS = _counter(
     "paceline_draft_position_total",
     "Verdicts on draft tokens by zero-based position, counted only if all earlier positions were accepted.",

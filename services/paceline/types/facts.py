@@ -74,6 +74,15 @@ class AheadOutcome(StrEnum):
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
+class LateDraftScore:
+    """How a draft that no round waited for compares with the committed text, whether or not it was verified."""
+
+    drafter: str
+    num_matching: int  # leading tokens
+    is_refuted: bool  # the token after those differs
+
+
+@static_frozen_dataclass(frozen=True, slots=True)
 class RoundFact:
     """One round of a session, once it is over."""
 
@@ -91,6 +100,7 @@ class RoundFact:
     pairing: Pairing = UNPAIRED
     ahead: AheadOutcome | None = None  # None unless the previous round asked for candidates
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
+    late_scores: tuple[LateDraftScore, ...] = ()  # since the previous round
 
     def unmerged(self) -> Iterator[RoundFact]:
         """Yield a fact for each round of its verdict. They share the time equally, and the last has the text."""

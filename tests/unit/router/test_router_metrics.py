@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry.metrics import METRICS, VLLM_ALIASES, all_metrics
 from paceline.telemetry.registry import MetricRegistry
 from paceline.types.errors import InvalidRequest
-from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.facts import LateDraftScore, RequestFact, RoundFact
 from paceline.types.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
 from paceline.types.requests import Committed, Completed, Waits
 from prometheus_client.parser import text_string_to_metric_families
@@ -66,6 +67,15 @@ def test_tokens_are_counted_by_source_and_fate() -> None:
     assert (found[rounds, "big", "ngram"], found[committed, "big", "ngram"]) == (3, 7)
     assert found["paceline_verify_length_tokens_count", "big"] == 4
     assert found["paceline_lost_rounds_total",] == 1
+
+
+def test_late_drafts_count_up_to_their_first_wrong_token() -> None:
+    metrics = RouterMetrics(MetricRegistry(), "beside")
+    scores = LateDraftScore("model", 3, is_refuted=False), LateDraftScore("model", 2, is_refuted=True)
+    metrics.round_ended(replace(make_round(1, [T]), late_scores=scores))
+    found = parse(metrics.pages()["/metrics"]())
+    late = {key[1:]: value for key, value in found.items() if key[0] == "paceline_late_draft_verdicts_total"}
+    assert late == {("big", "model", "accepted"): 5, ("big", "model", "rejected"): 1}
 
 
 def test_latencies_match_what_a_client_sees() -> None:

@@ -39,6 +39,21 @@ tests:
             exp_annotations:
               summary: The target accepts 10% of what drafter ngram proposes.
               action: Train a drafter on this traffic (`paceline train`), or choose another drafter.
+  - name: a drafter is too poor to be verified
+    interval: 1m
+    input_series:
+      - {series: 'paceline_draft_tokens_total{drafter="model", fate="accepted"}', values: "900x80"}
+      - {series: 'paceline_draft_tokens_total{drafter="model", fate="rejected"}', values: "100x80"}
+      - {series: 'paceline_late_draft_verdicts_total{drafter="model", verdict="accepted"}', values: "0+5x80"}
+      - {series: 'paceline_late_draft_verdicts_total{drafter="model", verdict="rejected"}', values: "0+95x80"}
+    alert_rule_test:
+      - eval_time: 75m
+        alertname: PacelineDraftsRejected
+        exp_alerts:
+          - exp_labels: {severity: ticket, drafter: model}
+            exp_annotations:
+              summary: The target accepts 5% of what drafter model proposes.
+              action: Train a drafter on this traffic (`paceline train`), or choose another drafter.
   - name: no router has ever responded
     interval: 1m
     input_series:

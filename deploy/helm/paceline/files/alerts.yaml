@@ -86,6 +86,8 @@ groups:
         expr: |
           sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[30m]))
             / sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[30m])) < 0.2
+          or sum by (namespace, drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[30m]))
+            / sum by (namespace, drafter) (rate(paceline_late_draft_verdicts_total[30m])) < 0.2
         for: 30m
         labels: {severity: ticket}
         annotations:

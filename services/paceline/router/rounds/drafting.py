@@ -20,6 +20,7 @@ from paceline.router.rounds.state import RoundsState
 from paceline.speculation.calibration import RunningCalibration
 from paceline.speculation.controller import DraftedRound, probe_interval
 from paceline.speculation.late_draft import LateDraft
+from paceline.types.facts import LateDraftScore
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
     HEAD,
@@ -162,6 +163,9 @@ class Drafting:
         session.pending_draft.abandon()
         wait_s = session.late_draft_s + cohorts.lockstep_s
         num_drafts, num_matching = len(draft.proposal.tokens), draft.num_matching(session.tokens)
+        if num_drafts:
+            score = LateDraftScore(draft.proposal.drafter, num_matching, draft.is_refuted(session.tokens))
+            session.late_scores += (score,)
         if session.head is not None:
             num_drafts = min(num_drafts, session.model.max_draft_tokens)
         drafted = DraftedRound(

@@ -44,6 +44,7 @@ class RoundRecords:
         counters.verify_wait_us += verify_us
         counters.network_us += session.network_us
         since_s, session.last_commit_at = now - session.last_commit_at, now
+        late_scores, session.late_scores = session.late_scores, ()
         if not self._observers:
             return
         fact = RoundFact(
@@ -61,6 +62,7 @@ class RoundRecords:
             pairing=session.pairing,
             ahead=session.ahead,
             hidden_draft_us=session.hidden_draft_us,
+            late_scores=late_scores,
         )
         self._notify_observers(fact)
 

@@ -17,7 +17,7 @@ from paceline.speculation.steering import UNLIMITED, DraftLimits
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
-from paceline.types.facts import UNPAIRED, AheadOutcome, Pairing
+from paceline.types.facts import UNPAIRED, AheadOutcome, LateDraftScore, Pairing
 from paceline.types.features import Feed
 from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
@@ -103,6 +103,8 @@ class Session:
     remote_drafter: str | None = None
     max_head_drafts = 0
     head: HeadAcceptance | None = None  # set while the head may draft
+
+    late_scores: tuple[LateDraftScore, ...] = ()  # reported with the next committed round
 
     def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
         self.spec = spec

@@ -42,6 +42,7 @@ _FIELDS = {  # sample name -> field of Activity
     f"{metrics.VERIFY_LENGTH.name}_count": "rounds",
     f"{metrics.VERIFY_LENGTH.name}_sum": "verified_tokens",
     metrics.DRAFT_POSITIONS.name: "evaluated_tokens",
+    metrics.LATE_DRAFT_VERDICTS.name: "evaluated_tokens",  # routers stop verifying a drafter that has degraded
     f"{metrics.STEPS.name}_count": "steps",
     f"{metrics.STEPS.name}_sum": "step_s",
     metrics.STEP_ROWS.name: "step_tokens",

@@ -31,7 +31,7 @@ class Activity:
     output_tokens: float = 0.0
     rounds: float = 0.0  # counted per session
     verified_tokens: float = 0.0
-    evaluated_tokens: float = 0.0  # verified draft tokens whose predecessors were all accepted
+    evaluated_tokens: float = 0.0  # verified or late draft tokens whose predecessors were all accepted
     accepted_tokens: float = 0.0
     steps: float = 0.0
     step_tokens: float = 0.0  # computed in steps, so excluding prefix cache hits

@@ -1,0 +1,33 @@
+"""What the autoscaler learns from the metrics of a real router's rounds."""
+
+from dataclasses import replace
+
+import pytest
+from paceline.router.metrics import RouterMetrics
+from paceline.scaling.autoscaler.scraping import ActivityTracker
+from paceline.scaling.planning.settings import Goals, Profile
+from paceline.scaling.planning.signals import Forecast
+from paceline.telemetry.registry import MetricRegistry
+
+from tests.sim.cluster import Cluster
+from tests.sim.test_credit import AUTO
+
+INTERVAL_S = 1
+# Longer outputs of the fake model repeat themselves, and lookups would hide a poor draft model.
+SHORT_OUTPUTS = replace(AUTO, sessions=160, arrivals_s=12, output=(12, 13))
+
+
+@pytest.mark.parametrize(("quality", "profiled", "lowest", "highest"), [(0, 0.9, 0, 0.4), (1, 0.1, 0.8, 1)])
+def test_the_forecast_follows_a_drafter_whether_or_not_its_drafts_are_verified(quality, profiled, lowest, highest):
+    metrics = RouterMetrics(MetricRegistry(), "beside")
+    cluster = Cluster(0, replace(SHORT_OUTPUTS, draft_quality=quality), [metrics.round_ended])
+    tracker, forecast = ActivityTracker(), Forecast(Profile(acceptance=(profiled,)), Goals())
+
+    def scrape():
+        if activity := tracker.update({"router": {"0": metrics.pages()["/metrics"]()}}, cluster.world.now):
+            forecast.add(activity)
+        cluster.world.after(INTERVAL_S, scrape)
+
+    scrape()
+    cluster.run()
+    assert lowest <= forecast.perf_model().survival[0] <= highest
