@@ -207,6 +207,8 @@ class RouterMetrics:
         add(metrics.DRAFT_TOKENS, drafted - verified, "unverified")
         add(metrics.VERIFY_ROUNDS, 1 if verified else 0)
         add(metrics.VERIFY_ROUND_TOKENS, num_tokens if verified else 0)
+        for verdict in ("accepted", "rejected"):  # from 0, so that PromQL sees the first increment
+            add(metrics.LATE_DRAFT_VERDICTS, 0, verdict)
         positions = self._positions.setdefault((model_id, drafter), [])
         for position in range(len(positions), verified):
             series = partial(self._registry.scalar, metrics.DRAFT_POSITIONS, model_id, drafter, str(position))
