@@ -75,7 +75,7 @@ class AheadOutcome(StrEnum):
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class LateDraftScore:
-    """How a draft that no round waited for compares with the committed text, whether or not it was verified."""
+    """Acceptance of an asynchronous (late) draft, found by comparing it with the output instead of verifying it."""
 
     drafter: str
     num_matching: int  # leading tokens
