@@ -64,13 +64,10 @@ def test_a_caption_covers_the_reports_read_since_the_last_one(reports):
 
 
 @pytest.mark.parametrize("other", ["edited", "elsewhere"])
-def test_a_headline_table_cannot_mix_commits_or_processors(reports, other):
+def test_the_headline_cannot_mix_commits_or_processors(reports, other):
     reports.read("first")
     reports.read("same")
     assert reports.common_origin() == "AMD Zen 4 at commit 01234567"
-    reports.read(other)
-    assert reports.common_origin() != "AMD Zen 4 at commit 01234567"
-    reports.read("first")
     reports.read(other)
     with pytest.raises(ValueError, match=other):
         reports.common_origin()

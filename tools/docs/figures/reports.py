@@ -87,9 +87,8 @@ class Reports:
         return textwrap.fill(f"Measured on {sources}.", 140)
 
     def common_origin(self) -> str:
-        """Return the processor and commit that all reports read since the last call must share."""
+        """Return the processor and commit that all reports read so far must share."""
         origin, *others = set(self._origins.values())
         if others:
             raise ValueError(f"these reports must come from one processor and commit: {self._origins}")
-        self._origins.clear()
         return origin
