@@ -49,11 +49,14 @@ class Breaker:
         """Whether responses are worth waiting for. A probe's response may not be."""
         return self.state is BreakerState.CLOSED
 
+    def is_pause_over(self, now: float) -> bool:
+        return now >= self._open_until
+
     def allows(self, caller: str, now: float, timeout_s: float | None = None) -> bool:
         """Whether the caller may send a request. Half-open admits one probe, which must succeed within its timeout."""
         if self.state is BreakerState.CLOSED:
             return True
-        if self.state is BreakerState.OPEN and now >= self._open_until:
+        if self.state is BreakerState.OPEN and self.is_pause_over(now):
             self.state = BreakerState.HALF_OPEN
             self._probe_caller = None
         if self.state is not BreakerState.HALF_OPEN:

@@ -67,12 +67,12 @@ class DraftPlacement:
         session.remote_drafter = self._sources(session).remote_drafter
         if session.remote_drafter is None:
             return
-        found = self._select_drafter(session, session.remote_drafter)
+        found = self._select_drafter(session, session.remote_drafter, now)
         if found is None:
             self._leases.schedule_placement(session, Side.DRAFT, now + self._state.policy.retry_max_s, self.place)
             return
         instead = self._limits(session, found[0].address, found[1]).fallback
-        fallback = self._select_drafter(session, instead) if instead else None
+        fallback = self._select_drafter(session, instead, now) if instead else None
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
         if session.controller is None or session.controller.stats is not stats:
@@ -87,6 +87,8 @@ class DraftPlacement:
         self._limit_head(session)
         if drafter.needs_features:
             session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
+        if not worker.breaker.closed:
+            self._watch_probe(session, worker, now)
 
     def open_failed(self, session: Session, address: str, now: float, *, unresponsive: bool) -> None:
         worker = self._state.workers.draft_workers.get(address)
@@ -102,7 +104,7 @@ class DraftPlacement:
         worker = self._state.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
         if worker is None or not worker.breaker.record_timeout(session.pending_draft.started_at, now):
             return
-        if self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or ""):
+        if self._has_alternative(session, worker):
             for session_id in sorted(worker.sessions):
                 self.switch(self._state.sessions[session_id], now, release=True)
 
@@ -135,6 +137,24 @@ class DraftPlacement:
             self._state.finish_drafting(session, EMPTY_PROPOSAL, now)
         self.place(session, now)
 
+    def _has_alternative(self, session: Session, worker: KnownDraftWorker) -> bool:
+        return self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or "")
+
+    def _watch_probe(self, session: Session, worker: KnownDraftWorker, now: float) -> None:
+        """Move the session if the worker fails again. No round waits for a probe, so ``timed_out`` is never called."""
+        lease, times_opened = session.draft, worker.breaker.opened
+
+        def review(at: float) -> None:
+            if lease is None or session.draft is not lease or worker.breaker.closed:
+                return
+            failed_again = not lease.incarnation or worker.breaker.opened > times_opened
+            if failed_again and self._has_alternative(session, worker):
+                self.switch(session, at, release=True)
+            else:
+                self._watch_probe(session, worker, at)
+
+        self._state.schedule(now + self._state.policy.retry_max_s, review)
+
     def _sources(self, session: Session) -> DraftSources:
         is_fallback = session.draft is not None and session.draft.limits.fallback == HEAD
         return draft_sources(session.spec, self._state.model_of(session), self._steering, head_is_fallback=is_fallback)
@@ -152,11 +172,12 @@ class DraftPlacement:
             session.max_head_drafts = max_drafts
             session.renewal_round = 0  # at once, since the limit travels with the credit
 
-    def _select_drafter(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
+    def _select_drafter(self, session: Session, name: str, now: float) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)
         salted = bool(session.spec.cache_salt)
         verifier = self._state.model_of(session)
-        found = self._state.workers.select_drafter(verifier, name, deprioritised, salted=salted)
+        probe_at = now if session.controller is None else None  # a session that has moved is not put at risk again
+        found = self._state.workers.select_drafter(verifier, name, deprioritised, salted=salted, probe_at=probe_at)
         if found is None or not self._steering.versions:
             return found
         worker, drafter = found

@@ -185,9 +185,19 @@ class Workers:
         return any(verifier.address not in exclude for verifier in same_class or serving)
 
     def select_drafter(
-        self, verifier: VerifierInfo, drafter_name: str, deprioritised: Collection[str] = (), *, salted: bool = False
+        self,
+        verifier: VerifierInfo,
+        drafter_name: str,
+        deprioritised: Collection[str] = (),
+        *,
+        salted: bool = False,
+        probe_at: float | None = None,
     ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
-        """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort."""
+        """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort.
+
+        So are workers that have failed. But only a session's draft request can close a circuit breaker, so such a
+        worker gets one session after its pause. ``probe_at`` is the current time, if this session may be that one.
+        """
         available = [
             (worker, drafter)
             for worker in self.draft_workers.values()
@@ -199,7 +209,9 @@ class Workers:
 
         def preference(pair: tuple[KnownDraftWorker, DrafterInfo]) -> tuple[int, ...]:
             worker, cordoned = pair[0], pair[0].address in self.membership.cordoned
-            return not worker.breaker.closed, pair[1].model_id in deprioritised, cordoned, len(worker.sessions)
+            failed = not worker.breaker.closed
+            may_probe = probe_at is not None and not worker.sessions and worker.breaker.is_pause_over(probe_at)
+            return failed and not may_probe, pair[1].model_id in deprioritised, cordoned, len(worker.sessions), failed
 
         return min(available, key=preference, default=None)
 
