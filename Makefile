@@ -15,7 +15,7 @@ SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
 OPENVINO := openvino-genai==2026.4.1.0 optimum-intel==2.4.0 nncf==3.4.0
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
-TESTERS := $(shell grep -E '^(hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
+TESTERS := $(shell grep -E '^(grpcio-tools|hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
 PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
 # Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
