@@ -23,6 +23,7 @@ import torch
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
+from paceline.engine.array_bounds import UNROLLS_ARRAYS, array_bound_error
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.codec import TOKENIZER_FILE
 from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
@@ -289,34 +290,43 @@ class Grammars:
             Unsupported: This model's tokenizer cannot be used with grammars.
         """
         tokenizer = self._tokenizer = self._tokenizer or self._read_tokenizer(_field(grammar))
-        try:
-            source = _SOURCES[grammar.kind](grammar.source)
-        except ValueError as error:
-            raise _compile_error(grammar, str(error)) from error
-        state = self._compile(tokenizer, source)
-        if state.failure and grammar.kind is GrammarKind.LARK:
+        state = self._compile(tokenizer, grammar.kind, grammar.source)
+        if isinstance(state, str) and grammar.kind is GrammarKind.LARK:
             for relaxed in relaxations(grammar.source, self._lark_error):
-                state = self._compile(tokenizer, LLMatcher.grammar_from_lark(relaxed))
-                if not state.failure:
+                state = self._compile(tokenizer, grammar.kind, relaxed)
+                if isinstance(state, MatcherState):
                     break
-        if state.failure:
-            raise _compile_error(grammar, state.failure)
+        if isinstance(state, str):
+            raise _compile_error(grammar, state)
         state.commit(committed)
         if state.failure:
             raise InvalidRequest("tokens", expected="output that the grammar allows", got=state.failure)
         return state
 
-    def _compile(self, tokenizer: LLTokenizer, source: str) -> MatcherState:
-        return MatcherState(
+    def _compile(self, tokenizer: LLTokenizer, kind: GrammarKind, text: str) -> MatcherState | str:
+        """Return the state at the start of a grammar, or why it does not compile."""
+        if kind is not GrammarKind.REGEX and (reason := self._array_error(text)):
+            return reason
+        try:
+            source = _SOURCES[kind](text)
+        except ValueError as error:
+            return str(error)
+        state = MatcherState(
             lambda: LLMatcher(tokenizer, source, log_level=0, limits=self._limits),
             eos=self._eos,
             tokenizer_size=tokenizer.vocab_size,
             vocab_size=self._vocab_size,
             is_special=tokenizer.is_special_token if "<[" in source else None,
         )
+        return state.failure or state
+
+    def _array_error(self, source: str) -> str:
+        return array_bound_error(source, self._limits.max_grammar_size) if UNROLLS_ARRAYS else ""
 
     def _lark_error(self, source: str) -> str:
         """Return why a grammar does not compile, without the position and excerpt, or an empty string."""
+        if reason := self._array_error(source):
+            return reason
         message = LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(source), self._tokenizer, limits=self._limits)
         return _shorten(_LARK_CONTEXT.sub("", message))
 
