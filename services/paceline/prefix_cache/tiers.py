@@ -165,7 +165,7 @@ class Tier:
         """Count blocks of ``size`` bytes each as faster to recompute, and probe the store if a probe is due."""
         self.counts.declined += len(links)
         load_s = self.latency.seconds(len(links) * size)
-        log.info("%s: recomputing %d blocks; loading them would take %.3g s", self.name, len(links), load_s)
+        log.debug("%s: recomputing %d blocks; loading them would take %.3g s", self.name, len(links), load_s)
         if self._clock() >= self._measured_at + RETRY_S and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(links[0].key, size), name=f"measure {self.name}")
 
