@@ -90,10 +90,13 @@ class DraftPlacement:
         if not worker.breaker.closed:
             self._watch_probe(session, worker, now)
 
-    def open_failed(self, session: Session, address: str, now: float, *, unresponsive: bool) -> None:
+    def unresponsive(self, address: str, router_id: str, now: float) -> None:
+        """Open a worker's circuit breaker, unless the failed call was made on an earlier connection."""
         worker = self._state.workers.draft_workers.get(address)
-        if worker is not None and unresponsive:
+        if worker is not None and worker.router_id == router_id:
             worker.breaker.trip(now)
+
+    def open_failed(self, session: Session, now: float) -> None:
         self._leases.schedule_placement(
             session, Side.DRAFT, now + self._leases.backoff_s(session.draft_retries), self.place
         )

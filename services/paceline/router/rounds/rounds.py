@@ -190,13 +190,15 @@ class Rounds:
         session = self.sessions.get(call.opening.session_id)
         lease = session.lease(call.side) if session is not None else None
         maybe_opened = isinstance(error, Unavailable | DeadlineExceeded)
+        if maybe_opened and call.side is Side.DRAFT:  # even if the session has ended, as most do before the timeout
+            self._drafts.unresponsive(call.address, call.opening.router_id, now)
         if session is None or lease is None or lease.epoch != call.opening.lease_epoch or lease.incarnation:
             if maybe_opened:
                 self._leases.release(call.side, call.address, call.opening)
             return
         self._leases.drop(session, call.side, release=maybe_opened)
         if call.side is Side.DRAFT:
-            self._drafts.open_failed(session, call.address, now, unresponsive=maybe_opened)
+            self._drafts.open_failed(session, now)
         else:
             self._verifiers.open_failed(session, call.address, error, now)
 

@@ -66,3 +66,11 @@ def test_no_session_is_risked_while_a_healthy_worker_is_idle():
     router = after_failure(STALL)
     play(router, "cancel first", "wait 0.3", "submit only")
     assert placement(router) == {"only": "b"}
+
+
+@pytest.mark.parametrize(("refusal", "expected"), [("gone", "b"), ("full", "a")])
+def test_a_frozen_worker_is_avoided_even_if_requests_end_before_their_open_times_out(refusal, expected):
+    router = Router()
+    play(router, "verifier v", "drafter a", "drafter b", "submit short", "opened short", "verdict short 4 end")
+    play(router, f"refused short {refusal} draft", "submit next")
+    assert placement(router) == {"next": expected}
