@@ -48,5 +48,6 @@ def _section(name: str, command: click.Command) -> Iterator[str]:
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         # click leaves a paragraph unwrapped if it starts with a backspace character.
         yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else prose(paragraph)
-    records = (option.get_help_record(context) for option in command.params if option.name != "version")
+    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
+    records = (option.get_help_record(context) for option in options if option.name != "version")
     yield table(("option", "description"), ((f"`{usage}`", prose(text)) for usage, text in filter(None, records)))
