@@ -1,6 +1,6 @@
 import pytest
 
-from tools.docs.figures.reports import MissingFigureError, Reports
+from tools.docs.figures.reports import Excerpt, MissingFigureError, Reports
 
 BODY = """\
 plain: 8.25 (7.93–8.3) tokens/s
@@ -71,3 +71,7 @@ def test_the_headline_cannot_mix_commits_or_processors(reports, other):
     reports.read(other)
     with pytest.raises(ValueError, match=other):
         reports.common_origin()
+
+
+def test_large_numbers_are_spelled_out():
+    assert str(Excerpt("report", "1.23e+03 (998–1.58e+03) ms")) == "1230 (998–1580)"

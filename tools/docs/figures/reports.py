@@ -19,6 +19,7 @@ _FIGURE = re.compile(
     rf"(?:[^\n]*? at (?:least|most) {_NUMBER})?+:? *"  # the rest of a bar's label, and its threshold
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
 )
+_LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
 _WRONG_OUTPUT = re.compile(r"^bar: .*\bdiffer.* MISSED", re.MULTILINE)
 
 
@@ -59,7 +60,7 @@ class Excerpt:
         match = _FIGURE.match(self.text)
         if match is None or match[name] is None:
             raise MissingFigureError(f"the report {self.name} has no {name} at {self.text[:60]!r}")
-        return match[name]
+        return _LARGE_NUMBER.sub(lambda number: f"{float(number[0]):.0f}", match[name])
 
 
 class Reports:
