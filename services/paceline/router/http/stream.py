@@ -22,7 +22,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.errors import Json, dump
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
 from paceline.runtime.offload import offload
-from paceline.types.requests import Committed, Event, Request, Started
+from paceline.types.requests import Committed, Event, Request, RouteChoice, Started
 
 log = logging.getLogger(__name__)
 
@@ -99,8 +99,14 @@ class GenerationResponse:
         ids = dict.fromkeys(self.request_id_headers, self.requests[0].request_id)
         return ids | self.meter.rate.headers() | self._route_headers
 
+    def _stream_headers(self) -> dict[str, str]:
+        """A keep-alive can precede ``Started``, so the route is taken from each choice's current attempt."""
+        for choice in self.meter.choices:
+            self._add_route(choice.fact.request.route)
+        return self._headers()
+
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        stream = EventStream(send, self._headers, self.builder.keep_alive)
+        stream = EventStream(send, self._stream_headers, self.builder.keep_alive)
         response = None
         try:
             async with aclosing(generate_choices(self.backend, self.meter)) as events:
@@ -120,7 +126,11 @@ class GenerationResponse:
         self.builder.add_event(index, event)
         if not isinstance(event, Started):
             self._unaudited |= event.unaudited
-        elif (route := event.route) is not None:
+        else:
+            self._add_route(event.route)
+
+    def _add_route(self, route: RouteChoice | None) -> None:
+        if route is not None:
             self._route_headers[ROUTE_HEADER] = route.alias
             if route.failed:
                 self._route_headers[FALLBACK_HEADER] = route.failed[0].reason

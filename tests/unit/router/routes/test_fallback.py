@@ -9,7 +9,9 @@ from paceline.audit.reading import find_responses
 from paceline.cli.status import route_and_budget_lines
 from paceline.evaluation.conversations import PromptOptions, run_conversation
 from paceline.files.prompts import Prompt
+from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
+from paceline.router.tenants.auth import OPEN
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
@@ -24,7 +26,7 @@ from tests.unit.router.router_kit import PROMPT, ask, collect
 from tests.unit.router.routes.kit import WITH_FALLBACK, complete, key_of, models_up, router, verifiers, write_routes
 from tests.unit.router.test_router_metrics import parse
 from tests.unit.telemetry.telemetry_collector import collecting
-from tests.waiting import PATIENCE_S, until
+from tests.waiting import PATIENCE_S, bounded, until
 
 
 def answered_by(response):
@@ -70,6 +72,31 @@ async def test_a_fallback_is_recorded_in_the_stream_the_trace_and_the_audit_log(
     request_id = response.headers["x-request-id"]
     assert [found.request["model"] for found in find_responses(tmp_path / "audit", request_id)] == ["big", "small"]
     assert f"FALLBACK after big ({reason})" in (await run(f"audit {request_id} --folder {tmp_path}/audit")).stdout
+
+
+async def headers_of_a_keep_alive(served):
+    """Start a stream, and disconnect once its headers have arrived."""
+    inbox, headers = asyncio.Queue(), {}
+    body = {"model": "assistant", "prompt": "abc", "max_tokens": 4, "stream": True}
+    inbox.put_nowait({"type": "http.request", "body": json.dumps(body).encode()})
+
+    async def send(message):
+        headers.update((name.decode(), value.decode()) for name, value in message.get("headers", ()))
+        inbox.put_nowait({"type": "http.disconnect"})
+
+    scope = {"type": "http", "method": "POST", "path": "/v1/completions"}
+    scope["headers"] = [(b"content-type", b"application/json")]
+    await bounded(http_app(served.router, OPEN, keep_alive_s=1e-9)(scope, inbox.get, send))
+    return headers.get("x-paceline-route"), headers.get("x-paceline-fallback")
+
+
+async def test_a_keep_alive_before_the_first_token_sends_the_route_headers(tmp_path):
+    async with verifiers() as (big, small), router(tmp_path, (big, small), WITH_FALLBACK) as served:
+        big.script.silent = small.script.silent = True
+        assert await headers_of_a_keep_alive(served) == ("assistant", None)
+        await big.kill()
+        await until(lambda: models_up(served) == {"small"})
+        assert await headers_of_a_keep_alive(served) == ("assistant", "unavailable")
 
 
 async def test_there_is_no_fallback_after_the_first_token(tmp_path):
