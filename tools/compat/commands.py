@@ -63,7 +63,8 @@ def run_cli(arguments: Sequence[str]) -> Result | Delegated:
     from paceline.cli.main import paceline  # noqa: PLC0415  # the recorder first selects the tree to import from
 
     def stop(_executable: str, argv: Sequence[str]) -> NoReturn:
-        raise Delegated(argv[2], argv[3:])
+        module, *rest = argv[argv.index("-m") + 1 :]
+        raise Delegated(module, rest)
 
     with mock.patch.object(os, "execv", stop):
         try:

@@ -7,10 +7,11 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
+from paceline.runtime.interpreter import module_command
 from paceline.terminal.errors import require
 
 
 def exec_module(module: str, arguments: Sequence[str], *, extra: str = "train") -> NoReturn:
     """Replace this process with ``python -m module arguments``, which then owns signals and the exit code."""
     require("torch", "transformers", extra=extra)
-    os.execv(sys.executable, [sys.executable, "-m", module, *arguments])  # noqa: S606
+    os.execv(sys.executable, module_command(module, *arguments))  # noqa: S606

@@ -25,6 +25,7 @@ from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.loader import resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
+from paceline.runtime.interpreter import module_command
 from paceline.runtime.ports import require_free
 from paceline.terminal.errors import Failure, handle_cli_errors
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -116,7 +117,7 @@ def check_packages() -> Iterator[Check]:
 
 
 def check_engine(module: str = ENGINE) -> Iterator[Check]:
-    command = [sys.executable, "-m", module]
+    command = module_command(module)
     try:
         done = subprocess.run(  # noqa: S603  # a fixed command
             command, capture_output=True, text=True, timeout=ENGINE_TIMEOUT_S, check=True

@@ -22,6 +22,7 @@ from paceline.learning.folder import PRIVATE, LearningFolder
 from paceline.learning.identity import identity
 from paceline.learning.state import LearningState
 from paceline.runtime.compute import limit_openmp_spinning
+from paceline.runtime.interpreter import module_command
 from paceline.runtime.process import announce, handled_signals
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -95,7 +96,7 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
 
 def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:
     limit_openmp_spinning()
-    command = [sys.executable, "-m", "paceline.learner.cycle", config.model_dump_json(), str(os.getpid())]
+    command = module_command("paceline.learner.cycle", config.model_dump_json(), str(os.getpid()))
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603
     if config.low_priority:
         _lower_priority(process.pid)

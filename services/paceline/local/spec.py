@@ -24,6 +24,7 @@ from paceline.files.strict_yaml import Node
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.vllm_launch import num_processes
+from paceline.runtime.interpreter import module_arguments
 from paceline.runtime.resources import available_cpus
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
@@ -89,7 +90,7 @@ class ClusterSpec:
     log_dir: Path | None = None
     """Logs and effective configurations; by default a temporary folder, removed after a run without failures."""
     commands: Mapping[str, tuple[str, ...]] = field(
-        default_factory=lambda: {service: ("-m", f"paceline.{service}") for service in (*KINDS, "learner")}
+        default_factory=lambda: {service: module_arguments(f"paceline.{service}") for service in (*KINDS, "learner")}
     )
     """Python arguments that start each service. Tests replace them."""
     engine: str = NATIVE

@@ -10,7 +10,6 @@ import asyncio
 import json
 import multiprocessing
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -19,6 +18,7 @@ from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Any
 
+from paceline.runtime.interpreter import module_command
 from paceline.runtime.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
@@ -163,7 +163,7 @@ class _Process:
     def __init__(self) -> None:
         self._connection, child_end = multiprocessing.Pipe()
         with child_end:
-            command = [sys.executable, "-m", "paceline.text.worker", str(child_end.fileno())]
+            command = module_command("paceline.text.worker", str(child_end.fileno()))
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])  # noqa: S603
         self._codecs: list[TextCodec] = []
         self.interrupted = False

@@ -6,12 +6,12 @@ Both are kept in the run folder, so that the same command resumes after an inter
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.runtime.command import EXIT_INTERRUPTED, Progress
+from paceline.runtime.interpreter import module_command
 from paceline.training.prompts import DOMAINS, write_prompts
 from paceline.types.errors import PacelineError, Unavailable
 
@@ -44,7 +44,7 @@ def prepare_cache(
     paths = [write_prompts(out / "prompts", domain, settings.prompts, 0) for domain in DOMAINS]
     log(f"capturing the target's completions and hidden states for {settings.prompts * len(paths)} prompts")
     cache = out / CACHE_FOLDER
-    command = [sys.executable, "-m", "paceline.training.capture", "--model", model, "--out", str(cache)]
+    command = module_command("paceline.training.capture", "--model", model, "--out", str(cache))
     command += ["--prompts", *map(str, paths), "--max-tokens", str(settings.max_tokens), "--temperature", "0"]
     if threads is not None:
         command += ["--threads", str(threads)]

@@ -57,7 +57,7 @@ def test_quick_run_captures_greedy_completions_for_every_domain(tmp_path: Path) 
         return 0
 
     cache = prepare_cache(tmp_path, "demo", 2, print, settings=QuickSettings(prompts=3, max_tokens=50), run=run)
-    options = capture_command.run(commands[0][3:])
+    options = capture_command.run(commands[0][4:])
     assert options.cache == cache
     assert [path.stem for path in options.prompts] == list(DOMAINS)
     assert all(len(path.read_text().splitlines()) == 3 for path in options.prompts)

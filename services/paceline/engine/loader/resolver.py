@@ -30,6 +30,7 @@ from paceline.engine.loader.model_files import (
     pickled_files,
     read_json,
 )
+from paceline.runtime.interpreter import module_command
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
@@ -371,7 +372,7 @@ def run_reader(module: str, source: Path | str, arguments: list[str], expected: 
     Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
     """
     failure = f"cannot read {source}"
-    done = _run([sys.executable, "-m", f"paceline.engine.{module}", *arguments], failure)
+    done = _run(module_command(f"paceline.engine.{module}", *arguments), failure)
     if done.returncode == _EXIT_INVALID_MODEL:
         raise InvalidRequest("model", expected=expected, got=str(source), hint=_last_lines(done, 1))
     if done.returncode != 0:
