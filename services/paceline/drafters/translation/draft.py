@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -11,9 +12,11 @@ from paceline.drafters.model_drafts import ModelDraft
 from paceline.drafters.translation.choice import Chooser, Logits, Option, as_options, healing_options, likeliest_options
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
-from paceline.drafters.translation.translator import Translator
+from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
 from paceline.engine.interface import MAX_RUNNERS_UP, Slice, SliceResult
 from paceline.types.messages import Proposal
+
+_LOWEST_LOGIT = -1e9  # finite, so that a change to it is a number
 
 
 @dataclass(kw_only=True)
@@ -100,10 +103,16 @@ class TranslatedDraft(ModelDraft):
         if processor is None:
             return logits
         first = self.translator.first_target_index[: len(logits)]
-        projected = torch.zeros(len(self.translator.target.pieces))
-        projected.numpy()[first] = logits
-        changes: Logits = (processor.apply(projected, self.output.tokens) - projected).numpy()[first]
-        return logits + changes
+        # A repetition penalty scales with the logit, so each target token takes that of its likeliest draft token.
+        # The extra slot at the end is where UNTRANSLATABLE points.
+        likeliest = np.full(len(self.translator.target.pieces) + 1, _LOWEST_LOGIT, dtype=np.float32)
+        np.maximum.at(likeliest, first, logits)
+        projected = torch.from_numpy(likeliest[:UNTRANSLATABLE])
+        changes = np.empty_like(likeliest)
+        changes[:UNTRANSLATABLE] = (processor.apply(projected, self.output.tokens) - projected).numpy()
+        changes[UNTRANSLATABLE] = 0.0 if processor.params.grammar is None else -np.inf
+        processed: Logits = logits + changes[first]
+        return processed
 
     def _extend(self, text: bytes, *decisions: Decision) -> None:
         output, length = self.output, self.state.length

@@ -167,6 +167,27 @@ def test_options_and_grammars_apply_by_target_token(translator):
         assert target.spell(propose(drafter, state, 4).tokens) == expected
 
 
+@pytest.mark.parametrize("logits", [(20.0, 1.0), (1.0, 20.0)])
+@pytest.mark.parametrize(("rival", "expected"), [(15.9, b"a"), (16.1, b"x")])
+def test_a_repeated_target_token_is_penalised_by_its_likeliest_draft_token(logits, rival, expected):
+    translator = Translator(tokenizer_files("gpt2", corpus="ab"), tokenizer_files("llama3", corpus="cd"))
+    ids, target = translator.draft.ids, translator.target
+    script = {ids[b"a"]: logits[0], ids[b"ab"]: logits[1], ids[b"x"]: rival}
+    drafter = TranslatingDrafter(ScriptedEngine(translator.draft, lambda _: script), translator)
+    state = opened(drafter, target.encode(b"a."), replace(GREEDY, repetition_penalty=1.25))
+    assert target.spell(propose(drafter, state, 1).tokens) == expected
+
+
+def test_a_token_that_the_target_lacks_does_not_get_the_bias_of_its_last_token():
+    draft_files = tokenizer_files("gpt2", special=("<|own|>", "<|im_start|>", "<|im_end|>"))
+    translator = Translator(draft_files, TARGET_FILES)
+    draft, target = translator.draft, translator.target
+    script = {draft.ids[b"x"]: 0.0, draft.pieces.index(b"<|own|>"): -1.0}
+    drafter = TranslatingDrafter(ScriptedEngine(draft, lambda _: script), translator)
+    state = opened(drafter, target.encode(b"def"), replace(GREEDY, logit_bias=((len(target.pieces) - 1, 5.0),)))
+    assert target.spell(propose(drafter, state, 1).tokens) == b"x"
+
+
 def test_runners_up_become_leaves_and_doubt_ends_the_draft(translator):
     drafter, target = word_drafter(translator), translator.target
     proposal = propose(drafter, opened(drafter, target.encode(b"def")), 11, prices=Prices(1.0, (0.1,)), max_leaves=2)
