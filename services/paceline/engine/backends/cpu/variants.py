@@ -83,7 +83,9 @@ VARIANTS = (  # best first
     Variant("avx512bf16", NATIVE, "x86_64", _DOTS, _DOTS_FLAGS),
     Variant("avx512vnni", PORTABLE, "x86_64", _V4 | {"avx512_vnni"}, ("-march=x86-64-v4", "-mavx512vnni")),
     Variant("avx512", PORTABLE, "x86_64", _V4, ("-march=x86-64-v4",)),
+    Variant("avxvnni", PORTABLE, "x86_64", _V3 | {"avx_vnni"}, ("-march=x86-64-v3", "-mavxvnni")),
     Variant("avx2", PORTABLE, "x86_64", _V3, ("-march=x86-64-v3",)),
+    Variant("neondot", PORTABLE, "aarch64", frozenset({"asimd", "asimddp"}), ("-march=armv8.2-a+dotprod",)),
     Variant("neon", PORTABLE, "aarch64", frozenset({"asimd"}), ("-march=armv8-a",)),
     # One lane wide: the reference for the other variants.
     Variant("scalar", PORTABLE, "x86_64", _V3,

@@ -58,8 +58,7 @@ template <class F> struct alignas(64) WeightGroup {
         const uint8_t* block = panel + group / F::GROUPS * F::BLOCK_BYTES;
         planes = F::BITS == 8 ? block + F::HEADER_BYTES + group % F::GROUPS * F::GROUP_BYTES : (const uint8_t*)unpacked;
         for (int c = 0; c < COLUMNS; c++) {
-            quantised::Column<F> column;
-            column.load(block, group % F::GROUPS, c * REGISTER);
+            const quantised::Column<F> column({block, group % F::GROUPS, c * REGISTER});
             if constexpr (F::BITS != 8)
                 for (int q = 0; q < F::QUADS; q++) unpacked[q][c] = column.quads[q];
             scales[c] = column.scale;

@@ -106,37 +106,58 @@ INLINE Reg load_float16(const uint8_t* at) {
 #endif
 }
 
-// One group of weights for one register of outputs.
-template <class F> struct Column {
-    typename F::Dot::Weights quads[F::QUADS];
-    Reg scale, offset;
+enum Factor { SCALE, OFFSET };
 
-    __attribute__((always_inline)) void load(const uint8_t* block, int group, int output) {
-        const uint8_t* planes = block + F::HEADER_BYTES + group * F::GROUP_BYTES + 4 * output;
-        const auto plane = [&](int index) { return read<Words>((const uint32_t*)(planes + index * PLANE_BYTES)); };
-#pragma GCC unroll 8
-        for (int q = 0; q < F::QUADS; q++) {
-            Words values = F::BITS == 8 ? plane(q) : (plane(q / 2) >> 4 * (q % 2)) & 0x0F0F0F0Fu;
-            if constexpr (F::BITS == 5 || F::BITS == 6) {
-                constexpr int HIGH_BITS = F::BITS - 4;
-                const Words high = plane(F::QUADS / 2);
-                const int shift = 4 - q * HIGH_BITS;
-                values |= (shift >= 0 ? high << shift : high >> -shift) & (0x10101010u * ((1 << HIGH_BITS) - 1));
-            }
-            quads[q].set(values);
+// One group of weights for one register of outputs, which are unpacked as they are used.
+template <class F> struct PackedColumn {
+    const uint8_t* block;
+    long group, output;
+
+    const void* data() const { return block; }
+
+    __attribute__((always_inline)) typename F::Dot::Weights quad(int q) const {
+        Words values = F::BITS == 8 ? plane(q) : (plane(q / 2) >> 4 * (q % 2)) & 0x0F0F0F0Fu;
+        if constexpr (F::BITS == 5 || F::BITS == 6) {
+            constexpr int HIGH_BITS = F::BITS - 4;
+            const Words high = plane(F::QUADS / 2);
+            const int shift = 4 - q * HIGH_BITS;
+            values |= (shift >= 0 ? high << shift : high >> -shift) & (0x10101010u * ((1 << HIGH_BITS) - 1));
         }
-        scale = factor(block, group, output, 0);
-        if constexpr (F::HAS_OFFSET) offset = factor(block, group, output, 1);
+        typename F::Dot::Weights weights;
+        weights.set(values);
+        return weights;
     }
 
-  private:
     // The product of a float16 and an int8 is exact.
-    static Reg factor(const uint8_t* block, int group, int output, int index) {
+    __attribute__((always_inline)) Reg factor(Factor index) const {
         const Reg shared = load_float16(block + 2 * (index * PANEL + output));
         if constexpr (F::GROUPS == 1) return shared;
         const uint8_t* multipliers = block + F::SCALES_BYTES + group * F::MULTIPLIER_BYTES + index * PANEL + output;
         return shared * __builtin_convertvector(widen_signed(multipliers), Reg);
     }
+
+  private:
+    __attribute__((always_inline)) Words plane(int index) const {
+        const uint8_t* planes = block + F::HEADER_BYTES + group * F::GROUP_BYTES + 4 * output;
+        return read<Words>((const uint32_t*)(planes + index * PLANE_BYTES));
+    }
+};
+
+// The same weights, unpacked once for many rows.
+template <class F> struct Column {
+    typename F::Dot::Weights quads[F::QUADS];
+    Reg scale, offset;
+
+    __attribute__((always_inline)) explicit Column(const PackedColumn<F>& packed) {
+#pragma GCC unroll 8
+        for (int q = 0; q < F::QUADS; q++) quads[q] = packed.quad(q);
+        scale = packed.factor(SCALE);
+        if constexpr (F::HAS_OFFSET) offset = packed.factor(OFFSET);
+    }
+
+    const void* data() const { return quads; }
+    typename F::Dot::Weights quad(int q) const { return quads[q]; }
+    Reg factor(Factor index) const { return index == SCALE ? scale : offset; }
 };
 
 }  // namespace quantised

@@ -8,41 +8,56 @@
 
 // Every implementation has these members:
 //   SUBTRACTS_ZERO_POINT  whether Weights centres the values; otherwise the caller starts the sum with a correction
+//   QUADS_PER_WIDENING    how many quads are added in 16 bits before they reach the sum
 //   Weights::set(quad)    one quad of weights per lane, prepared once for all rows
 //   Inputs(quad)          one row's quad in every lane
 //   add(quad, w, x)       accumulates the quads of a group, in ascending order
 template <int BITS, int ZERO_POINT> struct IntegerDot;
 
-#if PACELINE_LANES == 16 && defined(__AVX512VNNI__)
+#if PACELINE_LANES == 16
+using Packed = __m512i;
+#define SIMD(name) _mm512_##name
+#ifdef __AVX512VNNI__
+#define VNNI_DOT _mm512_dpbusd_epi32
+#endif
+#elif PACELINE_LANES == 8
+using Packed = __m256i;
+#define SIMD(name) _mm256_##name
+#ifdef __AVXVNNI__
+#define VNNI_DOT _mm256_dpbusd_avx_epi32
+#endif
+#endif
+
+#ifdef VNNI_DOT
 
 template <int BITS, int ZERO_POINT> struct IntegerDot {
     static constexpr bool SUBTRACTS_ZERO_POINT = false;
+    static constexpr int QUADS_PER_WIDENING = 1;
     struct Weights {
-        __m512i values;
-        void set(Words quad) { values = (__m512i)quad; }
+        Packed values;
+        void set(Words quad) { values = (Packed)quad; }
     };
     struct Inputs {
-        __m512i values;
-        explicit Inputs(int32_t quad) : values(_mm512_set1_epi32(quad)) {}
+        Packed values;
+        explicit Inputs(int32_t quad) : values(SIMD(set1_epi32)(quad)) {}
     };
     Ints sum;
 
-    void add(int, const Weights& w, const Inputs& x) { sum = (Ints)_mm512_dpbusd_epi32((__m512i)sum, w.values, x.values); }
+    void add(int, const Weights& w, const Inputs& x) {
+        sum = (Ints)VNNI_DOT((Packed)sum, w.values, x.values);
+        asm volatile("" : "+v"(sum));  // keeps the sums of a tile interleaved
+    }
 };
 
 #elif PACELINE_LANES >= 8
 
-#if PACELINE_LANES == 16
-using Packed = __m512i;
-#define SIMD(name) _mm512_##name
 INLINE Packed copy_sign(Packed x, Packed signs) {
+#if PACELINE_LANES == 16
     return _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(signs), _mm512_setzero_si512(), x);
-}
 #else
-using Packed = __m256i;
-#define SIMD(name) _mm256_##name
-INLINE Packed copy_sign(Packed x, Packed signs) { return _mm256_sign_epi8(x, signs); }
+    return _mm256_sign_epi8(x, signs);
 #endif
+}
 
 // maddubs adds two products in 16 bits. With narrow weights, several of its results can be added before they overflow.
 // Unsigned 8-bit weights would overflow at once, so their signs move to the activations.
@@ -50,10 +65,14 @@ template <int BITS, int ZERO_POINT> struct IntegerDot {
     static constexpr bool SUBTRACTS_ZERO_POINT = BITS == 8;
     static constexpr int QUADS_PER_WIDENING = BITS == 8 ? 1 : 128 >> BITS;
     struct Weights {
-        Packed magnitudes, signs;
+        Packed parts[BITS == 8 ? 2 : 1];  // the magnitudes, and the signs of 8-bit weights
         void set(Words quad) {
-            signs = (Packed)(quad ^ 0x80808080u);
-            magnitudes = BITS == 8 ? SIMD(abs_epi8)(signs) : (Packed)quad;
+            if constexpr (BITS == 8) {
+                parts[1] = (Packed)(quad ^ 0x80808080u);
+                parts[0] = SIMD(abs_epi8)(parts[1]);
+            } else {
+                parts[0] = (Packed)quad;
+            }
         }
     };
     struct Inputs {
@@ -64,10 +83,17 @@ template <int BITS, int ZERO_POINT> struct IntegerDot {
     Packed partial;
 
     void add(int quad, const Weights& w, const Inputs& x) {
-        const Packed pairs = SIMD(maddubs_epi16)(w.magnitudes, BITS == 8 ? copy_sign(x.values, w.signs) : x.values);
+        Packed inputs = x.values;
+        if constexpr (BITS == 8) inputs = copy_sign(inputs, w.parts[1]);
+        const Packed pairs = SIMD(maddubs_epi16)(w.parts[0], inputs);
         partial = quad % QUADS_PER_WIDENING ? SIMD(add_epi16)(partial, pairs) : pairs;
-        if ((quad + 1) % QUADS_PER_WIDENING == 0) sum += (Ints)SIMD(madd_epi16)(partial, SIMD(set1_epi16)(1));
-        asm("" : "+v"(partial), "+v"(sum));  // otherwise GCC computes all products first, and spills them
+        // Without the empty statements GCC computes all products first, and spills them.
+        if ((quad + 1) % QUADS_PER_WIDENING == 0) {
+            sum += (Ints)SIMD(madd_epi16)(partial, SIMD(set1_epi16)(1));
+            asm volatile("" : "+v"(sum));
+        } else {
+            asm volatile("" : "+v"(partial));
+        }
     }
 };
 
@@ -75,6 +101,7 @@ template <int BITS, int ZERO_POINT> struct IntegerDot {
 
 template <int BITS, int ZERO_POINT> struct IntegerDot {
     static constexpr bool SUBTRACTS_ZERO_POINT = true;
+    static constexpr int QUADS_PER_WIDENING = 1;
     struct Weights {
         int8x16_t values;
         void set(Words quad) { values = (int8x16_t)vsubq_u8((uint8x16_t)quad, vdupq_n_u8(ZERO_POINT)); }
@@ -86,8 +113,12 @@ template <int BITS, int ZERO_POINT> struct IntegerDot {
     Ints sum;
 
     void add(int, const Weights& w, const Inputs& x) {
+#ifdef __ARM_FEATURE_DOTPROD
+        sum = (Ints)vdotq_s32((int32x4_t)sum, w.values, x.values);
+#else
         const int16x8_t low = vmull_s8(vget_low_s8(w.values), vget_low_s8(x.values));
         sum = (Ints)vpadalq_s16((int32x4_t)sum, vpaddq_s16(low, vmull_high_s8(w.values, x.values)));
+#endif
     }
 };
 
@@ -95,6 +126,7 @@ template <int BITS, int ZERO_POINT> struct IntegerDot {
 
 template <int BITS, int ZERO_POINT> struct IntegerDot {
     static constexpr bool SUBTRACTS_ZERO_POINT = false;
+    static constexpr int QUADS_PER_WIDENING = 1;
     struct Weights {
         uint8_t values[4];
         void set(Words quad) { std::memcpy(values, &quad, sizeof values); }
