@@ -8,7 +8,6 @@ python -m paceline.engine.loader.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -24,7 +23,7 @@ from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import convert_blocks
 from paceline.engine.loader.gguf_header import read_header
 from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.model_files import INDEX, PICKLED_INDEX, metadata_files, pickled_files
+from paceline.engine.loader.model_files import INDEX, copy_metadata, pickled_files
 from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
@@ -42,12 +41,7 @@ def convert_gguf(source: Path, target: Path, *, expand: bool = True) -> None:
 
 def convert_pickled(source: Path, target: Path) -> None:
     """Convert pickled weights to safetensors, one file at a time."""
-    target.mkdir()
-    for path in metadata_files(source):
-        if path.name != PICKLED_INDEX:
-            copy = target / path.relative_to(source)
-            copy.parent.mkdir(exist_ok=True)
-            shutil.copyfile(path, copy)
+    copy_metadata(source, target)
     weight_map: dict[str, str] = {}
     for path, loaded in load_pickled(pickled_files(source)):
         tensors = {name: tensor.clone().contiguous() for name, tensor in loaded.items()}  # unshare tied tensors

@@ -7,11 +7,14 @@ import json
 import os
 from collections.abc import Collection
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from paceline.engine.layers.quantisation import Scheme
 from paceline.engine.loader import resolver
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 from paceline.types.errors import InvalidRequest
+
+if TYPE_CHECKING:  # the CLI uses this module, and must not import torch
+    from paceline.engine.layers.quantisation import Scheme
 
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}
 _CHUNK_BYTES = 1 << 22

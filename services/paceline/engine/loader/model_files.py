@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 from collections.abc import Callable
 from fnmatch import fnmatchcase
 from functools import partial
@@ -77,6 +78,16 @@ def is_metadata(name: str) -> bool:
 
 def metadata_files(folder: Path) -> list[Path]:
     return sorted({path for pattern in METADATA_PATTERNS for path in folder.glob(pattern) if path.is_file()})
+
+
+def copy_metadata(source: Path, target: Path) -> None:
+    """Copy everything but the weights and their index."""
+    target.mkdir(exist_ok=True)
+    for path in metadata_files(source):
+        if path.name not in (INDEX, PICKLED_INDEX):
+            copy = target / path.relative_to(source)
+            copy.parent.mkdir(exist_ok=True)
+            shutil.copyfile(path, copy)
 
 
 def read_eos_token_ids(folder: Path) -> list[int]:

@@ -1,6 +1,7 @@
 """Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
 
-A name is ``demo``, a folder, a GGUF file or a ``hub.HubId``; the suffix ``@layers=N`` keeps the first N layers.
+A name is ``demo``, ``general``, the folder of a model or a draft adapter, a GGUF file or a ``hub.HubId``. The suffix
+``@layers=N`` keeps the first N layers.
 Downloads and conversions happen once, under a lock, and are moved into the cache folder atomically.
 """
 
@@ -22,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paceline.engine.loader import gguf_checks, hub
+from paceline.engine.loader.adapter import AdapterConfig, is_adapter, read_adapter
 from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
@@ -40,6 +42,8 @@ DEMO_MODEL_ID = "SmolLM2-135M-Instruct"
 DEMO_REPOSITORY = f"HuggingFaceTB/{DEMO_MODEL_ID}"  # the authors' repository (Apache-2.0)
 DEMO_REVISION = "12fd25f77366fa6b3b4b768ec3050bf629380bac"  # the bundled drafter is tied to these weights
 DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors, but not in the model's files
+GENERAL = "general"  # the demo model with the bundled adapter
+GENERAL_ADAPTER = Path(__file__).parents[2] / "drafters" / "shipped" / f"{DEMO_MODEL_ID}-general"
 
 _LAYERS = "@layers="
 _COUNT = re.compile(r"[1-9][0-9]{0,5}")
@@ -83,6 +87,8 @@ class LocalModel:
     sampling: Mapping[str, float] = field(default_factory=dict)  # defaults, used if the folder recommends none
     pending: hub.PendingWeights | None = None  # set if the weights have yet to be downloaded
     gguf: Path | None = None  # the file that the folder was converted from
+    adapter: Path | None = None  # the draft adapter that the folder was merged from
+    base: LocalModel | None = None  # that adapter's base model
 
     @property
     def is_block_quantised(self) -> bool:
@@ -110,6 +116,8 @@ def parse(name: str) -> ModelName:
 
 
 def _path(name: str) -> Path:
+    if name == GENERAL and not os.path.isfile(Path(name, CONFIG)):
+        return GENERAL_ADAPTER
     return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
 
 
@@ -145,6 +153,8 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
     parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
     progress = progress or _ignore
+    if _names_adapter(parsed):
+        return _merged(parsed, progress)
     if (gguf := _gguf_file(parsed.base, progress, memory_bytes)) is not None:
         folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
@@ -189,6 +199,31 @@ def check_architecture(model: LocalModel, progress: Progress) -> None:
 
 def _ignore(line: str) -> None:
     pass
+
+
+def _names_adapter(name: ModelName) -> bool:
+    return name.base not in ("", DEMO) and is_adapter(_path(name.base))
+
+
+def _merged(name: ModelName, progress: Progress) -> LocalModel:
+    adapter = _path(name.base).absolute()
+    config = read_adapter(adapter)
+    if _names_adapter(parse(config.base)):
+        raise InvalidRequest(f"{adapter / CONFIG}: base", expected="a model, not another adapter", got=config.base)
+    base = resolve(config.base, progress)
+
+    def build(staging: Path) -> Path:
+        progress(f"merging {name.model_id} into {base.model_id}, on its first load only")
+        run_reader("loader.merge", adapter, [str(base.folder), str(adapter), str(staging / "model")])
+        return staging / "model"
+
+    folder = ensure_built(merged_folder(config), build, progress)
+    return LocalModel(folder, name.model_id, name.layers or base.layers, base.sampling, adapter=adapter, base=base)
+
+
+def merged_folder(adapter: AdapterConfig) -> Path:
+    digest = hashlib.sha256(f"{adapter.base_fingerprint} {adapter.weights_sha256}".encode()).hexdigest()
+    return cache_entry("models", f"merged-{digest[:32]}")
 
 
 def _folder_of(base: str, progress: Progress) -> tuple[Path, hub.PendingWeights | None]:

@@ -1,0 +1,60 @@
+"""Draft adapters: low-rank updates of a draft model. Reading one here needs no torch.
+
+An adapter is a folder with config.json and model.safetensors. For a matrix NAME of the base model, the tensors
+NAME.up and NAME.down are the factors of its update. Any other tensor replaces the base model's of the same name.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Literal
+
+from pydantic import Field
+
+from paceline.config.base import VersionedConfig
+from paceline.config.loading import parse
+from paceline.engine.loader.model_files import CONFIG, SAFETENSORS, read_json
+from paceline.types.errors import InvalidRequest
+
+UP, DOWN = ".up", ".down"
+
+
+class AdapterConfig(VersionedConfig):
+    format_name = "draft adapter"
+
+    format_version: int = 1
+    model_type: Literal["paceline_draft_adapter"] = "paceline_draft_adapter"
+    base: str = Field(min_length=1)
+    """The model that it updates, as --draft-model takes it."""
+    base_fingerprint: str
+    weights_sha256: str
+    temperature: float = Field(1.0, gt=0)
+    """Divides the logits. The stored weight of the final norm already includes it."""
+    target: str = ""
+    """The model that wrote the training text."""
+    num_tokens: int = Field(0, ge=0)
+    """The length of that text, in the target's tokens."""
+    accepted_length: float | None = Field(None, ge=1)
+    """With four draft tokens per round, on held-out answers of that target."""
+
+
+def is_adapter(folder: Path) -> bool:
+    try:
+        return bool(read_json(folder / CONFIG).get("model_type") == AdapterConfig.model_fields["model_type"].default)
+    except InvalidRequest:
+        return False
+
+
+def read_adapter(folder: Path) -> AdapterConfig:
+    """Raises InvalidRequest if either file is damaged, or the format is newer."""
+    config = parse(AdapterConfig, read_json(folder / CONFIG), source=str(folder / CONFIG))
+    weights = folder / SAFETENSORS
+    try:
+        digest = hashlib.sha256(weights.read_bytes()).hexdigest()
+    except OSError as error:
+        raise InvalidRequest("model", expected=f"a readable {weights}", got=error.strerror) from error
+    if digest != config.weights_sha256:
+        hint = f"{weights} does not match its checksum"
+        raise InvalidRequest("model", expected="an intact draft adapter", got=str(folder), hint=hint)
+    return config
