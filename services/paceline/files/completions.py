@@ -8,7 +8,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -33,6 +33,9 @@ class CapturedCompletion:
     prompt: tuple[int, ...]  # includes the earlier turns and their completions
     tokens: tuple[int, ...]  # includes the EOS token, if one was generated
     finish: str  # "stop" or "length"
+    # For each token, the target's likeliest tokens and their log probabilities before temperature, if recorded.
+    top_ids: Sequence[Sequence[int]] = ()
+    top_logprobs: Sequence[Sequence[float]] = ()
 
     @property
     def key(self) -> tuple[str, int, int]:
@@ -103,7 +106,10 @@ class CompletionLog:
         self._file.close()
 
     def append(self, completion: CapturedCompletion) -> None:
-        self._write_line(asdict(completion))
+        fields = asdict(completion)
+        if not completion.top_ids:  # earlier releases refuse these keys
+            del fields["top_ids"], fields["top_logprobs"]
+        self._write_line(fields)
 
     def _write_line(self, fields: Mapping[str, Any]) -> None:
         self._file.write(json.dumps(fields, separators=(",", ":")).encode() + b"\n")

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
+THINKING_SWITCHES = ("enable_thinking", "thinking")  # template variables; each family reads one
 _TAG = re.compile(r"(<[^<>]+>|\[[^\[\]]+\]|◁[^▷]+▷)")
 
 
@@ -169,3 +170,11 @@ MARKERS: Mapping[str, ReasoningMarkers] = {
         may_reopen=True,
     ),
 }
+
+
+def thinking_variables(markers: ReasoningMarkers | None, *, enabled: bool) -> dict[str, bool | str]:
+    """Return the chat template variables that turn reasoning on or off."""
+    variables: dict[str, bool | str] = dict.fromkeys(THINKING_SWITCHES, enabled)
+    for name, (off, on) in markers.switches.items() if markers else ():
+        variables[name] = on if enabled else off
+    return variables

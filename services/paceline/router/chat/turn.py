@@ -14,7 +14,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
-from paceline.text.reasoning import Block, ReasoningMarkers
+from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
 from paceline.types.chat import ChatOptions, ParsedText, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest, Unsupported
@@ -23,7 +23,6 @@ from paceline.types.requests import Committed, Completed, Event, MessageBody, Re
 
 EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
 """Reasoning tokens by effort, for templates that have no such setting. Higher efforts are unlimited."""
-THINKING_SWITCHES = ("enable_thinking", "thinking")  # template variables; each family reads one
 _PROMPT_TAIL_TOKENS = 64  # enough for an empty reasoning block, at one byte per token
 _REPLAY_BATCH_TOKENS = 1024  # parsed before yielding to the event loop
 _NO_TOOLS = "[]"
@@ -45,7 +44,7 @@ class ChatTurn:
         options = request.chat or ChatOptions()
         markers = chat_format.reasoning if request.chat else None
         self._budget, budget_field = _thinking_budget(options, chat_format)
-        switches = markers.switches if markers else {}
+        template_kwargs = _template_kwargs(request, self._budget, markers)
         self.close_reasoning = markers if self._budget == 0 else None
         reasoning_format = options.reasoning_format or default_format
         if not _reasons_before_grammar(request, markers, reasoning_format):
@@ -57,7 +56,7 @@ class ChatTurn:
             skip_special_tokens=request.sampling.skip_special_tokens is not False,
             include_stop=bool(request.sampling.include_stop_str_in_output),
         )
-        self.request = replace(request, template_kwargs=_template_kwargs(request, self._budget, switches))
+        self.request = replace(request, template_kwargs=template_kwargs)
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
         if request.tools is not None or _has_tool_history(request):
             self._plan_tools(request.tools.functions if request.tools else _NO_TOOLS, options, chat_format)
@@ -157,14 +156,13 @@ def _thinking_budget(options: ChatOptions, chat_format: ChatFormat) -> tuple[int
     return EFFORT_BUDGETS.get(effort), "reasoning_effort"
 
 
-def _template_kwargs(request: Request, budget: int | None, switches: Mapping[str, tuple[str, str]]) -> str:
+def _template_kwargs(request: Request, budget: int | None, markers: ReasoningMarkers | None) -> str:
     """Add the template variables that the reasoning options imply. The client's own take precedence."""
     effort = request.chat.reasoning_effort if request.chat else None
     if effort is None and budget is None:
         return request.template_kwargs
-    implied: dict[str, object] = dict.fromkeys(THINKING_SWITCHES, budget != 0)
-    implied |= {name: off if budget == 0 else on for name, (off, on) in switches.items()}
-    if effort not in (None, "none"):
+    implied = thinking_variables(markers, enabled=budget != 0)
+    if effort is not None and effort != "none":
         implied["reasoning_effort"] = effort
     return json.dumps(implied | json.loads(request.template_kwargs or "{}"), ensure_ascii=False)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.engine.kv_cache.pages import KvRequest
+from paceline.files.completions import CapturedCompletion
 from paceline.training.capture.dialogue import TurnRequest
 from paceline.types.errors import InvalidRequest
+from paceline.types.messages import TokenLogprobs
 
 
 @dataclass(slots=True)
@@ -19,12 +21,20 @@ class _Running:
     request: TurnRequest
     tokens: list[int]  # the prompt, followed by the output so far
     num_computed_tokens: int
+    logprobs: list[TokenLogprobs] = field(default_factory=list)
+
+    @property
+    def output(self) -> list[int]:
+        return self.tokens[len(self.request.prompt) :]
 
     @property
     def num_pending_tokens(self) -> int:
         return len(self.tokens) - self.num_computed_tokens
 
-    def next_slice(self, num_tokens: int) -> Slice:
+    def complete(self) -> CapturedCompletion:
+        return self.request.dialogue.complete_turn(self.request, self.output, self.logprobs)
+
+    def next_slice(self, num_tokens: int, top_logprobs: int | None) -> Slice:
         start = self.num_computed_tokens
         return Slice(
             session_id=self.request.session_id,
@@ -34,6 +44,7 @@ class _Running:
             sampling=self.request.sampling,
             prompt_len=len(self.request.prompt),
             choice=self.request.choice,
+            logprobs=top_logprobs,
         )
 
 
@@ -43,7 +54,7 @@ class Batcher:
     The caller appends to ``waiting``, and bounds its length by doing so only while ``has_capacity`` is true.
     """
 
-    def __init__(self, engine: Engine, *, concurrency: int, step_tokens: int) -> None:
+    def __init__(self, engine: Engine, *, concurrency: int, step_tokens: int, top_logprobs: int | None = None) -> None:
         if not 1 <= concurrency <= step_tokens:
             raise InvalidRequest("step_tokens", expected=f"at least the concurrency ({concurrency})", got=step_tokens)
         self.waiting: deque[TurnRequest] = deque()
@@ -52,7 +63,9 @@ class Batcher:
         self._concurrency = concurrency
         self._step_tokens = step_tokens
         self._eos_token_ids = frozenset(engine.info.eos_token_ids)
+        self._top_logprobs = top_logprobs
         self._num_steps = 0
+        self.num_output_tokens = 0
 
     @property
     def has_capacity(self) -> bool:
@@ -62,8 +75,12 @@ class Batcher:
     def busy(self) -> bool:
         return bool(self._running or self.waiting)
 
-    def step(self) -> Iterator[tuple[TurnRequest, list[int]]]:
-        """Run one forward pass, and yield the requests that it finished with their output tokens.
+    @property
+    def is_prefilling(self) -> bool:
+        return bool(self.waiting) or any(not running.output for running in self._running)
+
+    def step(self) -> Iterator[CapturedCompletion]:
+        """Run one forward pass, and yield the turns that it finished. Their next turns go to the front of the queue.
 
         Raises InvalidRequest if a request does not fit in the KV cache.
         """
@@ -71,17 +88,30 @@ class Batcher:
         scheduled = list(self._schedule())
         self._num_steps += 1
         result = self._engine.step(StepPlan(self._num_steps, tuple(chunk for _, chunk in scheduled)))
-        for (running, chunk), sampled in zip(scheduled, result.samples, strict=True):
+        for (running, chunk), part in zip(scheduled, result.by_slice(), strict=True):
             running.num_computed_tokens = chunk.end
-            if sampled:
+            if part.samples:
                 if chunk.end == len(running.request.prompt):  # other prompts may share this prefix
                     self._engine.publish(running.request.session_id, running.tokens, chunk.end)
-                running.tokens.extend(sampled)
+                running.tokens.extend(part.samples)
+                running.logprobs.extend(part.scores.samples)
+                self.num_output_tokens += 1
         finished = [running for running in self._running if self._is_finished(running)]
         self._running = [running for running in self._running if not self._is_finished(running)]
         for running in finished:
             self._engine.free(running.request.session_id)
-            yield running.request, running.tokens[len(running.request.prompt) :]
+            yield running.complete()
+            if follow_up := running.request.dialogue.next_request():
+                self.waiting.appendleft(follow_up)
+
+    def stop(self) -> Iterator[CapturedCompletion]:
+        """Drop all requests, and yield the turns that have begun, cut short."""
+        self.waiting.clear()
+        while self._running:
+            running = self._running.pop()
+            self._engine.free(running.request.session_id)
+            if running.output:
+                yield running.complete()
 
     def _is_finished(self, running: _Running) -> bool:
         num_output_tokens = len(running.tokens) - len(running.request.prompt)
@@ -104,5 +134,5 @@ class Batcher:
         token_budget = self._step_tokens
         for running in sorted(self._running, key=lambda running: running.num_pending_tokens > 1):
             if num_tokens := min(running.num_pending_tokens, token_budget):
-                yield running, running.next_slice(num_tokens)
+                yield running, running.next_slice(num_tokens, self._top_logprobs)
                 token_budget -= num_tokens

@@ -9,7 +9,10 @@ from paceline.files.completions import CapturedCompletion
 from paceline.text.codec import TextCodec
 from paceline.training.capture.conversations import Conversation
 from paceline.training.capture.recipe import CaptureRecipe
+from paceline.types.messages import TokenLogprobs
 from paceline.types.params import SamplingParams
+
+_LOGPROB_DIGITS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,9 @@ class Dialogue:
             self.codec.decode(tokens[:-1] if tokens[-1] in self.eos_token_ids else tokens, prompt=prompt)
         )
 
-    def complete_turn(self, request: TurnRequest, tokens: Sequence[int]) -> CapturedCompletion:
+    def complete_turn(
+        self, request: TurnRequest, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs] = ()
+    ) -> CapturedCompletion:
         """Add the target's output for ``request``, and return its record for the completions file."""
         self.add_reply(request.prompt, tokens)
         return CapturedCompletion(
@@ -66,6 +71,8 @@ class Dialogue:
             prompt=request.prompt,
             tokens=tuple(tokens),
             finish="stop" if tokens[-1] in self.eos_token_ids else "length",
+            top_ids=tuple(entry.top_ids for entry in logprobs),
+            top_logprobs=tuple([round(value, _LOGPROB_DIGITS) for value in entry.top_logprobs] for entry in logprobs),
         )
 
     def _prompt(self) -> tuple[int, ...]:

@@ -84,16 +84,13 @@ def _generate_completions(
 
 
 def run_dialogues(first_requests: Iterator[TurnRequest], batcher: Batcher) -> Iterator[CapturedCompletion]:
-    """Yield completions as they finish. A dialogue's next turn goes to the front of the queue."""
+    """Yield completions as they finish."""
     while True:
         while batcher.has_capacity and (request := next(first_requests, None)):
             batcher.waiting.append(request)
         if not batcher.busy:
             return
-        for request, tokens in batcher.step():
-            yield request.dialogue.complete_turn(request, tokens)
-            if follow_up := request.dialogue.next_request():
-                batcher.waiting.appendleft(follow_up)
+        yield from batcher.step()
 
 
 def _capture_hidden_states(options: CaptureOptions, cache: Path, engine: Engine, log: Progress) -> None:

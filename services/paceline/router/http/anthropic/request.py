@@ -8,13 +8,13 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from paceline.router.chat.turn import THINKING_SWITCHES
 from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.translation import Translation
 from paceline.router.http.validation import StrictBody, validate
 from paceline.router.validation import check_count, missing, parse_text, require_shallow
+from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.errors import InvalidRequest, Unsupported
 
 NEUTRAL: NeutralValues = {

@@ -1,0 +1,105 @@
+"""The fine-tuning loop: one answer per step, with cross-entropy against the labels. A killed run resumes."""
+
+from __future__ import annotations
+
+import math
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import count, islice
+from pathlib import Path
+from random import Random
+
+import torch
+from torch import Tensor
+
+from paceline.training import state
+from paceline.training.adaptation.examples import Example
+from paceline.training.adaptation.model import AdaptedModel
+
+_LEARNING_RATE = 2e-3
+_WARMUP_STEPS = 5
+_TYPICAL_TOKENS = 400  # divides the summed loss, so that a token weighs the same in a short answer as in a long one
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The learning rate falls to zero at whichever limit comes first."""
+
+    steps: int
+    seconds: float = math.inf
+    save_interval_s: float = 60.0
+
+    def progress(self, step: int, elapsed_s: float) -> float:
+        return min(1.0, max(step / self.steps, elapsed_s / self.seconds))
+
+
+@dataclass(frozen=True, slots=True)
+class StepReport:
+    step: int
+    progress: float
+    loss: float  # per token
+
+
+def summed_loss(model: AdaptedModel, example: Example) -> Tensor:
+    logprobs = model.logits(example).log_softmax(1).gather(1, example.label_ids.to(model.device))
+    return -(logprobs * example.label_probabilities.to(model.device)).sum()
+
+
+def fine_tune(
+    model: AdaptedModel,
+    examples: Sequence[Example],
+    schedule: Schedule,
+    folder: Path,
+    report: Callable[[StepReport], None],
+) -> None:
+    """Train on at least one example. A state that an earlier call with the same examples left in ``folder`` resumes."""
+    folder.mkdir(parents=True, exist_ok=True)
+    factors = list(model.factors.values())
+    optimiser = torch.optim.AdamW(factors, betas=(0.9, 0.98), weight_decay=0.0, fused=True)
+    checksums = [zlib.crc32(repr(example.answer).encode()) for example in examples]
+    step, elapsed_s = _restore(model, optimiser, folder, checksums)
+    saved_at_s = elapsed_s
+    started_at = time.monotonic() - elapsed_s
+    order = islice(_epochs(examples), step, None)
+    progress = schedule.progress(step, elapsed_s)
+    while progress < 1:
+        example = next(order)
+        step += 1
+        for group in optimiser.param_groups:
+            group["lr"] = _LEARNING_RATE * min(1.0, step / _WARMUP_STEPS) * (1 - progress)
+        optimiser.zero_grad()
+        loss = summed_loss(model, example)
+        torch.autograd.backward(loss / _TYPICAL_TOKENS)
+        if torch.nn.utils.clip_grad_norm_(factors, 1.0).isfinite():
+            optimiser.step()
+        elapsed_s = time.monotonic() - started_at
+        progress = schedule.progress(step, elapsed_s)
+        if progress == 1 or elapsed_s - saved_at_s >= schedule.save_interval_s:
+            weights = {name: factor.detach() for name, factor in model.factors.items()}
+            state.save(folder, state.TrainingState(step, elapsed_s, weights, optimiser.state_dict(), checksums))
+            saved_at_s = elapsed_s
+        report(StepReport(step, progress, loss.item() / len(example.answer)))
+
+
+def _epochs(examples: Sequence[Example]) -> Iterator[Example]:
+    for epoch in count():
+        yield from Random(epoch).sample(examples, len(examples))  # noqa: S311  # not a secret
+
+
+def _restore(
+    model: AdaptedModel, optimiser: torch.optim.Optimizer, folder: Path, checksums: list[int]
+) -> tuple[int, float]:
+    """Return the steps done and the seconds spent. Without a usable state, training starts anew."""
+    try:
+        saved = state.load(folder)
+    except Exception:  # noqa: BLE001  # a damaged file can raise anything
+        return 0, 0.0
+    if saved.caches != checksums or saved.weights.keys() != model.factors.keys():
+        return 0, 0.0
+    with torch.no_grad():
+        for name, factor in model.factors.items():
+            factor.copy_(saved.weights[name])
+    optimiser.load_state_dict(saved.optimiser)
+    return saved.step, saved.elapsed_s
