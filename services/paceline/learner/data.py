@@ -7,7 +7,6 @@ cache nor its tree drafts, as live capture would.
 from __future__ import annotations
 
 import shutil
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,43 +14,35 @@ from paceline.config.learner import LearnerConfig
 from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.files import completions
-from paceline.files.atomic import write_atomically
-from paceline.learner import rehearsal
-from paceline.learner.run import CacheSummary, Run, caches_by_age
+from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.resolver import LocalModel
+from paceline.learner import rehearsal, responses
+from paceline.learner.memory import require_memory
+from paceline.learner.run import MAX_CACHES, Run, caches_by_age
 from paceline.learning.state import MAX_VERSIONS, LearningState
-from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS, list_traffic
+from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.capture.hidden_states import HiddenStateExtractor, SampleTokens
 from paceline.types.errors import InvalidRequest, Unavailable
 
-TRAINING, HELD_OUT, GENERAL = "training", "held-out", "general"
+GENERAL = "general"
 MAX_DRAFT_VOCAB = 16_384
-_HELD_OUT_EVERY = 8
 _GENERAL_SHARE = 0.5  # tokens of general text, prompts included, per new output token
 _MAX_LENGTH = MAX_PROMPT_TOKENS + MAX_OUTPUT_TOKENS
 _CYCLE_DIVISOR = 6  # of the capacity, so that several cycles fit with their general text
-_MAX_CYCLES = 32  # whose data is kept
 _TARGETS_BYTES = 256  # per token: the trainer's table of target distributions, and the indexes
 _RUN_CHECKPOINTS = 14  # weights and two moments in float32, and a checkpoint; each twice while it is replaced
 
 
-def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig) -> None:
-    """Write the caches of the run's newest traffic, unless that is done. Raises InvalidRequest or Unavailable."""
-    if CacheSummary.read(run.cache) is not None:
-        return
-    shutil.rmtree(run.cache, ignore_errors=True)
+def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, target: LocalModel) -> None:
+    """Write the caches of the run's newest traffic. Raises InvalidRequest, Unavailable or TooFewResponses."""
     spec = CacheSpec(drafter.target_layer_ids, drafter.hidden_size, state.model_id)
     capacity, room = _token_budgets(run, config, state, drafter, spec.shape.token_bytes + _TARGETS_BYTES)
-    splits: dict[str, list[SampleTokens]] = {TRAINING: [], HELD_OUT: []}
-    tenants, num_tokens = set(), 0
-    for tenant, split, sequence in _sequences(run, state, drafter.vocab_size):
-        if num_tokens + len(sequence.tokens) > room:
-            break
-        num_tokens += len(sequence.tokens)
-        tenants.add(tenant)
-        splits[split].append(sequence)
+    selected = responses.select(run.path, state, vocab_size=drafter.vocab_size, max_tokens=room)
+    summary = responses.summarise(selected)
+    splits = {split: list(_sequences(chosen)) for split, chosen in selected.items()}
+    require_memory(config, footprint(target, config.engine.dtype, config.engine.weights).weights, "load the target")
     loaded = load_engine(EngineSpec(**config.engine.model_dump() | {"kv_tokens": rehearsal.KV_TOKENS}))
-    num_trained = sum(len(sequence.completion_spans[0]) for sequence in splits[TRAINING])
+    num_tokens, num_trained = summary.num_tokens, summary.num_trained_tokens
     if config.checkpoint:
         run.report("generating general text")
         splits[GENERAL] = list(rehearsal.general_sequences(loaded, int(_GENERAL_SHARE * num_trained), state.cycle))
@@ -69,8 +60,7 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
                 done += len(sample.input_ids)
                 run.report(f"computing hidden states: {done / num_tokens:.0%} of {num_tokens:,} tokens")
         seal(run.cache / split)
-    summary = CacheSummary(tenants=tuple(sorted(tenants)), num_tokens=num_tokens, num_trained_tokens=num_trained)
-    write_atomically(run.cache / CacheSummary.file_name, summary.model_dump_json().encode())
+    summary.model_copy(update={"num_tokens": num_tokens}).write(run.cache)
 
 
 def readable_caches(run: Run, split: str) -> Iterator[Path]:
@@ -83,20 +73,10 @@ def readable_caches(run: Run, split: str) -> Iterator[Path]:
         yield path / split
 
 
-def _sequences(run: Run, state: LearningState, vocab_size: int) -> Iterator[tuple[str, str, SampleTokens]]:
-    """Yield each distinct response with its tenant and split. Responses to one prompt are always in the same split."""
-    seen: set[int] = set()
-    for file in list_traffic(run.path):
-        try:
-            stored = completions.load(file.path).completions if state.opted_in([file.tenant]) else ()
-        except InvalidRequest:
-            continue
-        for completion in reversed(stored):
-            tokens = completion.prompt + completion.tokens
-            if hash(tokens) not in seen and max(tokens) < vocab_size:
-                seen.add(hash(tokens))
-                split = TRAINING if zlib.crc32(repr(completion.prompt).encode()) % _HELD_OUT_EVERY else HELD_OUT
-                yield file.tenant, split, SampleTokens(len(seen), tokens, [range(len(completion.prompt), len(tokens))])
+def _sequences(chosen: list[responses.Response]) -> Iterator[SampleTokens]:
+    for number, response in enumerate(chosen):
+        output = range(len(response.completion.prompt), len(response.tokens))
+        yield SampleTokens(number, response.tokens, [output])
 
 
 def _token_budgets(
@@ -127,5 +107,5 @@ def _checkpoint_bytes(drafter: HiddenConfig) -> int:
 def _keep_newest(run: Run, max_tokens: int) -> None:
     for age, (path, summary) in enumerate(caches_by_age(run.folder), 1):
         max_tokens -= summary.num_tokens
-        if max_tokens < 0 or age >= _MAX_CYCLES:
+        if max_tokens < 0 or age >= MAX_CACHES:
             shutil.rmtree(path)

@@ -6,17 +6,17 @@ All progress is in the folder and every step can be repeated, so a kill or a ful
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Protocol
 
 from paceline.config.learner import LearnerConfig
-from paceline.learner.run import CycleResult, Run, caches_by_age
+from paceline.learner.attempts import Attempts
+from paceline.learner.responses import Census
+from paceline.learner.run import CycleResult, Origin, Run, caches_by_age, remove
 from paceline.learning.folder import LearningFolder, checkpoint_files, checksum
 from paceline.learning.state import HEARTBEAT_S, LearningState
-from paceline.learning.traffic import MAX_FILES, list_traffic
+from paceline.learning.traffic import MAX_FILES, TrafficFile, list_traffic
 from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)
@@ -24,8 +24,6 @@ log = logging.getLogger(__name__)
 NO_TENANTS = "no tenant has opted in: list those that agree to it in learner.tenants, or with --tenant"
 MAX_PAUSE_S = 86_400.0
 _PAUSE_FACTOR = 4.0
-_FIRST_RETRY_S, _MAX_RETRY_S = 2.0, 600.0
-_FAILURES_PER_RESET = 3
 _DRIFT_DIVISOR = 4
 
 
@@ -41,9 +39,8 @@ class Learner:
         self._folder = LearningFolder(config.folder)
         self._start_cycle = start_cycle
         self._cycle: Cycle | None = None
-        self._num_failures = 0
-        self._retry_at = 0.0
-        self._failure = ""
+        self._attempts: Attempts | None = None  # of the latest cycle
+        self._census = Census()
         self._verified: set[object] = set()  # file signatures of intact versions
 
     def tick(self, now: float) -> None:
@@ -64,6 +61,8 @@ class Learner:
             self._cycle.kill()
             self._cycle.wait()
             self._cycle = None
+            assert self._attempts is not None
+            self._attempts.stopped()
 
     def _check_versions(self, state: LearningState) -> LearningState:
         verified: set[object] = set()
@@ -93,10 +92,9 @@ class Learner:
 
     def _publish(self, now: float, state: LearningState) -> LearningState:
         run = Run(self._folder, state.cycle)
-        if state.pinned or (result := CycleResult.read(run.path)) is None:
+        if _is_overruled(run, state) or (result := CycleResult.read(run.path)) is None:
             return state
         self.stop_cycle()
-        self._num_failures, self._retry_at = 0, 0.0
         version, num_fruitless = result.version, state.num_fruitless
         outcome = f"{version.model_id} is the canary" if version else "no gain"
         log.info("cycle %d: %s; %s", state.cycle, result.message, outcome)
@@ -124,27 +122,29 @@ class Learner:
     def _advance(self, state: LearningState, now: float) -> str:
         """Start, restart or stop the cycle, and return what the learner is doing."""
         run = Run(self._folder, state.cycle)
-        if state.pinned or not state.tenants:
+        if _is_overruled(run, state) or not state.tenants:
             self.stop_cycle()
-            (run.path / CycleResult.file_name).unlink(missing_ok=True)
-            remove(run.training)  # it may descend from a version that the operator rejected
+            run.discard_training()
+        if state.pinned or not state.tenants:
             return "paused while a version is pinned: run `paceline learn unpin`" if state.pinned else NO_TENANTS
         if not run.path.exists():
             if reason := self._reason_to_wait(state, now):
                 return reason
             self._folder.traffic.rename(run.path)
             self._folder.drift_alert.unlink(missing_ok=True)
+        return self._supervise(run, now)
+
+    def _supervise(self, run: Run, now: float) -> str:
+        if self._attempts is None or self._attempts.run.path != run.path:
+            self._attempts = Attempts(run, now)
         if self._cycle is not None and (exit_code := self._cycle.poll()):
             self._cycle = None
-            self._failure = f"the cycle failed with exit code {exit_code} and will be retried: {run.progress()}"
-            self._retry_at = now + min(_MAX_RETRY_S, _FIRST_RETRY_S * 2 ** min(self._num_failures, 16))
-            self._num_failures += 1
-            if self._num_failures % _FAILURES_PER_RESET == 0:  # what it resumes from may be damaged
-                remove(run.training, run.cache)
-        if now < self._retry_at:
-            return self._failure
+            self._attempts.failed(f"with exit code {exit_code}", now)
         if self._cycle is None:
+            if reason := self._attempts.reason_to_wait(now):
+                return reason
             self._cycle = self._start_cycle()
+            self._attempts.started()
         return run.progress()
 
     def _reason_to_wait(self, state: LearningState, now: float) -> str:
@@ -162,13 +162,18 @@ class Learner:
             )
         num_tokens = sum(file.num_output_tokens for file in files)
         needed = self._config.min_new_tokens // (_DRIFT_DIVISOR if has_drifted else 1)
-        if num_tokens >= needed or len(files) >= MAX_FILES:
-            return ""
-        is_filling_up = 2 * sum(file.path.stat().st_size for file in files) > state.max_traffic_bytes
-        return "" if is_filling_up else f"waiting for traffic: {num_tokens:,} of {needed:,} new output tokens"
+        if num_tokens < needed and not _is_filling_up(files, state):
+            return f"waiting for traffic: {num_tokens:,} of {needed:,} new output tokens"
+        if lacking := self._census.shortfall(files):
+            return f"waiting for more distinct prompts: {lacking}"
+        return ""
 
 
-def remove(*folders: Path) -> None:
-    for folder in folders:
-        if folder.is_dir():
-            shutil.rmtree(folder)
+def _is_filling_up(files: list[TrafficFile], state: LearningState) -> bool:
+    return len(files) >= MAX_FILES or 2 * sum(file.path.stat().st_size for file in files) > state.max_traffic_bytes
+
+
+def _is_overruled(run: Run, state: LearningState) -> bool:
+    """Whether the run may descend from a version that the operator rejected. A pin can come and go between ticks."""
+    parent = (Origin.read(run.path) or Origin()).parent
+    return bool(state.pinned or (parent and not state.may_continue_from(parent)))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import ClassVar, Self
 
 from paceline.config.base import StrictConfig
+from paceline.files.atomic import write_atomically
 from paceline.learning.folder import LearningFolder
 from paceline.learning.state import Version
 
+MAX_CACHES = 32  # the number of cycles whose data is kept
 
-class _StageRecord(StrictConfig):
-    """Written last by a stage, and so marks it as complete."""
+
+class RunRecord(StrictConfig):
+    """A small file. One that a stage writes last marks the stage as complete."""
 
     file_name: ClassVar[str]
 
@@ -22,8 +26,20 @@ class _StageRecord(StrictConfig):
         except (FileNotFoundError, NotADirectoryError, ValueError):
             return None
 
+    def write(self, folder: Path) -> None:
+        write_atomically(folder / self.file_name, self.model_dump_json().encode())
 
-class CacheSummary(_StageRecord):
+
+class Origin(RunRecord):
+    """What a cycle's training began from."""
+
+    file_name = "origin.json"
+
+    draft_model: str = ""  # the fingerprint of its weights; empty for a hidden-state drafter
+    parent: str = ""  # a version's model id; empty for none
+
+
+class CacheSummary(RunRecord):
     file_name = "summary.json"
 
     tenants: tuple[str, ...]
@@ -31,7 +47,7 @@ class CacheSummary(_StageRecord):
     num_trained_tokens: int
 
 
-class CycleResult(_StageRecord):
+class CycleResult(RunRecord):
     file_name = "result.json"
 
     message: str
@@ -56,10 +72,22 @@ class Run:
         staged.replace(self._progress)
 
     def progress(self) -> str:
-        return self._progress.read_text(encoding="utf-8") if self._progress.exists() else "loading the target"
+        return self._progress.read_text(encoding="utf-8") if self._progress.exists() else "loading the model"
+
+    def discard_training(self) -> None:
+        """Keep only the traffic and the training data."""
+        (self.path / CycleResult.file_name).unlink(missing_ok=True)
+        remove(self.training)
+        (self.path / Origin.file_name).unlink(missing_ok=True)
 
 
 def caches_by_age(folder: LearningFolder) -> list[tuple[Path, CacheSummary]]:
     """Return the complete caches, newest first."""
     paths = sorted(folder.caches.iterdir(), reverse=True)
     return [(path, summary) for path in paths if (summary := CacheSummary.read(path)) is not None]
+
+
+def remove(*folders: Path) -> None:
+    for folder in folders:
+        if folder.is_dir():
+            shutil.rmtree(folder)

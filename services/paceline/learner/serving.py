@@ -14,10 +14,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from paceline.config.learner import LearnerConfig
-from paceline.learner.loop import NO_TENANTS, Learner, remove
-from paceline.learner.run import Run
+from paceline.learner.loop import NO_TENANTS, Learner
+from paceline.learner.run import Run, remove
 from paceline.learning.folder import PRIVATE, LearningFolder
 from paceline.learning.identity import identity
 from paceline.learning.state import LearningState
@@ -82,8 +83,7 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
             model=config.engine.model, model_id=model_id, base=base, max_traffic_bytes=max_traffic_bytes, **settings
         )
 
-    folder.root.mkdir(PRIVATE, parents=True, exist_ok=True)
-    with (folder.root / ".learner.lock").open("ab") as lock:
+    with _open_lock(folder) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -92,6 +92,15 @@ def owning(config: LearnerConfig) -> Iterator[LearningState]:
         for path in (folder.trials, folder.runs, folder.caches, folder.versions):
             path.mkdir(PRIVATE, exist_ok=True)
         yield state
+
+
+def _open_lock(folder: LearningFolder) -> BinaryIO:
+    try:
+        folder.root.mkdir(PRIVATE, parents=True, exist_ok=True)
+        return (folder.root / ".learner.lock").open("ab")
+    except OSError as error:
+        expected = f"a folder that user {os.getuid()} can write"
+        raise InvalidRequest("folder", expected=expected, got=str(folder.root), hint=str(error)) from error
 
 
 def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:

@@ -18,6 +18,7 @@ from paceline.types.errors import InvalidRequest
 BASE = "base"  # whatever the cluster drafts with when no version is serving
 MAX_VERSIONS = 5
 HEARTBEAT_S = 60.0
+_BY_OPERATOR = "by the operator"  # stored as a reason, and read back
 VersionState = Literal["canary", "serving", "superseded", "rolled_back", "corrupt"]
 
 
@@ -28,6 +29,11 @@ class Version(StrictConfig):
     held_out_tau: float
     state: VersionState = "canary"
     reason: str = ""
+
+    @property
+    def lost_trial(self) -> bool:
+        """Whether it was rolled back only for being too slow, so that more training may still make it win."""
+        return self.state == "rolled_back" and self.reason != _BY_OPERATOR
 
 
 class LearningState(VersionedConfig):
@@ -64,6 +70,10 @@ class LearningState(VersionedConfig):
     def live(self) -> list[Version]:
         """The versions that draft workers load, the canary first."""
         return list(filter(None, [self.newest("canary"), self.newest("serving")]))
+
+    def may_continue_from(self, model_id: str) -> bool:
+        """Whether training that began from this version may go on. The operator may have set it aside since."""
+        return any(kept.model_id == model_id and (kept in self.live or kept.lost_trial) for kept in self.versions)
 
     def offer(self, version: Version) -> VersionOffer:
         return VersionOffer(
@@ -106,7 +116,10 @@ class LearningState(VersionedConfig):
         choices = {BASE: None, **{kept.model_id: kept for kept in self.versions if kept.state != "corrupt"}}
         if name not in choices:
             raise InvalidRequest("version", expected=f"one of {', '.join(choices)}", got=name)
-        state = self.marked(self.newest("canary"), "rolled_back", "by the operator")
+        state = self
+        for version in self.versions:
+            if version.state == "canary" or version.lost_trial:  # it may descend from the version that is replaced
+                state = state.marked(version, "rolled_back", _BY_OPERATOR)
         return state.promoted(choices[name], "chosen by the operator").changed(pinned=name)
 
     def rolled_back(self) -> Self:
@@ -114,7 +127,7 @@ class LearningState(VersionedConfig):
         if not self.live:
             raise InvalidRequest("rollback", expected="a canary or a serving version to withdraw", got=BASE)
         previous = self._predecessor(self.live[0])
-        state = self.marked(self.live[0], "rolled_back", "by the operator")
+        state = self.marked(self.live[0], "rolled_back", _BY_OPERATOR)
         return state.pinned_to(previous.model_id if previous else BASE)
 
     def _predecessor(self, version: Version) -> Version | None:

@@ -1,6 +1,9 @@
 """Versions and traffic for the learner's tests."""
 
+from itertools import count, islice
+
 from paceline.files.completions import CapturedCompletion
+from paceline.learner.responses import split_of
 from paceline.learning.state import Version
 from paceline.learning.traffic import write_traffic
 
@@ -16,3 +19,8 @@ def states(state):
 def record(folder, tenant, *responses):
     completions = [CapturedCompletion("", 0, 0, True, 0, 0, prompt, output, "stop") for prompt, output in responses]
     write_traffic(folder, tenant, completions)
+
+
+def prompts(split, number, start=0):
+    candidates = ((first, 5) for first in count(start))
+    return list(islice((prompt for prompt in candidates if split_of(prompt) == split), number))

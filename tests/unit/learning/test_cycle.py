@@ -1,20 +1,25 @@
 """A cycle on a tiny model."""
 
+import re
+from types import SimpleNamespace
+
 import pytest
 from paceline.config.learner import LearnerConfig
 from paceline.datasets import TargetCache
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.loader import resolver
-from paceline.learner import data
-from paceline.learner.cycle import judge, run_cycle
+from paceline.learner import data, responses
+from paceline.learner.cycle import baselines_of, judge, run_cycle
+from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import CacheSummary, Run
 from paceline.learner.serving import owning
 from paceline.learning.folder import LearningFolder
+from paceline.learning.state import LearningState
 from paceline.types.errors import InvalidRequest
 
 from tests.acceptance.hostile import tiny_model
-from tests.unit.learning.kit import record
+from tests.unit.learning.kit import prompts, record, version
 
 NEW_TOKEN, SECRET_TOKEN = 30_000, 30_001  # beyond the draft vocabulary
 
@@ -33,6 +38,32 @@ NEW_TOKEN, SECRET_TOKEN = 30_000, 30_001  # beyond the draft vocabulary
 )
 def test_a_version_must_beat_every_rival_and_keep_earlier_traffic(taus, expected):
     assert judge(taus, min_gain=0.02)[1] == expected
+
+
+@pytest.mark.parametrize(
+    ("history", "command", "expected"),
+    [
+        (["rolled_back"], lambda state: state, ["learned-1"]),
+        (["canary"], LearningState.rolled_back, []),
+        (["rolled_back", "canary"], LearningState.rolled_back, []),
+        (["serving", "rolled_back"], LearningState.rolled_back, []),
+        (["serving", "rolled_back"], lambda state: state.pinned_to("base"), []),
+        (["serving", "canary"], LearningState.rolled_back, ["learned-1"]),
+    ],
+)
+def test_a_first_drafter_continues_after_a_lost_trial_but_not_after_a_rejection(history, command, expected):
+    state = command(LearningState(versions=[version(number, each) for number, each in enumerate(history, 1)]))
+    training = SimpleNamespace(base=None, fits=lambda _: True)
+    assert [path.name for path in baselines_of(LearningFolder("learn"), state, training)] == expected
+
+
+def test_the_disk_limit_does_not_crowd_out_the_held_out_responses(tmp_path):
+    record(tmp_path, "a", *((prompt, (2,) * 8) for prompt in [*prompts(HELD_OUT, 4), *prompts(TRAINING, 20)]))
+    state = LearningState(tenants=["a"])
+    selected = responses.select(tmp_path, state, vocab_size=1000, max_tokens=100)
+    assert (len(selected[HELD_OUT]), len(selected[TRAINING])) == (4, 6)
+    with pytest.raises(responses.TooFewResponses, match="3 of 4 held-out"):
+        responses.select(tmp_path, state, vocab_size=1000, max_tokens=49)
 
 
 @pytest.mark.model
@@ -67,13 +98,16 @@ def test_a_cycle_keeps_the_projection_and_the_disk_limit_and_learns_only_consent
         (run.path / "9-damaged-1-a.jsonl").write_text("?\n")
         with pytest.raises(InvalidRequest, match="max_bytes"):
             run_cycle(config.model_copy(update={"max_bytes": 1 << 24}), run, state)
-        assert run_cycle(config, run, state).message.startswith("held-out τ")
+        assert re.fullmatch(r"held-out τ \S+ vs \S+", run_cycle(config, run, state).message)
+        second = Run(folder, 2)
+        record(second.path, "a", *((prompt, (7,) * 9) for prompt in [*prompts(HELD_OUT, 4), *prompts(TRAINING, 1)]))
+        assert run_cycle(config, second, state).message.endswith("on earlier requests")
     assert read_projector(run.drafter).fingerprint == read_projector(base).fingerprint
     vocabulary = checkpoint.load(run.drafter, resolver.resolve(str(model))).vocabulary.target_ids.tolist()
     assert {NEW_TOKEN, SECRET_TOKEN, *range(4096)} - set(vocabulary) == {SECRET_TOKEN}
     training, held_out, general = (
         {int(sample.input_ids[0]) for sample in TargetCache.open(run.cache / split)}
-        for split in (data.TRAINING, data.HELD_OUT, data.GENERAL)
+        for split in (TRAINING, HELD_OUT, data.GENERAL)
     )
     assert general
     assert training.isdisjoint(held_out)

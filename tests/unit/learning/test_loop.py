@@ -6,12 +6,13 @@ import pytest
 from paceline.config.learner import LearnerConfig
 from paceline.guardrails.state import Outcome, TrialState
 from paceline.learner.loop import NO_TENANTS, Learner
-from paceline.learner.run import CacheSummary, CycleResult, Run
+from paceline.learner.responses import HELD_OUT, TRAINING
+from paceline.learner.run import CacheSummary, CycleResult, Origin, Run
 from paceline.learner.serving import owning
 from paceline.learning.folder import LearningFolder, checksum
 from paceline.types.errors import InvalidRequest, Unavailable
 
-from tests.unit.learning.kit import record, states, version
+from tests.unit.learning.kit import prompts, record, states, version
 
 
 @dataclass
@@ -36,7 +37,8 @@ class Loop:
 
     def tick(self, now=0, tokens=0):
         if tokens:
-            record(self.folder.traffic, "a", ((1,), (2,) * tokens))
+            held_out = [(prompt, (2,)) for prompt in prompts(HELD_OUT, min(4, tokens - 1))]
+            record(self.folder.traffic, "a", *held_out, (prompts(TRAINING, 1)[0], (2,) * (tokens - len(held_out))))
         self.learner.tick(now)
         return self.folder.read()
 
@@ -120,6 +122,55 @@ def test_a_failed_cycle_is_retried_with_its_traffic_and_a_pin_stops_it(tmp_path)
     assert (loop.cycles[-1].exit_code, len(list(run.path.glob("*.jsonl")))) == (-9, 1)
 
 
+def test_long_responses_start_a_cycle_only_once_enough_distinct_ones_are_held_out(tmp_path):
+    loop, output = Loop(tmp_path), (2,) * 1024
+    *held_out, last = prompts(HELD_OUT, 4)
+    for _ in range(2):
+        record(loop.folder.traffic, "a", *((prompt, output) for prompt in [*prompts(TRAINING, 17), *held_out]))
+        assert loop.tick().message == "waiting for more distinct prompts: 3 of 4 held-out responses"
+    assert not loop.cycles
+    record(loop.folder.traffic, "a", (last, output))
+    loop.tick()
+    assert len(loop.cycles) == 1
+
+
+def test_a_cycle_that_takes_the_learner_with_it_is_reported_delayed_and_reset(tmp_path):
+    loop = Loop(tmp_path)
+    run = Run(loop.folder, loop.tick(tokens=40).cycle)
+    run.training.mkdir()
+    for now, delay in ((100, 2), (200, 4), (300, 8)):
+        assert run.training.exists()
+        assert "lack of memory" in Loop(tmp_path).tick(now).message
+        loop = Loop(tmp_path)
+        loop.tick(now + delay - 0.1)
+        assert not loop.cycles
+        loop.tick(now + delay)
+        assert loop.cycles
+    assert not run.training.exists()
+
+
+def test_an_orderly_stop_is_no_failure(tmp_path):
+    for _ in range(2):
+        loop = Loop(tmp_path)
+        loop.tick(tokens=40)
+        assert loop.cycles
+        loop.learner.stop_cycle()
+
+
+@pytest.mark.parametrize(("by_operator", "expected"), [(True, {1}), (False, {1, 2})])
+def test_a_rejected_versions_child_is_discarded_although_the_learner_missed_the_pin(tmp_path, by_operator, expected):
+    loop = Loop(tmp_path)
+    loop.train()
+    canary = loop.tick().newest("canary")
+    Origin(parent=canary.model_id).write(loop.train().path)
+    if by_operator:
+        loop.folder.update(lambda state: state.rolled_back().changed(pinned=""))
+    else:
+        loop.folder.update(lambda state: state.marked(canary, "rolled_back", "slower"))
+    loop.tick()
+    assert set(states(loop.tick())) == expected
+
+
 def test_nothing_that_was_trained_before_a_pin_is_published_after_it(tmp_path):
     loop = Loop(tmp_path)
     run = loop.train()
@@ -169,6 +220,7 @@ def test_it_refuses_folders_that_are_not_its_own(tmp_path):
     for folder, model, message in (
         ("runs", "org/other", "one for org/other"),
         (".", "demo", "new or empty"),
+        ("runs/state.json/below", "demo", r"user \d+ can write"),
         ("new", "fake:", "with weights"),
     ):
         with pytest.raises(InvalidRequest, match=message):
