@@ -9,13 +9,17 @@ import click
 from paceline.advisor import options as advise
 from paceline.cli.main import paceline
 from paceline.drafters.hidden import __main__ as drafter
+from paceline.learner.offline import options as adapt
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 
 from tools.docs.markdown import page, prose, table
 
 # `paceline` hands these command lines to separate programs, so that it never imports torch itself.
-DELEGATED = {command.name: command for command in (advise.command, train.command, drafter.command, capture.command)}
+DELEGATED = {
+    command.name: command
+    for command in (adapt.command, advise.command, train.command, drafter.command, capture.command)
+}
 _INTRODUCTION = """\
 Every command also takes `--help` and `--version`. The services (`python -m paceline.router`, `.verifier`, `.draft`)
 take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md).

@@ -17,6 +17,7 @@ from paceline.terminal.internal_errors import report_internal_errors
 
 COMMANDS = {
     "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
+    "adapt": "Fine-tune a draft model for a target, without any traffic.",
     "up": "Start a local cluster.",
     "generate": "Stream a completion for one prompt.",
     "chat": "Chat with a model interactively.",

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import cast
 
 from paceline.config.common import EngineConfig
@@ -13,10 +14,12 @@ from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.drafters.selection import draft_weights
 from paceline.engine.loader import hub, resolver
+from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
-from paceline.local.draft_ranking import DraftOption, RankedDraft, rank_drafts
+from paceline.local.adapted_drafts import find_adapted
+from paceline.local.draft_ranking import DraftOption, RankedDraft, estimate, rank_drafts
 from paceline.local.memory import has_room_for_draft
 from paceline.local.own_head import find_own_head
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
@@ -37,6 +40,7 @@ class DraftChoice:
     spec: ClusterSpec  # with the choice in place of `auto`
     summary: str  # the choice and its reason
     fetched: Mapping[str, LocalModel] = field(default_factory=dict)
+    catalogue_model: str = ""  # the chosen draft model without any adaptation on this machine
 
 
 def is_choice_open(spec: ClusterSpec) -> bool:
@@ -105,7 +109,8 @@ def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, pro
     engine, draft_engine = configs.engines()["verifier"], configs.engines()["draft"]
     size = footprint(target, engine.dtype, engine.weights)
     options = _options(engine, target, size, configs.draft)
-    ranked = rank_drafts(size, options, target_threads=engine.threads or 1, draft_threads=draft_engine.threads or 1)
+    threads = {"target_threads": engine.threads or 1, "draft_threads": draft_engine.threads or 1}
+    ranked = rank_drafts(size, options, **threads)
     if not ranked:
         return _lookups(spec, "the target's steps are too short for any known draft model to pay off")
     is_local = os.path.exists(os.path.expanduser(engine.model))
@@ -116,16 +121,34 @@ def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, pro
             if not has_room_for_draft(with_draft, size, item.option.size, available):
                 raise _Unusable("it would leave too little memory for the KV caches")
             if name == SELF:
-                return DraftChoice(replace(spec, draft_model=SELF), _summary(item))
+                return DraftChoice(replace(spec, draft_model=SELF), _summary(item, SELF))
             model = fetcher.fetch(name)
         except _Unusable as reason:
             progress(f"draft: skipping {_title(name)}: {reason}")
             continue
+        bundled = _merged(catalogue.bundled_adapter(item.option.kind, target), progress)
+        adapted = _merged(find_adapted(target, model, progress), progress)
+        model = adapted or bundled or model
+        option = item.option
+        if model.adapter and (adapted or catalogue.wrote_bundled_text(engine.model)):
+            option = replace(option, accepted_length=read_adapter(model.adapter).accepted_length)
+        summary = _summary(estimate(size, option, **threads), model.model_id)
         # Given the folder, the workers neither wait for the hub nor download a newer revision.
         settings = (f"draft.engine.model_id={json.dumps(draft_engine.model_id or model.model_id)}", *spec.settings)
-        folder = str(model.folder.absolute())
-        return DraftChoice(replace(spec, draft_model=folder, settings=settings), _summary(item), {folder: model})
+        folder = str((model.adapter or model.folder).absolute())
+        chosen = replace(spec, draft_model=folder, settings=settings)
+        return DraftChoice(chosen, summary, {folder: model}, str(bundled.adapter) if bundled else name)
     return _lookups(spec, "no draft model can be used")
+
+
+def _merged(adapter: Path | None, progress: Progress) -> LocalModel | None:
+    if adapter is None:
+        return None
+    try:
+        return resolver.resolve(str(adapter), progress)
+    except (PacelineError, OSError) as error:
+        progress(f"draft: skipping {adapter.name}: {error}")
+        return None
 
 
 def _options(engine: EngineConfig, target: LocalModel, size: Footprint, draft: DraftConfig) -> Iterator[DraftOption]:
@@ -146,9 +169,9 @@ def _title(name: str) -> str:
     return resolver.parse(name).model_id
 
 
-def _summary(item: RankedDraft) -> str:
+def _summary(item: RankedDraft, model_id: str) -> str:
     return (
-        f"{_title(item.option.model)}, {_DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "
+        f"{model_id}, {_DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "
         f"of the target's, for an estimated {item.gain:.1f} times the speed of plain decoding"
     )
 

@@ -14,6 +14,7 @@ from typing import Literal
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, bytes_per_value
 from paceline.engine.loader.hub import HubId
+from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.local.spec import SHIPPED
 
 DraftKind = Literal["sibling", "general", "self"]
@@ -162,6 +163,19 @@ def shipped_drafter(target: resolver.LocalModel) -> Path | None:
     """Return the bundled drafter if the target has exactly the weights that it was trained on, under any name."""
     is_demo = target.folder == resolver.demo_folder() or target.folder.name == resolver.DEMO_REVISION
     return SHIPPED[resolver.DEMO] if is_demo and target.layers is None else None
+
+
+def bundled_adapter(kind: DraftKind, target: resolver.LocalModel) -> Path | None:
+    """Return the general draft's adapter if the target is a chat model.
+
+    Base models write other text than it was trained on, and SmolLM2's siblings are closer to the untuned draft.
+    """
+    return resolver.GENERAL_ADAPTER if kind == "general" and has_chat_template(target.folder) else None
+
+
+def wrote_bundled_text(model: str) -> bool:
+    """Whether the bundled adapter was trained on this model's answers, in any quantisation."""
+    return "smollm3" in _identify(model)[1].lower()
 
 
 def draft_models(model: str) -> list[DraftModel]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from paceline.engine.loader.adapter import DRAFT_TOKENS
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import DraftKind
 
@@ -30,6 +31,16 @@ class DraftOption:
     model: str  # as --draft-model takes it
     kind: DraftKind
     size: Footprint
+    accepted_length: float | None = None  # as an adapter records it, if it was measured for this target
+
+    @property
+    def acceptance(self) -> float:
+        """The probability that a draft token is accepted if those before it are."""
+        measured = self.accepted_length
+        if measured is None:
+            return _ACCEPTANCE[self.kind]
+        rates = (percent / 100 for percent in range(100))
+        return min(rates, key=lambda rate: abs(_tokens_per_round(rate, DRAFT_TOKENS) - measured))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +65,9 @@ def rank_drafts(
     target: Footprint, options: Iterable[DraftOption], *, target_threads: int, draft_threads: int
 ) -> list[RankedDraft]:
     """Return the options that are worth running, in order of preference."""
-    estimates = (_estimate(target, option, target_threads, draft_threads) for option in options)
+    estimates = (
+        estimate(target, option, target_threads=target_threads, draft_threads=draft_threads) for option in options
+    )
     remaining = [item for item in estimates if item.gain >= MIN_GAIN]
     ranked = []
     while remaining:
@@ -65,11 +78,15 @@ def rank_drafts(
     return ranked
 
 
-def _estimate(target: Footprint, option: DraftOption, target_threads: int, draft_threads: int) -> RankedDraft:
+def _tokens_per_round(acceptance: float, num_draft_tokens: int) -> float:
+    return sum(acceptance**position for position in range(num_draft_tokens + 1))
+
+
+def estimate(target: Footprint, option: DraftOption, *, target_threads: int, draft_threads: int) -> RankedDraft:
     plain_s, draft_s = step_seconds(target, target_threads), step_seconds(option.size, draft_threads)
 
     def tokens_per_s(num_draft_tokens: int) -> float:
-        tokens = sum(_ACCEPTANCE[option.kind] ** position for position in range(num_draft_tokens + 1))
+        tokens = _tokens_per_round(option.acceptance, num_draft_tokens)
         verify_s = step_seconds(target, target_threads, 1 + num_draft_tokens)
         return tokens / (num_draft_tokens * draft_s + verify_s + 2 * _ROUND_TRIP_S)
 

@@ -18,6 +18,7 @@ from paceline.engine.loader.model_files import CONFIG, SAFETENSORS, read_json
 from paceline.types.errors import InvalidRequest
 
 UP, DOWN = ".up", ".down"
+DRAFT_TOKENS = 4  # per round, for the accepted length that an adapter records
 
 
 class AdapterConfig(VersionedConfig):
@@ -36,7 +37,7 @@ class AdapterConfig(VersionedConfig):
     num_tokens: int = Field(0, ge=0)
     """The length of that text, in the target's tokens."""
     accepted_length: float | None = Field(None, ge=1)
-    """With four draft tokens per round, on held-out answers of that target."""
+    """Measured on held-out answers of that target."""
 
 
 def is_adapter(folder: Path) -> bool:

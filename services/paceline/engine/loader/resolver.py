@@ -153,8 +153,8 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
     parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
     progress = progress or _ignore
-    if _names_adapter(parsed):
-        return _merged(parsed, progress)
+    if (adapter := adapter_folder(name)) is not None:
+        return _merged(parsed, adapter, progress)
     if (gguf := _gguf_file(parsed.base, progress, memory_bytes)) is not None:
         folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
@@ -201,16 +201,20 @@ def _ignore(line: str) -> None:
     pass
 
 
-def _names_adapter(name: ModelName) -> bool:
-    return name.base not in ("", DEMO) and is_adapter(_path(name.base))
+def adapter_folder(name: str) -> Path | None:
+    """Return the draft adapter that a model name refers to, if any."""
+    base = parse(name).base
+    return _path(base).absolute() if base not in ("", DEMO) and is_adapter(_path(base)) else None
 
 
-def _merged(name: ModelName, progress: Progress) -> LocalModel:
-    adapter = _path(name.base).absolute()
+def _merged(name: ModelName, adapter: Path, progress: Progress) -> LocalModel:
     config = read_adapter(adapter)
-    if _names_adapter(parse(config.base)):
+    if adapter_folder(config.base) is not None:
         raise InvalidRequest(f"{adapter / CONFIG}: base", expected="a model, not another adapter", got=config.base)
-    base = resolve(config.base, progress)
+    # A newer revision from the hub would not fit the adapter.
+    is_repository = (hub_id := hub.HubId.parse(config.base)) is not None and hub_id.repository == config.base
+    cached = hub.complete_copy(config.base) if is_repository else None
+    base = LocalModel(_with_safetensors(cached, progress), config.base) if cached else resolve(config.base, progress)
 
     def build(staging: Path) -> Path:
         progress(f"merging {name.model_id} into {base.model_id}, on its first load only")

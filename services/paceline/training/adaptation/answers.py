@@ -18,7 +18,7 @@ from paceline.training.capture.recipe import CaptureRecipe
 from paceline.training.prompts import everyday
 
 MAX_LENGTH = 4096  # of a prompt and its answer
-KV_TOKENS = 24_576
+MAX_KV_BYTES = 2 << 30
 _MAX_ANSWER_TOKENS = 416
 _TOP_LOGPROBS = 12
 _CONCURRENCY = 32  # enough to make a CPU compute-bound; a kill loses the answers in progress

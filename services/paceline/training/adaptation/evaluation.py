@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.translation.choice import SHORTLIST
+from paceline.engine.loader.adapter import DRAFT_TOKENS
 from paceline.sampling.noise import target_exponentials
 from paceline.training.adaptation.examples import Example
 from paceline.training.adaptation.model import AdaptedModel
 
-DRAFT_TOKENS = 4
 _TEMPERATURES = tuple(round(2 ** (step / 6), 2) for step in range(-7, 8))
 _SMOOTHING = 2  # neighbouring temperatures on each side, because the optimum is flat and the counts are noisy
 _MIN_ODDS = 0.03  # against the best token; below it the target probably truncates, so noise cannot help
@@ -49,7 +49,7 @@ class Prediction:
 
 @torch.no_grad()
 def predict(model: AdaptedModel, example: Example) -> Prediction:
-    logits = model.logits(example)
+    logits = model.logits(example.prompt, example.answer)
     top = logits.topk(min(SHORTLIST, logits.shape[1]))
     tokens, values = top.indices.cpu(), top.values.cpu()
     source, first = example.source, example.first_target_tokens

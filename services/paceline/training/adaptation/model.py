@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from paceline.engine.loader.model_files import CONFIG, SAFETENSORS, read_json
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.engine.loader.weights import Weights, require_exact_weights
 from paceline.files.atomic import write_atomically
-from paceline.training.adaptation.examples import MAX_ANSWER_TOKENS, MAX_PROMPT_TOKENS, Example
+from paceline.training.adaptation.examples import MAX_ANSWER_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.precision import compute_dtype
 from paceline.types.errors import Unsupported
 
@@ -111,10 +111,10 @@ class AdaptedModel:
             factor.copy_(update[name])
         self.temperature = read_adapter(adapter).temperature
 
-    def logits(self, example: Example) -> Tensor:
+    def logits(self, prompt: Sequence[int], answer: Sequence[int]) -> Tensor:
         """Return float32 [answer, vocabulary]: the prediction of each token of the answer."""
-        tokens = torch.tensor([[*example.prompt, *example.answer[:-1]]], device=self.device)
-        logits: Tensor = self._model(tokens, use_cache=False, logits_to_keep=len(example.answer)).logits
+        tokens = torch.tensor([[*prompt, *answer[:-1]]], device=self.device)
+        logits: Tensor = self._model(tokens, use_cache=False, logits_to_keep=len(answer)).logits
         return logits.squeeze(0).float()
 
     def save(self, folder: Path, **provenance: Any) -> AdapterConfig:

@@ -43,8 +43,20 @@ class StepReport:
 
 
 def summed_loss(model: AdaptedModel, example: Example) -> Tensor:
-    logprobs = model.logits(example).log_softmax(1).gather(1, example.label_ids.to(model.device))
+    logits = model.logits(example.prompt, example.answer)
+    logprobs = logits.log_softmax(1).gather(1, example.label_ids.to(model.device))
     return -(logprobs * example.label_probabilities.to(model.device)).sum()
+
+
+def seconds_per_token(model: AdaptedModel) -> float:
+    """Time a training step, without changing the model."""
+    length = min(_TYPICAL_TOKENS, model.context_length)
+    for num_tokens in (2, length):  # the first one warms up
+        started_at = time.monotonic()
+        loss = model.logits([0], [0] * num_tokens).log_softmax(1).mean()
+        gradients = torch.autograd.grad(loss, list(model.factors.values()))
+        gradients[0].cpu()  # waits for a GPU
+    return (time.monotonic() - started_at) / length
 
 
 def fine_tune(

@@ -1,0 +1,1 @@
+"""``paceline adapt``: fine-tunes a draft model without traffic, on answers that it has the target generate."""

@@ -1,0 +1,61 @@
+"""``python -m paceline.learner.offline``, which ``paceline adapt`` runs."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import click
+
+from paceline.learner.offline.options import Options, command
+from paceline.learner.offline.progress import AdaptProgress
+from paceline.runtime.command import loading
+from paceline.runtime.compute import limit_openmp_spinning
+from paceline.terminal.errors import handle_cli_errors
+from paceline.terminal.internal_errors import report_internal_errors
+from paceline.terminal.table import printable
+
+
+@handle_cli_errors
+def run(options: Options) -> None:
+    limit_openmp_spinning()
+    with loading():  # importing torch takes seconds
+        from paceline.learner.offline.job import adapt  # noqa: PLC0415
+
+    with AdaptProgress() as progress:
+        try:
+            outcome = adapt(options, progress, _deferred_signals)
+        except KeyboardInterrupt:
+            progress.log("interrupted; run the same command again to resume")
+            raise
+    for line in outcome.lines():
+        click.echo(printable(line))
+
+
+@contextmanager
+def _deferred_signals() -> Iterator[threading.Event]:
+    """Within the block, Ctrl-C and SIGTERM only set the event, so that the answers in progress can be stored."""
+    received = threading.Event()
+    previous = {number: signal.signal(number, lambda *_: received.set()) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield received
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Return the exit code: 0 on success, 1 on failure and 2 for invalid input. Ctrl-C exits with 130."""
+    try:
+        run(command.run(argv))
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    report_internal_errors()
+    raise SystemExit(main())

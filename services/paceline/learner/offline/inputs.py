@@ -1,0 +1,92 @@
+"""Resolves and checks what ``paceline adapt`` is given, before any time is spent on generating."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+from paceline.engine.devices import require_device
+from paceline.engine.kv_cache.host_memory import available_bytes
+from paceline.engine.loader import resolver
+from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.engine.loader.tokenizer import has_chat_template
+from paceline.learner.offline.budget import MIN_CONVERSATIONS
+from paceline.learner.offline.options import Options
+from paceline.local import catalogue
+from paceline.local.auto_draft import choose_draft
+from paceline.local.spec import NO_MODEL, SELF, ClusterSpec
+from paceline.training.adaptation.answers import bundled_conversations
+from paceline.training.capture.conversations import Conversation, read_conversations
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import AUTO
+
+_MAX_CONVERSATIONS = 100_000  # more than a week of answers on a CPU
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    target: LocalModel
+    draft_name: str
+    draft: LocalModel  # where training starts
+    default_draft: LocalModel | None  # the one that `up` chooses
+    conversations: Sequence[Conversation]
+
+
+def prepare_inputs(options: Options, progress: Progress) -> Inputs:
+    """Raises InvalidRequest for invalid input, and Unavailable if a model cannot be fetched now."""
+    _check_options(options)
+    own_conversations = _read_prompts(options, progress)
+    target = resolver.locate(options.model, progress)
+    if not has_chat_template(target.folder):
+        hint = "`paceline up --learn` adapts a draft to the traffic of a base model"
+        raise InvalidRequest("--model", expected="a model with a chat template", got=options.model, hint=hint)
+    target = resolver.fetch_weights(target, progress)
+    is_auto = options.draft_model == AUTO
+    spec = ClusterSpec(model=options.model, draft_model=AUTO, draft_model_is_default=not is_auto)
+    choice = choose_draft(spec, target, available_bytes(), progress)
+    name = (choice.catalogue_model or _smallest_draft(options.model)) if is_auto else options.draft_model
+    draft = resolver.resolve(name, progress)
+    # The bundled adapter was trained on the prompts of seed 0.
+    conversations = own_conversations or bundled_conversations(seed=1 if draft.adapter else 0)
+    return Inputs(target, name, draft, next(iter(choice.fetched.values()), None), conversations)
+
+
+def _check_options(options: Options) -> None:
+    require_device(options.device, "--device")
+    for option, name in (("--model", options.model), ("--draft-model", options.draft_model)):
+        if resolver.is_fake(name) or (name in (SELF, NO_MODEL) and not os.path.isdir(name)):
+            raise InvalidRequest(option, expected="a model with weights of its own", got=name)
+    if options.out is not None:
+        _check_out(options.out)
+
+
+def _check_out(out: Path) -> None:
+    if out.exists() and any(out.iterdir()):
+        raise InvalidRequest("--out", expected="a new or empty folder", got=str(out))
+    nearest = next(path for path in (out, *out.absolute().parents) if path.exists())
+    if not nearest.is_dir() or not os.access(nearest, os.W_OK):
+        raise InvalidRequest("--out", expected="a folder that can be written", got=str(out))
+
+
+def _read_prompts(options: Options, progress: Progress) -> list[Conversation]:
+    """They are shuffled, since the time may end long before the last file."""
+    if not options.prompts:
+        return []
+    with read_conversations(options.prompts, options.prompt_format, log=progress) as distinct:
+        conversations = list(islice(distinct, _MAX_CONVERSATIONS))
+    if len(conversations) < MIN_CONVERSATIONS:
+        expected = f"at least {MIN_CONVERSATIONS} distinct prompts, to both train and evaluate"
+        raise InvalidRequest("PROMPTS", expected=expected, got=len(conversations), hint="omit them to use bundled ones")
+    Random(0).shuffle(conversations)  # noqa: S311  # not a secret
+    return conversations
+
+
+def _smallest_draft(model: str) -> str:
+    entries = catalogue.draft_models(model)
+    if not entries:
+        raise InvalidRequest("--draft-model", expected=f"a draft model, since none is known for {model}", got=AUTO)
+    return min(entries, key=lambda entry: entry.shape.millions).model

@@ -1,0 +1,159 @@
+"""One run of ``paceline adapt``: generate answers, train, evaluate, and keep the result if it is better."""
+
+from __future__ import annotations
+
+import gc
+import shutil
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.files import completions
+from paceline.learner.offline.budget import MAX_EPOCHS, MIN_CONVERSATIONS, Budget, held_out_conversations
+from paceline.learner.offline.generation import Interruptions, store_answers
+from paceline.learner.offline.inputs import Inputs, prepare_inputs
+from paceline.learner.offline.options import Options
+from paceline.learner.offline.outcome import Outcome, Score
+from paceline.learner.offline.progress import AdaptProgress
+from paceline.learner.offline.workspace import RunState, Workspace, key_of, open_workspace
+from paceline.local.adapted_drafts import find_adapted, install_adapted, target_folder
+from paceline.runtime.heap import release_free_memory
+from paceline.training.adaptation.evaluation import Prediction, accepted_length, fit_temperature, predict
+from paceline.training.adaptation.examples import Example, ExampleBuilder
+from paceline.training.adaptation.model import AdaptedModel
+from paceline.training.adaptation.trainer import Schedule, StepReport, fine_tune, seconds_per_token
+from paceline.types.errors import InvalidRequest
+
+
+def adapt(options: Options, progress: AdaptProgress, interruptions: Interruptions) -> Outcome:
+    """Raises InvalidRequest or Unsupported for unusable input, and Unavailable if it cannot run now."""
+    inputs = prepare_inputs(options, progress.log)
+    if options.threads:
+        torch.set_num_threads(options.threads)
+    progress.log(f"adapting {inputs.draft.model_id} to {inputs.target.model_id} for {options.minutes:g} minutes")
+    with open_workspace(target_folder(inputs.target)) as workspace:
+        return _Job(options, inputs, workspace, progress).run(interruptions)
+
+
+class _Job:
+    def __init__(self, options: Options, inputs: Inputs, workspace: Workspace, progress: AdaptProgress) -> None:
+        self._options = options
+        self._inputs = inputs
+        self._workspace = workspace
+        self._progress = progress
+        self._model = AdaptedModel(inputs.draft_name, torch.device(options.device))
+        self._answers_file = workspace.answers_file(key_of(item.digest for item in inputs.conversations))
+
+    def run(self, interruptions: Interruptions) -> Outcome:
+        state = self._generate(interruptions)
+        training, held_out = self._examples()
+        self._train(state, training, held_out)
+        candidate = self._workspace.run / "adapter"
+        outcome = self._evaluate(candidate, training, held_out)
+        if outcome.beats(outcome.before):
+            if (out := self._options.out) is not None:
+                shutil.copytree(candidate, out, dirs_exist_ok=True)
+                outcome = replace(outcome, written=out)
+            if outcome.beats(outcome.current):
+                outcome = replace(outcome, installed=install_adapted(self._inputs.target, self._model.base, candidate))
+        self._workspace.end_run()
+        return outcome
+
+    def _generate(self, interruptions: Interruptions) -> RunState:
+        draft = self._inputs.draft
+        key = key_of((self._answers_file.name, fingerprint(draft.folder, draft.layers), self._options.minutes))
+        state = self._workspace.resume(key)
+        if state is None:
+            state = RunState(key=key, training_token_s=seconds_per_token(self._model))
+        else:
+            self._progress.log("resuming the interrupted run")
+        if not state.has_all_answers or not self._answers_file.exists():
+            state = store_answers(
+                self._options,
+                self._inputs.conversations,
+                self._answers_file,
+                state,
+                save=self._workspace.save,
+                progress=self._progress,
+                interruptions=interruptions,
+            )
+            self._workspace.save(state.model_copy(update={"has_all_answers": True}))
+            gc.collect()  # the target's engine
+            release_free_memory()
+        return state
+
+    def _examples(self) -> tuple[list[Example], list[Example]]:
+        """Return the examples to train on, and the held-out ones."""
+        target_files = tokenizer_files(self._inputs.target.folder)
+        builder = ExampleBuilder(self._model.tokenizer_files, target_files, self._model.context_length)
+        examples = list(filter(None, map(builder.build, completions.load(self._answers_file).completions)))
+        count = len({example.source.conversation for example in examples})
+        if count < MIN_CONVERSATIONS:
+            self._workspace.end_run()
+            expected = f"usable answers to at least {MIN_CONVERSATIONS} prompts"
+            raise InvalidRequest(
+                "answers", expected=expected, got=count, hint="raise --minutes, or use shorter prompts"
+            )
+        held_out = held_out_conversations([example.source for example in examples])
+        return (
+            [example for example in examples if example.source.conversation not in held_out],
+            [example for example in examples if example.source.conversation in held_out],
+        )
+
+    def _train(self, state: RunState, training: Sequence[Example], held_out: Sequence[Example]) -> None:
+        budget = Budget(60 * self._options.minutes, state.training_token_s)
+        seconds = budget.training_s(state.generating_s, sum(len(item.prompt) + len(item.answer) for item in held_out))
+
+        def show(report: StepReport) -> None:
+            status = f"training: epoch {report.step / len(training):.2f}, loss {report.loss:.2f}"
+            self._progress.show((state.generating_s + report.progress * seconds) / budget.total_s, status)
+
+        fine_tune(self._model, training, Schedule(MAX_EPOCHS * len(training), seconds), self._workspace.run, show)
+
+    def _evaluate(self, candidate: Path, training: Sequence[Example], held_out: Sequence[Example]) -> Outcome:
+        """Fit the temperature, write the candidate, and measure the drafts that it must beat."""
+        model, inputs = self._model, self._inputs
+        predictions = self._predict(held_out)
+        model.temperature = fit_temperature(predictions)
+        length = accepted_length(predictions, model.temperature)
+        config = model.save(
+            candidate, target=inputs.target.model_id, num_tokens=_num_tokens(training), accepted_length=round(length, 3)
+        )
+        default = inputs.default_draft
+        is_default_base = (
+            default is not None and fingerprint((default.base or default).folder) == config.base_fingerprint
+        )
+        if default is not None and is_default_base:
+            current = default.adapter
+        else:
+            current = find_adapted(inputs.target, model.base, self._progress.log)
+        scores = {adapter: self._score(adapter, held_out) for adapter in {inputs.draft.adapter, current}}
+        return Outcome(
+            num_training_tokens=config.num_tokens,
+            num_held_out_tokens=_num_tokens(held_out),
+            before=scores[inputs.draft.adapter],
+            current=scores[current],
+            accepted_length=length,
+            temperature=config.temperature,
+            is_default_base=is_default_base,
+        )
+
+    def _score(self, adapter: Path | None, held_out: Sequence[Example]) -> Score:
+        self._model.load(adapter)
+        length = accepted_length(self._predict(held_out), self._model.temperature)
+        return Score(adapter.name if adapter else self._model.base.model_id, length)
+
+    def _predict(self, held_out: Sequence[Example]) -> list[Prediction]:
+        predictions = []
+        for number, example in enumerate(held_out, 1):
+            self._progress.show(1.0, f"evaluating: answer {number} of {len(held_out)}")
+            predictions.append(predict(self._model, example))
+        return predictions
+
+
+def _num_tokens(examples: Sequence[Example]) -> int:
+    return sum(example.num_target_tokens for example in examples)

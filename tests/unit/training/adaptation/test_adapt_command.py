@@ -1,0 +1,136 @@
+"""``paceline adapt``. The prompts run out long before the time, so no result depends on the machine's speed."""
+
+import json
+import shutil
+from contextlib import nullcontext
+from dataclasses import replace
+from itertools import count
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+from paceline.engine.loader import resolver
+from paceline.engine.loader.adapter import read_adapter
+from paceline.files import completions
+from paceline.learner.offline.__main__ import main
+from paceline.learner.offline.budget import Budget, held_out_conversations
+from paceline.learner.offline.job import adapt
+from paceline.learner.offline.options import Options
+from paceline.learner.offline.progress import AdaptProgress
+from paceline.learner.offline.workspace import open_workspace
+from paceline.local.adapted_drafts import all_adapted, find_adapted, target_folder
+from paceline.training.adaptation.answers import bundled_conversations
+from paceline.types.errors import InvalidRequest, Unavailable
+
+from tests.unit.drafters.translation.kit import tokenizer_files
+from tests.unit.training.adaptation.kit import write_model
+
+NUM_PROMPTS = 20
+
+
+def always_say_x(model, spelling):
+    model.model.embed_tokens.weight[:, 0] = 100
+    model.lm_head.weight[spelling.ids[b"x"], 0] = 5
+
+
+@pytest.fixture
+def options(tmp_path):
+    files = tokenizer_files("llama3", 1)
+    greedy = json.loads(files["generation_config.json"]) | {"temperature": 0}
+    files["generation_config.json"] = json.dumps(greedy).encode()
+    target = write_model(tmp_path / "target", files, change=always_say_x)
+    draft = write_model(tmp_path / "draft", tokenizer_files("gpt2", 2))
+    prompts = tmp_path / "prompts.jsonl"
+    prompts.write_text("".join(f'{{"prompt": "cat {number}"}}\n' for number in range(NUM_PROMPTS)))
+    return Options(target, (prompts,), draft_model=draft, minutes=1000)
+
+
+def run(options, event=None):
+    return adapt(options, AdaptProgress(), lambda: nullcontext(event or Event()))
+
+
+def stored_answers(options):
+    (path,) = target_folder(resolver.resolve(options.model)).glob("answers-*")
+    return completions.load(path).completions
+
+
+def test_only_an_intact_and_better_result_is_used(options, tmp_path):
+    target, base = resolver.resolve(options.model), resolver.resolve(options.draft_model)
+    first = run(replace(options, out=tmp_path / "out"))
+    assert first.before.accepted_length < 1.5 < 4 < first.accepted_length
+    assert find_adapted(target, base, print) == first.installed
+    assert all_adapted(target) == [first.installed]
+    assert read_adapter(tmp_path / "out") == read_adapter(first.installed)
+    assert f"--draft-model {first.installed}" in "\n".join(first.lines())
+    assert find_adapted(base, base, print) is None
+
+    second = run(options)
+    assert (second.installed, second.current.model_id) == (None, first.installed.name)
+    assert len(stored_answers(options)) == NUM_PROMPTS
+
+    (first.installed / "model.safetensors").write_bytes(b"damaged")
+    told = []
+    assert find_adapted(target, base, told.append) is None
+    assert "checksum" in told[0]
+    assert read_adapter(run(options).installed).target == "target"
+
+
+def test_an_interrupted_run_keeps_the_answers_in_progress(options):
+    calls = count()
+    with pytest.raises(KeyboardInterrupt):
+        run(options, SimpleNamespace(is_set=lambda: next(calls) >= 4))
+    begun = stored_answers(options)
+    assert sorted(len(answer.tokens) for answer in begun) == [1, 2, 3, 4]
+    assert all(len(answer.top_ids) == len(answer.tokens) for answer in begun)
+    assert run(options).installed
+    assert stored_answers(options)[:4] == begun
+    assert len(stored_answers(options)) == NUM_PROMPTS
+
+
+def test_too_little_time_is_an_error(options):
+    with pytest.raises(InvalidRequest, match="raise --minutes"):
+        run(replace(options, minutes=1e-12))
+
+
+def test_two_runs_for_one_target_exclude_each_other(options):
+    with open_workspace(target_folder(resolver.resolve(options.model))), pytest.raises(Unavailable, match="running"):
+        run(options)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--model", "fake:"], "weights of its own"),
+        (["--draft-model", "self"], "weights of its own"),
+        (["--model", "base"], "chat template"),
+        (["--out", "draft"], "new or empty folder"),
+        (["--out", "prompts.jsonl/out"], "can be written"),
+        (["few.jsonl"], "at least 10 distinct prompts"),
+        (["missing.jsonl"], "missing.jsonl"),
+    ],
+)
+def test_bad_input_is_refused_before_any_work(options, arguments, message, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree("target", "base", ignore=shutil.ignore_patterns("*.jinja"))
+    (tmp_path / "few.jsonl").write_text('{"prompt": "cat"}\n' * 30)
+    assert main(["--model", options.model, "--draft-model", options.draft_model, *arguments]) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_generation_leaves_time_for_training():
+    budget = Budget(total_s=1200, training_token_s=0.01)
+    assert budget.allows_generating(600, num_tokens=10_000)
+    assert not budget.allows_generating(600, num_tokens=50_000)
+    assert 500 < budget.training_s(600, num_held_out_tokens=3000) < 600
+
+
+def test_more_answers_leave_the_held_out_conversations_as_they_are():
+    answers = [SimpleNamespace(conversation=number // 2) for number in range(1000)]
+    assert held_out_conversations(answers[:40]) == held_out_conversations(answers) & set(range(20)) == {1, 9, 17}
+
+
+def test_the_first_bundled_prompts_are_varied():
+    first = bundled_conversations()[:100]
+    assert sum(not item.turns[0].isascii() for item in first) >= 8
+    assert sum("python" in item.turns[0].lower() for item in first) >= 5
+    assert sum(len(item.turns) > 1 for item in first) >= 10
