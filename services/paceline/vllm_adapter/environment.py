@@ -9,6 +9,7 @@ DEFAULTS = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the verifier's process
     "VLLM_LOGGING_STREAM": "ext://sys.stderr",  # standard output carries the ready line
     "VLLM_NO_USAGE_STATS": "1",
+    "PYTHONSAFEPATH": "1",  # vLLM runs `python -m` to inspect models, which would import from the working directory
 }
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import ray
 from ray import serve
+from ray.job_config import JobConfig
 
 from paceline.config.router import RouterConfig
 from paceline.router.serve.assembly import build_replica
@@ -100,6 +101,8 @@ class RayRouter:
                 object_store_memory=_OBJECT_STORE_BYTES,
                 log_to_driver=False,
                 logging_level=logging.ERROR,
+                # For any other kind of job, Ray puts the working directory first on its workers' import path.
+                job_config=JobConfig(_client_job=True),
                 _temp_dir=self._environment.ray_folder,
             )
         signal.signal(signal.SIGTERM, handler)  # ray.init installs a handler that aborts the process
