@@ -26,6 +26,7 @@ from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.reference import Quality, Reference
+from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.engine.loader.weight_cache import WeightCache
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models import llama
@@ -51,6 +52,7 @@ class ModelLoader:
         with _pointing_to_vllm(), contextlib.closing(self._open_cache(model_fingerprint)) as cache:
             known = cache.results
             model = self._load_model()
+            model.generation_config.eos_token_id = end_token_ids(self.local.folder)
             if known is None:
                 quantised = bool(self.options.weights) or has_block_weights(model)
                 expected, warm = self._reference(model, check_model=quantised), WarmStart(cache)

@@ -20,8 +20,8 @@ from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
@@ -154,7 +154,7 @@ def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights:
         fingerprint=weights,
         vocab_size=vocab_size,
         context_length=model_config.max_model_len,
-        eos_token_ids=tuple(token for token in read_eos_token_ids(model.folder) if token < vocab_size),
+        eos_token_ids=tuple(token for token in end_token_ids(model.folder) if token < vocab_size),
         numerics=facts,
         numerics_class=numerics.numerics_class(facts),
         kv_tokens=vllm_config.cache_config.kv_cache_size_tokens,

@@ -128,7 +128,8 @@ def _rope_settings(data: dict[str, Any]) -> dict[str, Any] | None:
     return settings if settings.keys() == expected else None
 
 
-class _GenerationConfig(NamedTuple):
+@dataclass(slots=True)
+class _GenerationConfig:
     eos_token_id: list[int]
 
 
