@@ -1,4 +1,4 @@
-"""Routers and workers of the last release serve with today's, as real processes, and the text does not change."""
+"""Routers and workers of the last two releases serve with today's, as real processes, and the text does not change."""
 
 from __future__ import annotations
 
@@ -25,18 +25,19 @@ from tests.waiting import PATIENCE_S, PATIENT_ROUTER, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
 
-RELEASE = "58cdeba"
 TARGET, DRAFT = "fake:step_ms=2", "fake:quality=0.8"
 NUM_REQUESTS = 8
 MAX_TOKENS = 200  # more than one grant of credit
 PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
 NEW_OPTIONS = ({"cache_salt": "s"}, {"skip_special_tokens": False}, {"include_stop_str_in_output": True})
+REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": ()}  # by release
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp(RELEASE)
-    unpack_release(RELEASE, ("services", "clients/python"), folder)
+@pytest.fixture(scope="module", params=REFUSED_OPTIONS)
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("release") / request.param
+    folder.mkdir()
+    unpack_release(request.param, ("services", "clients/python"), folder)
     command = [sys.executable, "-c", "import paceline; print(paceline.__file__)"]
     assert Path(subprocess.check_output(command, env=checkout_environment(folder), text=True)).is_relative_to(folder)
     return folder
@@ -99,6 +100,6 @@ async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Pat
             assert [(response.text, response.token_ids) for response in responses] == expected, speculation
             if speculation is FIXED:
                 assert all(response.speculation.accepted_tokens for response in responses)
-        for options in NEW_OPTIONS:
+        for options in REFUSED_OPTIONS[release.name]:
             with pytest.raises(InvalidRequestError, match=r"older release|newer than the server"):
                 await client.generate("a", **options)

@@ -22,7 +22,7 @@ from tests.unit.provenance.kit import ended, run, watched
 FORMATS = Path(__file__).parent / "formats"
 
 
-@pytest.mark.parametrize(("release", "version"), [("82cfeeb", "0.1.0"), ("58cdeba", "0.2.0")])
+@pytest.mark.parametrize(("release", "version"), [("82cfeeb", "0.1.0"), ("58cdeba", "0.2.0"), ("cc9e22e", "0.3.0")])
 async def test_a_released_log_names_the_class_that_it_needs(release, version, tmp_path):
     record = f"packed --folder {shutil.copytree(FORMATS / release / 'audit', tmp_path / 'audit')}"
     for command in ("audit", "failures"):

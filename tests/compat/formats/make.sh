@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds the source trees 6cae906/, 82cfeeb/ and 58cdeba/.
+# Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds each release's source tree, named by commit.
 # Every path given to the releases is relative, so that none of this machine ends up in a file.
 set -eu
 releases=$1
@@ -186,6 +186,90 @@ with Scripted(cluster.script) as cluster.server:
 write_report(Path())
 expected["advise_arguments"] = ARGUMENTS
 assert not advise([*ARGUMENTS, "--json", "advice.json"])
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
+
+release cc9e22e <<'PY'
+import asyncio, json, os, sys, time
+from pathlib import Path
+import paceline, torch, transformers
+from paceline.audit.retention import clean_up
+from paceline.config.learner import LearnerConfig
+from paceline.config.router import AuditConfig
+from paceline.guardrails.state import Arm, Outcome, TrialState
+from paceline.learner import cycle
+from paceline.learner.loop import Learner
+from paceline.learner.serving import owning
+from paceline.learning.folder import LearningFolder
+from paceline.learning.identity import default_folder
+from paceline.router.rounds.session import SessionSpec
+from paceline.router.tenants.budgets.file_store import SqliteCounters
+from paceline.router.tenants.budgets.ledger import BudgetLedger
+from paceline.router.tenants.receipt_stores import SqliteReceipts
+from paceline.router.tenants.receipts import Receipt
+from paceline.types.params import SamplingParams, SpeculationParams
+from tests.unit.learning.kit import record
+from tests.unit.learning.test_loop import Process
+from tests.unit.provenance.kit import run, watched
+from paceline_client import Speculation
+assert paceline.__file__.startswith(sys.argv[1])
+now = time.time()
+expected = {"time": now, "audit": {}}
+
+async def serve():
+    for host, tokens in (("host-a", 100), ("host/b", 20)):
+        ledger = BudgetLedger([SqliteCounters(Path(f"only-{tokens}"), 60, host)], lambda: now)
+        ledger.charge("acme", tokens=tokens, responses=1)
+        await ledger.sync("acme")
+        await ledger.close()
+        for file in list(Path(f"only-{tokens}").iterdir()):  # written apart, so that neither file has merged the other
+            os.renames(file, f"budgets/{file.name}")
+    expected["spent"] = {"tokens": 120, "responses": 2}
+    for host in ("", "host-a"):
+        store = SqliteReceipts(Path("budgets"), 60, host, lambda: now)
+        for name in ("open", "redeemed"):
+            request = (name, (1, 2, 3), SamplingParams(seed=7, max_tokens=16), SpeculationParams())
+            receipt = Receipt(store, "big", SessionSpec(*request, tenant="acme"))
+            receipt.output += [4, 5, 6, 7]
+            await store.put({receipt.key: receipt.snapshot(ended=True, completed=False)})
+        assert await Receipt(store, "big", SessionSpec(*request, tenant="acme", committed=(4, 5))).redeem() == 4
+        await store.close()
+    for name in ("packed", "plain"):
+        async with watched(Path("audit"), content="text") as it:
+            out = await it.client.generate("abc", max_tokens=12, request_id=name, speculation=Speculation("fixed", 3))
+        expected["audit"][name] = " ".join(f"{token.id}:{token.source.value}" for token in out.tokens)
+        if name == "packed":
+            clean_up(AuditConfig(folder="audit"), time.time())
+    expected["usage"] = json.loads((await run("usage --folder audit --json")).stdout)["total"]
+
+asyncio.run(serve())
+
+expected["learner"] = {
+    "folder": "learn", "tenants": ["acme", "initech"], "min_new_tokens": 100, "min_gain": 0,
+    "engine": {"model": "../target", "dtype": "float32", "threads": 1},
+}
+config, folder = LearnerConfig(**expected["learner"]), LearningFolder("learn")
+expected["default_folder"] = default_folder(config).name
+promotion = TrialState(outcome=Outcome(event="promoted", message="faster"), arms={"router-1": (Arm(), Arm())})
+
+target = transformers.AutoModelForCausalLM.from_pretrained("../target", dtype=torch.float32)
+prompts = torch.tensor([(3 + n % 8, 3 + n // 8) for n in range(48)])
+texts = target.generate(prompts, max_new_tokens=12, eos_token_id=None).tolist()
+responses = [(tuple(text[:2]), tuple(text[2:])) for text in texts]
+
+with owning(config):
+    learner = Learner(config, Process)
+    for tenant, epochs in (("acme", 2), ("initech", 60)):  # the first leaves room for a gain
+        record(folder.traffic, tenant, *responses)
+        learner.tick(now)
+        assert not cycle.main(config.model_copy(update={"epochs": epochs}))
+        learner.tick(now)
+        folder.write_trial(folder.read().newest("canary").model_id, "router-1", promotion)
+    # The second verdict stays unread. The third cycle has its traffic, and more has arrived since.
+    record(folder.traffic, "acme", *responses)
+    learner._advance(folder.read(), now)
+    record(folder.traffic, "initech", ((3, 4), (5, 6, 7)))
+expected["status"] = folder.read().status(now)
 Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
 PY
 # 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.
