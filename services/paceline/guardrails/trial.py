@@ -18,7 +18,7 @@ from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Canary, Rule
 from paceline.guardrails.state import Arm, Outcome, Sample, TrialState
 from paceline.speculation.steering import ANY, CanarySplit, VersionOffer
-from paceline.types.workers import AUTO, FALLBACK, TRAINABLE_DRAFTERS
+from paceline.types.workers import AUTO, FALLBACK
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions
@@ -156,10 +156,14 @@ class VersionTrial(Trial):
     def __init__(self, offer: VersionOffer, share: float, replica: str) -> None:
         super().__init__(Canary(candidate=offer.model_id, incumbent=ANY, share=share), replica, dry_run=False)
         self.offer = offer
+        self._replaced = {AUTO, FALLBACK}  # drafter names; that of its own kind joins once it has served under it
 
     def _is_in_arm(self, reading: Reading, *, on_candidate: bool) -> bool:
-        could_use_it = self.offer.covers(reading.scope) and reading.drafter in (AUTO, FALLBACK, *TRAINABLE_DRAFTERS)
-        return could_use_it and on_candidate == (reading.scope.drafter == self.canary.candidate)
+        used_it = reading.scope.drafter == self.canary.candidate
+        if used_it:
+            self._replaced.add(reading.drafter)
+        could_use_it = self.offer.covers(reading.scope) and reading.drafter in self._replaced
+        return could_use_it and on_candidate == used_it
 
     def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:
         is_faster = sum(speed) > 0

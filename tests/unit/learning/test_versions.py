@@ -1,7 +1,5 @@
 """The states of versions, their trial, and the operator's commands."""
 
-import itertools
-
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
@@ -58,7 +56,12 @@ def test_a_version_serves_only_the_tenants_that_it_learned_from_unless_shared(sh
 @pytest.mark.parametrize(
     ("tokens", "seconds", "is_promoted"), [(4, 1, True), (2, 0.5, True), (4, 2, False), (2, 1, False)]
 )
-def test_speed_decides_a_trial_and_only_sessions_that_could_use_the_version_count(tokens, seconds, is_promoted):
+@pytest.mark.parametrize(
+    "names",
+    [("auto", "lookup", "model"), ("model", "model", "dspark"), ("dspark", "dspark", "model")],
+)
+def test_speed_decides_a_trial_and_only_sessions_that_could_use_the_version_count(tokens, seconds, is_promoted, names):
+    new, old, unrelated = names
     trial = VersionTrial(VersionOffer("new", "m", frozenset("a")), 0.5, "replica")
 
     def serve(session, model, tenant, drafter, *round_):
@@ -67,11 +70,12 @@ def test_speed_decides_a_trial_and_only_sessions_that_could_use_the_version_coun
             trial.add(Reading(session, scope, drafter, tokens=round_[0], seconds=round_[1]))
         return trial.add(Reading(session, scope, drafter, failed=False))
 
-    for session in map(str, itertools.count()):
+    for session in map(str, range(500)):
         serve(f"other tenant {session}", "old", "b", "auto", 1, 9)
+        serve(f"other drafter {session}", "other", "a", unrelated, 1, 9)
         serve(f"no drafts {session}", "", "a", "", 1, 9)
         model, *round_ = ("old", 3, 1) if trial.split.deprioritised(session) == "new" else ("new", tokens, seconds)
-        if verdict := serve(session, model, "a", "auto" if model == "new" else "lookup", *round_):
+        if verdict := serve(session, model, "a", new if model == "new" else old, *round_):
             break
     assert (not verdict.bad, trial.totals()[1].speed.mean) == (is_promoted, 3)
 
