@@ -16,6 +16,7 @@ pytestmark = pytest.mark.quick
 
 # The members that we read, assign, call or override, by class.
 INTERNALS = {
+    "config:CompilationConfig": "static_forward_context",
     "config:SchedulerConfig": "async_scheduling",
     "config:SpeculativeConfig": "draft_model_config num_speculative_tokens_per_batch_size speculator_options",
     "engine.arg_utils:EngineArgs": """
@@ -45,7 +46,8 @@ INTERNALS = {
     # Workers.
     "v1.worker.gpu_worker:Worker": "execute_model model_runner sample_tokens",
     "v1.worker.gpu.model_runner:GPUModelRunner": """
-        add_requests attn_groups cudagraph_manager execute_model_state model_state req_states sampler speculator""",
+        add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache model model_state
+        req_states sampler speculator""",
     "v1.worker.gpu.model_runner:ExecuteModelState": "hidden_states input_batch",
     "v1.worker.gpu.model_states.interface:ModelState": "compute_sample_logits",
     "v1.worker.utils:AttentionGroup": "metadata_builders",

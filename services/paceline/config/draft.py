@@ -105,7 +105,8 @@ class DraftConfig(WorkerConfig):
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """Settings of the `dspark`, `dflash` and `eagle3` drafters."""
     learn_folder: str = ""
-    """The learner's folder, from which versions of the hidden-state drafter are loaded with the `hidden` settings."""
+    """The learner's folder, from which versions are loaded: those of the draft model with the `engine` settings, and
+    hidden-state drafters with the `hidden` settings."""
     max_draft_tokens: int = Field(64, ge=1, le=64)
     """Maximum number of draft tokens per round (K)."""
     max_ahead_outcomes: int = Field(16, ge=0, le=64)

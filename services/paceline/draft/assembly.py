@@ -17,7 +17,7 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.drafters.selection import auto_model, checkpoint_kind, default_drafter, draft_window_tokens, drafter_names
+from paceline.drafters.selection import auto_model, default_drafter, draft_window_tokens, drafter_names
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -35,6 +35,13 @@ from paceline.v1 import draft_pb2 as pb
 
 if TYPE_CHECKING:
     from paceline.engine.grammar import Grammars
+    from paceline.engine.interface import PagedEngine
+
+
+@dataclass(frozen=True, slots=True)
+class DraftModel:
+    engine: PagedEngine
+    offer: Callable[[PagedEngine], OfferedDrafter]  # another engine, with this one's translator and grammars
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +54,7 @@ class OfferedDrafter:
     resources: ComputeResources | None = None  # this and the next: of a draft model
     used_kv_tokens: Callable[[], int] = lambda: 0
     grammars: Grammars | None = None  # if its drafts follow grammars
+    draft_model: DraftModel | None = None
 
     @property
     def has_engine(self) -> bool:
@@ -76,13 +84,11 @@ def assemble(config: DraftConfig, progress: Progress) -> list[OfferedDrafter]:
     return _with_auto(config, offered) if AUTO in names else offered
 
 
-def assemble_version(config: DraftConfig, offered: list[OfferedDrafter], folder: Path, target: str) -> OfferedDrafter:
-    """Load a learned version, with an ``auto`` of its own. Raises what ``assemble`` does."""
-    hidden = config.hidden.model_copy(update={"checkpoint": str(folder), "target": target})
-    kind = checkpoint_kind(folder, "learn_folder")
-    entry = _build_hidden(kind, config.model_copy(update={"hidden": hidden}), lambda _: None)
+def as_version(config: DraftConfig, offered: list[OfferedDrafter], entry: OfferedDrafter) -> OfferedDrafter:
+    """Give a learned version its names, and an ``auto`` of its own."""
     auto = create_auto_drafter(entry.drafter, *_lookups(config, offered))
-    auto.name, auto.extra_names = versioned(AUTO, auto.model_id), {versioned(kind, auto.model_id): auto.model_id}
+    auto.name = versioned(AUTO, auto.model_id)
+    auto.extra_names = {versioned(entry.drafter.name, auto.model_id): auto.model_id}
     return replace(entry, drafter=auto)
 
 
@@ -211,26 +217,33 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         progress(f"drafter model: translating drafts to the tokenizer of {config.target}")
     else:
         create = ModelDrafter
-    model = common.ModelDescription(
-        model_id=info.model_id,
-        fingerprint=info.fingerprint,
-        numerics_class=info.numerics_class,
-        numerics=info.numerics,
-        vocab_size=vocab_size,
-        context_length=info.context_length,
-        tokenizer_fingerprint=text.fingerprint(files),
-        vocabulary=wire.to_vocabulary(text.vocabulary_digest(files)),
-        eos_token_ids=eos,
-    )
     grammars = make_grammars(files, eos=eos, vocab_size=vocab_size).prepare()
-    return OfferedDrafter(
-        create(engine, grammars=grammars, window_tokens=draft_window_tokens(config)),
-        model,
-        info.kv_tokens,
-        resources=info.resources,
-        used_kv_tokens=lambda: engine.num_used_kv_tokens,
-        grammars=grammars,
-    )
+    tokenizer_fingerprint = text.fingerprint(files)
+    vocabulary = wire.to_vocabulary(text.vocabulary_digest(files))
+
+    def offer(engine: PagedEngine) -> OfferedDrafter:
+        info = engine.info
+        model = common.ModelDescription(
+            model_id=info.model_id,
+            fingerprint=info.fingerprint,
+            numerics_class=info.numerics_class,
+            numerics=info.numerics,
+            vocab_size=vocab_size,
+            context_length=info.context_length,
+            tokenizer_fingerprint=tokenizer_fingerprint,
+            vocabulary=vocabulary,
+            eos_token_ids=eos,
+        )
+        return OfferedDrafter(
+            create(engine, grammars=grammars, window_tokens=draft_window_tokens(config)),
+            model,
+            info.kv_tokens,
+            resources=info.resources,
+            used_kv_tokens=lambda: engine.num_used_kv_tokens,
+            grammars=grammars,
+        )
+
+    return replace(offer(engine), draft_model=DraftModel(engine, offer))
 
 
 def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
@@ -242,7 +255,7 @@ def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
         raise InvalidRequest("target", expected=error.expected, got=error.got, hint=error.hint) from error
 
 
-def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedDrafter:
+def build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedDrafter:
     settings = config.hidden
     if not settings.checkpoint:
         raise InvalidRequest("hidden.checkpoint", expected=f"a folder for the drafter `{name}`", got="")
@@ -298,8 +311,8 @@ _FACTORIES: dict[str, Callable[[DraftConfig, Progress], OfferedDrafter]] = {
     "ngram": _build_ngram,
     "continuation": _build_continuation,
     "model": _build_model,
-    "dspark": partial(_build_hidden, "dspark"),
-    "dflash": partial(_build_hidden, "dflash"),
-    "eagle3": partial(_build_hidden, "eagle3"),
+    "dspark": partial(build_hidden, "dspark"),
+    "dflash": partial(build_hidden, "dflash"),
+    "eagle3": partial(build_hidden, "eagle3"),
 }
 _NAMES = (*_FACTORIES, AUTO)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import gc
+from contextlib import ExitStack
+from typing import Protocol, runtime_checkable
 
 from paceline.config.draft import DraftConfig, DraftEngineConfig
+from paceline.draft.room import MAX_LOADED, cache_fraction
 from paceline.drafters.selection import draft_weights
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import PagedEngine
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.learning.draft_model import tunable_draft_model
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
 from paceline.types.capabilities import VLLM
@@ -17,10 +21,18 @@ from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import environment, release
 
 
+@runtime_checkable
+class _OnVllm(Protocol):
+    def unload(self) -> None: ...
+
+
 def load_draft_engine(config: DraftConfig, progress: Progress) -> tuple[PagedEngine, dict[str, bytes]]:
     """Return the engine and its tokenizer's files. Raises what ``load_engine`` does."""
     engine = config.engine
     assert engine is not None
+    if config.learn_folder and tunable_draft_model(config, config.target):  # its versions need caches too
+        fraction = (engine.kv_memory_fraction or cache_fraction(engine.device)) / (1 + MAX_LOADED)
+        engine = engine.model_copy(update={"kv_memory_fraction": fraction})
     if engine.tries_vllm:
         try:
             return _load_vllm(engine, progress)
@@ -31,6 +43,23 @@ def load_draft_engine(config: DraftConfig, progress: Progress) -> tuple[PagedEng
         gc.collect()  # a failed start may have left weights on the GPU
     elif engine.vllm.args:
         progress(f"{WARNING}engine.vllm.args has no effect, since the draft model runs on the CPU")
+    return _load_native(config, engine, progress)
+
+
+def load_beside(first: PagedEngine, config: DraftConfig, unload: ExitStack) -> PagedEngine:
+    """Load a further model on the same kind of engine as ``first``. Its memory can be freed once ``unload`` closes."""
+    assert config.engine is not None
+    if not isinstance(first, _OnVllm):
+        return _load_native(config, config.engine, lambda _: None)[0]
+    engine, _ = _load_vllm(config.engine, lambda _: None, is_first=False)
+    assert isinstance(engine, _OnVllm)
+    unload.callback(engine.unload)
+    return engine
+
+
+def _load_native(
+    config: DraftConfig, engine: DraftEngineConfig, progress: Progress
+) -> tuple[PagedEngine, dict[str, bytes]]:
     spec = EngineSpec(
         **engine.model_dump(exclude={"name", "vllm"}),
         host_reserved_bytes=config.host_cache_bytes,
@@ -40,7 +69,9 @@ def load_draft_engine(config: DraftConfig, progress: Progress) -> tuple[PagedEng
     return loaded.engine, loaded.tokenizer_files
 
 
-def _load_vllm(config: DraftEngineConfig, progress: Progress) -> tuple[PagedEngine, dict[str, bytes]]:
+def _load_vllm(
+    config: DraftEngineConfig, progress: Progress, *, is_first: bool = True
+) -> tuple[PagedEngine, dict[str, bytes]]:
     """Raises Unsupported where the native engine may still work, and InvalidRequest for wrong settings."""
     if config.weights:
         hint = "vLLM takes --quantization in engine.vllm.args instead of engine.weights"
@@ -59,4 +90,4 @@ def _load_vllm(config: DraftEngineConfig, progress: Progress) -> tuple[PagedEngi
         from paceline.vllm_adapter.draft import loading  # noqa: PLC0415  # vLLM is optional
     except ImportError as error:
         raise Unsupported("engine.name", got=VLLM, hint=f"vLLM cannot be imported: {error}") from error
-    return loading.load(config, model), tokenizer_files(model.folder, model.sampling)
+    return loading.load(config, model, is_first=is_first), tokenizer_files(model.folder, model.sampling)

@@ -27,19 +27,19 @@ class DraftMetrics:
                 registry.scalar(metrics.FAILED_DRAFT_RUNS, name),
             )
         )
+        self._ahead = cache(
+            lambda name: (registry.scalar(metrics.AHEAD_TIME, name), registry.scalar(metrics.AHEAD_CANDIDATES, name))
+        )
         for name in worker.drafters:  # a learned version may add `auto` later
             self._runs(name)
-        self._ahead = {
-            name: (registry.scalar(metrics.AHEAD_TIME, name), registry.scalar(metrics.AHEAD_CANDIDATES, name))
-            for name in worker.drafters
-        }
+            self._ahead(name)
         registry.scalar(metrics.BUILD_INFO, "draft", metadata.version("paceline")).set(1)
 
     def run_ended(self, run: DraftRun) -> None:
         duration_s, proposed, failed = self._runs(run.drafter)
         proposed.inc(sum(part.drafted for part in run.parts))
         if run.ahead:  # counted separately, because the autoscaler reads the others as demand
-            seconds, candidates = self._ahead[run.drafter]
+            seconds, candidates = self._ahead(run.drafter)
             seconds.inc((run.end_ns - run.start_ns) / 1e9)
             candidates.inc(run.candidates)
             return

@@ -290,7 +290,7 @@ def _observe_used_candidate(
     """Record an instant run, so that the round has a draft span like any other."""
     now_ns = time.time_ns()
     parts = (_part(pending, len(proposal.tokens)),)
-    observe(DraftRun(drafter.name, drafter.model_id, now_ns, now_ns, parts, ahead=True))
+    observe(DraftRun(unversioned(drafter.name), drafter.model_id, now_ns, now_ns, parts, ahead=True))
 
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["DraftService"].full_name

@@ -9,6 +9,7 @@ from functools import partial
 from paceline.config.draft import DraftConfig
 from paceline.discovery.heartbeats import announce
 from paceline.draft.assembly import assemble, background_tasks_of, compilers_of, describe, redis_state_of
+from paceline.draft.engine_thread import EngineThread
 from paceline.draft.grammars import DraftGrammars
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
@@ -16,8 +17,8 @@ from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
 from paceline.runtime.command import Progress, loading
-from paceline.runtime.compute import ComputeThread
 from paceline.runtime.ports import Reservation
+from paceline.runtime.process import WARNING
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import DraftSpans
@@ -29,7 +30,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
 
     Errors from ``assemble`` propagate.
     """
-    thread = ComputeThread("engine")
+    thread = EngineThread()
     with loading():
         offered = await thread.run(partial(assemble, config, progress))
     incarnation = uuid.uuid4().hex
@@ -61,7 +62,10 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         observe=spans if metrics is None else combine_observers(spans, metrics.run_ended),
     )
     if config.learn_folder:
-        service.add_runner(VersionLoader(config, offered, service, thread, compilers))
+        versions = VersionLoader(config, offered, service, thread, compilers)
+        if shortage := await thread.run(versions.shortage):
+            progress(f"{WARNING}{shortage}")
+        service.add_runner(versions)
     trust = load_worker_trust(config)
     server = create_worker_server(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     with closing(grammars):

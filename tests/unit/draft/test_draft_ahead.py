@@ -4,16 +4,19 @@ from dataclasses import replace
 
 import pytest
 from paceline.draft.metrics import DraftMetrics
+from paceline.draft.service import DraftService
+from paceline.draft.sessions import LeasedSession, PendingTask
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.telemetry.exposition import parse_samples
 from paceline.types import wire
 from paceline.types.facts import DraftRun
-from paceline.types.messages import Candidates
+from paceline.types.messages import Candidates, Proposal
 from paceline.types.params import SamplingParams, VerificationMode
+from paceline.v1.draft_pb2 import DraftDescription
 
-from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
+from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, RecordingEngine, opening, task
 
 PROMPT = (1, 2, 3)
 
@@ -117,6 +120,15 @@ def test_only_the_proposal_is_sent(options, ahead_us):
     worker.submit(ahead_us=ahead_us)
     (result,) = worker.run_all()
     assert len(result.outcome.tokens) == 4
+
+
+async def test_a_learned_versions_candidates_are_counted_under_its_drafters_name():
+    worker = Worker().core
+    metrics = DraftMetrics(worker)
+    DraftService(worker, DraftDescription(), observe=metrics.run_ended)
+    pending = PendingTask(LeasedSession(opening(), "auto", 0), task((1, 2, 3)), "r", 0, 4)
+    worker.on_candidate_used(CountingDrafter("auto@learned-1"), pending, Proposal((1, 2)))
+    assert '"auto"} 2' in metrics.text()
 
 
 def test_drafting_ahead_is_not_counted_as_demand():

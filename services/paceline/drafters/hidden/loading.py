@@ -24,6 +24,7 @@ from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.paged_backend import PagedBackend
+from paceline.drafters.hidden.shared_tensors import share_target_tensors
 from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.logits_processing import DraftProcessors
@@ -77,7 +78,10 @@ def load_drafter(
     """
     with as_invalid_request(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
-        network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
+        network = checkpoint.build(config, tensors, target, dtype=dtype)
+        if isinstance(network, HiddenDrafter):
+            share_target_tensors(network, target.folder, choice.device)
+        network.to(choice.device)
         backend: DrafterBackend
         if isinstance(network, EagleDrafter):
             kernels = use_kernels(network, choice.backend)

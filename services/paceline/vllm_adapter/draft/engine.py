@@ -19,6 +19,7 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceed
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.resources import resources_of
 from paceline.engine.step_output import draw
+from paceline.vllm_adapter.draft import coexistence
 from paceline.vllm_adapter.draft.runner import Span, SpanRunner
 
 _TIMED_ROWS = (1, 4, 16, 64, 256)
@@ -31,6 +32,7 @@ class VllmDraftEngine:
 
     def __init__(self, core: EngineCore, info: EngineInfo) -> None:
         self.core = core
+        self._workspace = coexistence.current_workspace()
         self._runner = SpanRunner(core)
         cache = core.vllm_config.cache_config
         # Page 0 is padding to vLLM too. The last page is for checks and timings.
@@ -83,6 +85,11 @@ class VllmDraftEngine:
     def draft_stepper(self, max_rows: int) -> DraftStepper:
         del max_rows  # it has no buffers of its own
         return DeviceDraftStepper(self._forward, self._sampler)
+
+    def unload(self) -> None:
+        """Free its memory, and leave the process's other engines running."""
+        self._runner.wait()
+        coexistence.unload(self.core)
 
     def check(self) -> None:
         """Raise unless decodes on a shared page give the logits of a prefill, which vLLM does not promise."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from contextlib import ExitStack
 
 import torch
@@ -21,6 +22,7 @@ from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import arguments
+from paceline.vllm_adapter.draft.coexistence import unload
 from paceline.vllm_adapter.draft.engine import VllmDraftEngine
 from paceline.vllm_adapter.loading import describe
 
@@ -28,17 +30,20 @@ _SPARE_TOKENS = 256  # for the padding and scratch pages, at the largest usual p
 _NOMINAL_UTILIZATION = 0.01  # vLLM requires this share to be free, even if it is given the size of the KV cache
 
 
-def load(config: DraftEngineConfig, model: LocalModel) -> VllmDraftEngine:
+def load(config: DraftEngineConfig, model: LocalModel, *, is_first: bool = True) -> VllmDraftEngine:
     """Raises InvalidRequest for wrong settings, and Unsupported if vLLM cannot draft with the model."""
     args = _arguments(config, model)
+    if not is_first:  # these sizes were chosen for the process's first engine
+        args.gpu_memory_utilization = args.kv_cache_memory_bytes = None
     if config.threads:
         torch.set_num_threads(config.threads)
     try:
         _size_kv_cache(args, config, model)
-        return _start(args, model, config.model_id or model.model_id)
+        return _start(args, model, config.model_id or model.model_id, is_first=is_first)
     except InvalidRequest:
         raise
     except Exception as error:  # vLLM's compilers and kernels raise all kinds
+        gc.unfreeze()  # vLLM freezes the heap as it starts, and with it any weights
         raise Unsupported("engine.model", got=model.model_id, hint=f"vLLM cannot draft with it: {error}") from error
 
 
@@ -88,13 +93,13 @@ def _size_kv_cache(args: EngineArgs, config: DraftEngineConfig, model: LocalMode
     args.max_model_len = min(shape.max_model_len, tokens)
 
 
-def _start(args: EngineArgs, model: LocalModel, model_id: str) -> VllmDraftEngine:
+def _start(args: EngineArgs, model: LocalModel, model_id: str, *, is_first: bool) -> VllmDraftEngine:
     vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     if vllm_config.model_config.is_hybrid or vllm_config.model_config.is_attention_free:
         raise NotImplementedError("its recurrent state cannot be rolled back")
     core = EngineCore(vllm_config, Executor.get_class(vllm_config), collect_stats=False)
     with ExitStack() as on_failure:
-        on_failure.callback(core.shutdown)
+        on_failure.callback(EngineCore.shutdown if is_first else unload, core)
         if len(core.scheduler.kv_cache_config.kv_cache_groups) != 1:
             raise NotImplementedError("its layers need different page tables")
         engine = VllmDraftEngine(core, describe(vllm_config, model, model_id, fingerprint(model.folder)))
