@@ -1,4 +1,4 @@
-"""A cluster of real processes trains its first drafter, on either engine."""
+"""A cluster of real processes trains a first drafter or fine-tunes its draft model, on either engine."""
 
 import asyncio
 
@@ -11,18 +11,30 @@ from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from tests.acceptance.hostile import tiny_model
 from tests.e2e.hosting import PATIENT
+from tests.unit.learning.draft_models import save_model
 from tests.waiting import PATIENCE_S, until
 
-FIXED = Speculation("fixed", 3, continuations=False)
 NUM_REQUESTS, NUM_TOKENS = 48, 12
+DIGIT = 40  # a token that never merges with its neighbours
 
 
 async def check_a_first_drafter_is_learned(root, **fields):
+    await _check_learning(root, "auto", (), **fields)
+
+
+async def check_a_draft_model_is_fine_tuned(root, *settings, **fields):
+    """It has another tokenizer than the target."""
+    await _check_learning(root, "model", settings, draft_model=save_model(root / "draft"), **fields)
+
+
+async def _check_learning(root, drafter, settings, **fields):
+    fixed = Speculation("fixed", 3, drafter, continuations=False)
     model, _ = tiny_model.create(root, initializer_range=0.002, head_dim=32)  # it only repeats its last token
     folder = LearningFolder(root / "learn")
     (root / "keys.yaml").write_text("pk-in-1234: {tenant: a, admin: true}\npk-out-1234: b\n")
     settings = (
         *PATIENT,
+        *settings,
         f"draft.hidden.wait_ms={1e3 * PATIENCE_S}",
         "draft.ngram_min=500",
         "draft.ngram_max=500",
@@ -43,9 +55,9 @@ async def check_a_first_drafter_is_learned(root, **fields):
         ) as http,
     ):
 
-        async def ask(client, index=1000, speculation=FIXED, **options):
+        async def ask(client, index=1000, speculation=fixed, max_tokens=NUM_TOKENS, **options):
             return await client.generate(
-                [100 + index, 50], temperature=0, max_tokens=NUM_TOKENS, speculation=speculation, **options
+                [100 + index, DIGIT], temperature=0, max_tokens=max_tokens, speculation=speculation, **options
             )
 
         async def status():
@@ -53,6 +65,11 @@ async def check_a_first_drafter_is_learned(root, **fields):
 
         async def shows(state, workers):
             return [(each["state"], each["workers"]) for each in await status()] == [(state, workers)]
+
+        async def trial_has_both_arms():
+            await ask(member, max_tokens=32, cache_salt="not recorded")
+            arms = [pair for trial in folder.read_trials(name) for pair in trial.arms.values()]
+            return any(new.tau.count and old.tau.count for new, old in arms)
 
         def proposers(response):
             assert response.token_ids == plain.token_ids
@@ -64,6 +81,7 @@ async def check_a_first_drafter_is_learned(root, **fields):
         assert folder.read().versions, (cluster.log_dir / "learner.log").read_text()
         await until(lambda: shows("canary", 1), "the canary")
         name = folder.read().versions[0].model_id
+        await until(trial_has_both_arms, "sessions with and without the canary")
         folder.update(lambda state: state.pinned_to(name))
         await until(lambda: shows("serving", 1), "the pin")
         assert [proposers(await ask(member, request_id="r")), proposers(await ask(outsider))] == [{name}, set()]

@@ -23,10 +23,11 @@ _folder_option = click.option("--folder", help="The learner's folder. [default: 
 @click.option("--folder", help="Shared folder. Set `learn_folder` of routers and draft workers to the same path.")
 @click.option("--tenant", "tenants", multiple=True, help="A tenant that opted in, or `*` for all. Repeatable.")
 @click.option("--model", help="The target model that the cluster serves. [default: demo]")
+@click.option("--draft-model", help="The draft model that the cluster serves, which is then fine-tuned.")
 @click.option(
     "--drafter-checkpoint",
     metavar="FOLDER",
-    help="The drafter that the cluster serves, or `none` to train a first one. "
+    help="The hidden-state drafter that the cluster serves, or `none` to train a first one. "
     "[default: the bundled one for the demo model]",
 )
 @click.option("--config", metavar="FILE", help="YAML file with the learner's settings.")
@@ -37,6 +38,7 @@ def command(
     folder: str | None,
     tenants: tuple[str, ...],
     model: str | None,
+    draft_model: str | None,
     drafter_checkpoint: str | None,
     config: str | None,
     settings: tuple[str, ...],
@@ -46,7 +48,7 @@ def command(
     For a local cluster, `paceline up --learn` does this. The subcommands control a running learner.
     """
     if subcommand := click.get_current_context().invoked_subcommand:
-        if any((folder, tenants, model, drafter_checkpoint, config, settings)):
+        if any((folder, tenants, model, draft_model, drafter_checkpoint, config, settings)):
             raise BadInput(f"put options after the subcommand, as in `paceline learn {subcommand} --folder FOLDER`")
         return
     if not (config or settings or (folder and tenants)):
@@ -56,7 +58,13 @@ def command(
         )
     bundled = None if config else str(SHIPPED.get(model or "demo", ""))
     checkpoint = "" if drafter_checkpoint == "none" else drafter_checkpoint or bundled
-    given = {"folder": folder, "tenants": tenants or None, "engine.model": model, "checkpoint": checkpoint}
+    given = {
+        "folder": folder,
+        "tenants": tenants or None,
+        "engine.model": model,
+        "draft_model": "" if draft_model == "none" else draft_model,
+        "checkpoint": checkpoint,
+    }
     overrides = [f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in given.items() if value is not None]
     arguments = [f"--set={override}" for override in (*overrides, *settings)]
     exec_module("paceline.learner", [*arguments, *(["--config", config] if config else [])])

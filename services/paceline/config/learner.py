@@ -12,7 +12,7 @@ from paceline.types.requests import TENANT_PATTERN
 
 
 class LearnerConfig(StrictConfig):
-    """The learner trains new versions of the hidden-state drafter on a cluster's traffic."""
+    """The learner trains new versions of the draft model or hidden-state drafter on a cluster's traffic."""
 
     never_blank = ("max_bytes",)
 
@@ -23,11 +23,15 @@ class LearnerConfig(StrictConfig):
     """Tenants that opted in; `*` matches all. Removing one deletes the data and versions that include it."""
     share_drafter: bool = False
     """Serve learned versions to all tenants, although their timing can reveal the text that they were trained on."""
+    draft_model: str = ""
+    """The draft model to fine-tune, which must have the weights of the draft workers' `engine.model`. If empty, a
+    hidden-state drafter is trained."""
     checkpoint: str = ""
-    """The DSpark or DFlash drafter that the cluster serves. If empty, a first drafter is trained, and verifiers need
-    `initial_projector`."""
+    """The DSpark or DFlash drafter that the cluster serves. Without it or `draft_model`, a first drafter is trained,
+    and verifiers need `initial_projector`."""
     engine: EngineConfig = EngineConfig()
-    """The target, under the verifiers' model id. It recomputes hidden states, and training uses the same device."""
+    """The target, under the verifiers' model id. It recomputes hidden states, and training uses the same device. For
+    a draft model, only its tokenizer is read."""
     max_bytes: int = Field(40 << 30, ge=1 << 24)
     """Maximum size of the folder. The learner also uses at most half of the available disk space. The oldest training
     data is deleted first."""

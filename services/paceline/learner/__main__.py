@@ -21,7 +21,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         config = load(LearnerConfig, options.config, options.overrides)
         identity(config)
-        resolver.locate(config.engine.model)  # a wrong name must fail now, not in the first cycle
+        for model in filter(None, (config.engine.model, config.draft_model)):
+            resolver.locate(model)  # a wrong name must fail now, not in the first cycle
         serve(config, supervised=bool(options.parent_pid))
     except (PacelineError, OSError) as error:
         return report_error(error)

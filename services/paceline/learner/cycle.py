@@ -13,6 +13,7 @@ import torch
 from paceline.config.learner import LearnerConfig
 from paceline.learner.hidden_training import HiddenTraining
 from paceline.learner.interface import Training
+from paceline.learner.model_training import ModelTraining
 from paceline.learner.responses import TooFewResponses
 from paceline.learner.run import CacheSummary, CycleResult, Origin, Run, caches_by_age, remove
 from paceline.learning.folder import LearningFolder, checksum
@@ -25,7 +26,8 @@ MIN_RETAINED = 0.95  # of the accepted length on earlier traffic
 
 
 def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleResult:
-    training: Training = HiddenTraining(config, run, state)
+    kind = ModelTraining if config.draft_model else HiddenTraining
+    training: Training = kind(config, run, state)
     baselines = baselines_of(run.folder, state, training)
     origin = _settle_origin(run, training, baselines)
     try:
@@ -34,7 +36,7 @@ def run_cycle(config: LearnerConfig, run: Run, state: LearningState) -> CycleRes
             training.store_traffic()
         trained = training.train(run.folder.versions / origin.parent if origin.parent else training.base)
     except TooFewResponses as lacking:
-        return CycleResult(message=f"too few distinct responses fit in max_bytes and can be read: {lacking}")
+        return CycleResult(message=f"too few responses are usable and fit in max_bytes: {lacking}")
 
     run.report("evaluating on held-out requests")
     tau, is_better, message = judge([trained.measure(path) for path in (run.drafter, *baselines)], config.min_gain)

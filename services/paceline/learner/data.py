@@ -6,7 +6,6 @@ cache nor its tree drafts, as live capture would.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,27 +16,27 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.learner import rehearsal, responses
+from paceline.learner.disk import DiskBudget
 from paceline.learner.memory import require_memory
-from paceline.learner.run import MAX_CACHES, Run, caches_by_age
-from paceline.learning.state import MAX_VERSIONS, LearningState
+from paceline.learner.run import Run, caches_by_age
+from paceline.learning.state import LearningState
 from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.capture.hidden_states import HiddenStateExtractor, SampleTokens
-from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.errors import InvalidRequest
 
 GENERAL = "general"
 MAX_DRAFT_VOCAB = 16_384
 _GENERAL_SHARE = 0.5  # tokens of general text, prompts included, per new output token
 _MAX_LENGTH = MAX_PROMPT_TOKENS + MAX_OUTPUT_TOKENS
-_CYCLE_DIVISOR = 6  # of the capacity, so that several cycles fit with their general text
 _TARGETS_BYTES = 256  # per token: the trainer's table of target distributions, and the indexes
-_RUN_CHECKPOINTS = 14  # weights and two moments in float32, and a checkpoint; each twice while it is replaced
 
 
 def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, target: LocalModel) -> None:
     """Write the caches of the run's newest traffic. Raises InvalidRequest, Unavailable or TooFewResponses."""
     spec = CacheSpec(drafter.target_layer_ids, drafter.hidden_size, state.model_id)
-    capacity, room = _token_budgets(run, config, state, drafter, spec.shape.token_bytes + _TARGETS_BYTES)
-    selected = responses.select(run.path, state, vocab_size=drafter.vocab_size, max_tokens=room)
+    token_bytes = spec.shape.token_bytes + _TARGETS_BYTES
+    budget = DiskBudget(run, config, state, version_bytes=_checkpoint_bytes(drafter), token_bytes=token_bytes)
+    selected = responses.select(run.path, state, vocab_size=drafter.vocab_size, max_tokens=budget.cycle_tokens)
     summary = responses.summarise(selected)
     splits = {split: list(_sequences(chosen)) for split, chosen in selected.items()}
     require_memory(config, footprint(target, config.engine.dtype, config.engine.weights).weights, "load the target")
@@ -47,7 +46,7 @@ def capture(run: Run, config: LearnerConfig, state: LearningState, drafter: Hidd
         run.report("generating general text")
         splits[GENERAL] = list(rehearsal.general_sequences(loaded, int(_GENERAL_SHARE * num_trained), state.cycle))
         num_tokens += sum(len(sequence.tokens) for sequence in splits[GENERAL])
-    _keep_newest(run, capacity - num_tokens)
+    budget.make_room(num_tokens)
     engine = loaded.engine
     max_length = min(_MAX_LENGTH, engine.info.context_length)
     extractor = HiddenStateExtractor(engine, spec.target_layer_ids, step_tokens=256, max_length=max_length)
@@ -79,33 +78,8 @@ def _sequences(chosen: list[responses.Response]) -> Iterator[SampleTokens]:
         yield SampleTokens(number, response.tokens, [output])
 
 
-def _token_budgets(
-    run: Run, config: LearnerConfig, state: LearningState, drafter: HiddenConfig, token_bytes: int
-) -> tuple[int, int]:
-    """Convert the disk limit into two token counts: for all stored training data, and for this cycle's traffic."""
-    size = _checkpoint_bytes(drafter)
-    reserved = (_RUN_CHECKPOINTS + MAX_VERSIONS) * size + 2 * state.max_traffic_bytes
-    if config.max_bytes < (needed := reserved + _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes):
-        raise InvalidRequest("max_bytes", expected=f"well over {needed:,} for this drafter", got=config.max_bytes)
-    capacity = (config.max_bytes - reserved) // token_bytes
-    # Serving may write to the same disk, so the learner takes only half of the space that it could.
-    held = sum(summary.num_tokens for _, summary in caches_by_age(run.folder)) * token_bytes
-    available = (shutil.disk_usage(run.path).free + held) // 2 - _RUN_CHECKPOINTS * size
-    if available < _CYCLE_DIVISOR * _MAX_LENGTH * token_bytes:
-        raise Unavailable(f"the disk of {run.folder.root} has too little free space to train this drafter")
-    capacity = min(capacity, available // token_bytes)
-    return capacity, capacity // _CYCLE_DIVISOR
-
-
 def _checkpoint_bytes(drafter: HiddenConfig) -> int:
     heads = drafter.num_attention_heads + drafter.num_key_value_heads
     layer = drafter.hidden_size * (3 * drafter.intermediate_size + 2 * heads * drafter.head_dim)
     markov = drafter.markov_rank * (drafter.vocab_size + max(MAX_DRAFT_VOCAB, drafter.draft_vocab_size))
     return 2 * (drafter.num_hidden_layers * layer + markov) + 4 * len(drafter.target_layer_ids) * drafter.hidden_size**2
-
-
-def _keep_newest(run: Run, max_tokens: int) -> None:
-    for age, (path, summary) in enumerate(caches_by_age(run.folder), 1):
-        max_tokens -= summary.num_tokens
-        if max_tokens < 0 or age >= MAX_CACHES:
-            shutil.rmtree(path)

@@ -16,6 +16,7 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.untrained import default_config
 from paceline.engine.loader import resolver
+from paceline.engine.loader.adapter import is_adapter
 from paceline.learner import data
 from paceline.learner.interface import Trained
 from paceline.learner.responses import HELD_OUT, TRAINING, TooFewResponses, evaluated, with_replay
@@ -44,7 +45,7 @@ class HiddenTraining:
         self.base = Path(config.checkpoint).expanduser() if config.checkpoint else None
 
     def fits(self, version: Path) -> bool:
-        return version.is_dir()
+        return not is_adapter(version)
 
     def store_traffic(self) -> None:
         drafter = checkpoint.read_config(self.base) if self.base else default_config(self._target)

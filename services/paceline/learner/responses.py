@@ -20,7 +20,7 @@ T = TypeVar("T")
 TRAINING, HELD_OUT = "training", "held-out"
 MIN_RESPONSES = {HELD_OUT: 4, TRAINING: 1}  # distinct ones, in each cycle
 _HELD_OUT_EVERY = 8
-_MAX_EVALUATED = 32  # each of recent and of earlier responses
+MAX_EVALUATED = 32  # each of recent and of earlier responses
 _MAX_EARLIER_PER_NEW = 3
 
 
@@ -119,7 +119,7 @@ def evaluated(held_out: Sequence[T]) -> Sequence[T]:
     """Return an even selection of bounded size, or nothing if there are too few to judge by."""
     if len(held_out) < MIN_RESPONSES[HELD_OUT]:
         return ()
-    count = min(len(held_out), _MAX_EVALUATED)
+    count = min(len(held_out), MAX_EVALUATED)
     return [held_out[index * len(held_out) // count] for index in range(count)]
 
 

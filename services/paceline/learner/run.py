@@ -11,8 +11,6 @@ from paceline.files.atomic import write_atomically
 from paceline.learning.folder import LearningFolder
 from paceline.learning.state import Version
 
-MAX_CACHES = 32  # the number of cycles whose data is kept
-
 
 class RunRecord(StrictConfig):
     """A small file. One that a stage writes last marks the stage as complete."""

@@ -29,7 +29,7 @@ from paceline.local import vllm_launch
 from paceline.local.auto_draft import choose_draft, is_choice_open, without_draft_model
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
-from paceline.local.learning import learning_defaults
+from paceline.local.learning import learning_defaults, learning_notes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
@@ -71,7 +71,7 @@ class LocalWorkers:
         self._temporary = False
         self._observe = observe
         self._changed = asyncio.Event()
-        self._configurations = Configurations(spec)
+        self._configurations = self._requested = Configurations(spec)
         self._cache: SharedCache | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
@@ -99,7 +99,8 @@ class LocalWorkers:
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
-        self._plan_learning(progress)
+        if self.spec.learn:
+            learning_defaults(self._configurations)  # wrong settings must fail before any download
         self._place_draft_model(progress)
         requested = self.spec
         if is_choice_open(requested):
@@ -115,16 +116,15 @@ class LocalWorkers:
             if requested.has_auto_draft:
                 self._use(replace(requested, draft_model=NO_MODEL))
             fetched = self._fetch_models(self.spec, progress)
+        self._plan_learning(progress)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
 
     def _plan_learning(self, progress: Progress) -> None:
         if self.spec.learn and not self._learning:
-            self._learning = learning_defaults(self._configurations)
-            progress(f"learning: requests are recorded in {self._learning['learner']['folder']}; see `paceline status`")
-            if self._configurations.uses_vllm and not self._configurations.overrides("learner", "engine.device"):
-                devices = "--set learner.engine.device=cuda:N --set draft.hidden.device=cuda:N"
-                progress(f"learning: training loads the whole target on the CPU; for a spare GPU, add {devices}")
+            self._learning = learning_defaults(self._configurations, self._requested)
+            for note in learning_notes(self._configurations, self._learning["learner"]):
+                progress(f"learning: {note}")
 
     def _use(self, spec: ClusterSpec) -> None:
         configurations = Configurations(spec)
@@ -192,12 +192,12 @@ class LocalWorkers:
             StartFailed: a process did not become ready; the others are stopped.
         """
         self._configurations.check()
-        await asyncio.to_thread(self._plan_learning, lambda line: None)
         if self.spec.has_auto_draft:
             await asyncio.to_thread(self.prepare, lambda line: None)
         elif self._configurations.uses_vllm and not self._environments:
             await asyncio.to_thread(self._place_draft_model, lambda line: None)
             await asyncio.to_thread(self._plan_vllm, self._configurations, lambda line: None)
+        await asyncio.to_thread(self._plan_learning, lambda line: None)
         try:
             self._make_log_dir()
             self._write_token()
