@@ -1,5 +1,7 @@
 """The chart's `learn` values."""
 
+import json
+
 import pytest
 import yaml
 from paceline.config.draft import DraftConfig
@@ -12,6 +14,7 @@ from tests.deploy import helm
 from tests.deploy.helm import Object, ToolError, manifest, named, objects_of, pod_specs, rendered, values_of
 from tests.deploy.test_advised_settings import config_of
 
+SMALL = {"draftModel": "a/small"}
 TWO_MODELS = {"main": {"model": "a/one"}, "other": {"model": "a/two"}}
 
 
@@ -71,6 +74,53 @@ def test_the_notes_say_how_to_opt_in_and_name_the_folder():
     assert f"it-paceline-learner -- paceline learn status --folder {learner_of(learning({})).folder}\n" in notes
 
 
+@pytest.mark.parametrize(
+    ("values", "learn", "expected"),
+    [
+        ({}, {}, ["learn.storageClass"]),
+        ({}, {"storageClass": "nfs"}, []),
+        (values_of("qwen3-dspark"), {"claim": "data"}, ["learn.device"]),
+        (values_of("qwen3-dspark"), {"claim": "data", "device": "nvidia.com/gpu"}, []),
+        (values_of("qwen3-dspark"), {"claim": "data", "resources": {"limits": {"memory": "64Gi"}}}, []),
+    ],
+)
+def test_the_notes_warn_of_defaults_that_may_not_work(values, learn, expected):
+    given = json.dumps(values | {"learn": {"enabled": True, **learn}})
+    output = helm.run("helm", "install", "it", helm.CHART, "--dry-run=client", "--values=-", stdin=given)
+    notes = output.partition("NOTES:")[2]
+    assert [remedy for remedy in ("learn.storageClass", "learn.device") if remedy in notes] == expected
+
+
+def test_a_draft_model_is_fine_tuned_without_the_targets_weights_or_a_change_to_verifiers():
+    values = {"drafts": {"main": {"draftModel": "a/small", "models": {"claim": "drafts"}}, "lookups": {}}}
+    objects = learning(values)
+    learner, deployments = learner_of(objects), named(objects, "Deployment")
+    assert (learner.draft_model, learner.folder) == ("a/small", learner_of(learning({})).folder)
+    assert config_of(objects, "draft-main")["learn_folder"] == learner.folder
+    for name in ("verifier-main", "draft-lookups"):
+        assert config_of(objects, name) == config_of(rendered(values), name)
+    for name in ("learner", "draft-main"):
+        [pod] = pod_specs(deployments[name])
+        assert [container["command"][-1] for container in pod["initContainers"]] == ["a/small"]
+        assert {"name": "models", "persistentVolumeClaim": {"claimName": "drafts"}} in pod["volumes"]
+
+
+@pytest.mark.parametrize(
+    ("drafts", "config", "expected"),
+    [
+        ({"main": {"config": {"engine": {"model": "a/small"}}}}, {}, "a/small"),
+        ({"main": {"draftModel": "self"}}, {}, ""),
+        ({"main": SMALL}, {"draft_model": ""}, ""),
+        ({"main": SMALL | {"drafter": {"checkpoint": "/d"}}}, {}, ""),
+        ({"main": SMALL | {"drafter": {"checkpoint": "/d"}, "config": {"auto_model": "model"}}}, {}, "a/small"),
+        ({"main": SMALL, "other": {"draftModel": "a/tiny"}}, {}, ""),
+        ({"main": SMALL, "other": {"draftModel": "a/tiny"}}, {"draft_model": "a/tiny"}, "a/tiny"),
+    ],
+)
+def test_the_learner_trains_what_the_pools_draft_with(drafts, config, expected):
+    assert learner_of(learning({"drafts": drafts}, config=config)).draft_model == expected
+
+
 def test_ray_routers_share_an_existing_claim():
     objects = learning(values_of("rayservice"), claim="data")
     serve = yaml.safe_load(named(objects, "RayService")["router"]["spec"]["serveConfigV2"])
@@ -126,6 +176,7 @@ def test_only_the_pools_of_the_chosen_target_take_part():
         ({"verifiers": TWO_MODELS}, {"pool": "other"}, "a pool with `model: a/two`"),
         ({"verifiers": {"main": {"model": "/models/a"}}}, {}, "drafts.main.models.claim"),
         (values_of("deepseek-v3"), {}, "without a vLLM head"),
+        ({"drafts": {"main": SMALL}}, {"config": {"draft_model": "a/smal"}}, "the draft model of a pool"),
         ({}, {"config": {"max_bytes": 50 << 30}}, "learn.gib: expected more"),
         ({}, {"config": {"tenant": ["a"]}}, "'tenant' not allowed"),
     ],

@@ -209,7 +209,8 @@ class Learn(Scheduling):
     gib: int = Field(50, ge=1)
     """Size of that volume. `config.max_bytes` defaults to 80% of it."""
     storage_class: str = ""
-    """Defaults to the cluster's default StorageClass."""
+    """A StorageClass that supports ReadWriteMany, and lets user 10001 write. Defaults to the cluster's default one,
+    which in most clouds does not."""
     device: str = ""
     """Device resource, such as nvidia.com/gpu. Empty trains on CPUs."""
     runtime_class_name: str = ""

@@ -12,7 +12,7 @@ verifiers:
     config:
       engine: {name: vllm, vllm: {args: [--max-model-len=32768, --gpu-memory-utilization=0.9]}}
 drafts:
-  main: {device: nvidia.com/mig-1g.10gb}
+  main: {device: nvidia.com/mig-1g.10gb}  # with learn.enabled, take 20 GB: two versions load beside the drafter
 router:
   config: {vllm_metrics: within}  # endpoint pickers read vLLM's metric names
 blobs: {gib: 512, shared: true}

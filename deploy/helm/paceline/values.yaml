@@ -209,7 +209,8 @@ learn:
   claim: ""
   # Size of that volume. `config.max_bytes` defaults to 80% of it.
   gib: 50
-  # Defaults to the cluster's default StorageClass.
+  # A StorageClass that supports ReadWriteMany, and lets user 10001 write. Defaults to the cluster's default one, which
+  # in most clouds does not.
   storageClass: ""
   # Device resource, such as nvidia.com/gpu. Empty trains on CPUs.
   device: ""

@@ -23,7 +23,7 @@ volumeMounts:
 
 {{- with $plan := include "paceline.learn.plan" . | fromJson }}
 {{- $values := merge (deepCopy $.Values.learn) (pick .source "models" "env" "volumes" "volumeMounts" "podAnnotations" "startupSeconds") }}
-{{- range $kind, $amounts := pick .source.resources "requests" "limits" }}
+{{- range $kind, $amounts := pick .verifier.resources "requests" "limits" }}
 {{- if not (or ($.Values.learn.resources.requests).memory ($.Values.learn.resources.limits).memory) }}
 {{- $_ := merge $values.resources (dict $kind (pick $amounts "memory")) }}
 {{- end }}
@@ -40,7 +40,7 @@ volumeMounts:
       {{- if .values.models.fetch }}
       initContainers:
         - name: fetch
-          command: [paceline, models, fetch, {{ quote .config.engine.model }}]
+          command: [paceline, models, fetch, {{ .config.draft_model | default .config.engine.model | quote }}]
           resources: {{ toJson .values.resources }}
           {{- include "paceline.learner.container" . | nindent 10 }}
       {{- end }}
