@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import signal
 import subprocess
-import sys
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from paceline.engine.loader import resolver
+from paceline.runtime.interpreter import module_command
 
 from bench.lib.machine import ROOT
+from bench.lib.progress import log_elapsed
+from bench.lib.tether import tethered
 
 THIS = "this"
 BASELINE = "baseline"
 _READY_PREFIX = "paceline ready "
+_SOURCE_FOLDERS = ("services", "clients/python")
 _STOP_TIMEOUT_S = 60.0
 
 
@@ -39,9 +45,32 @@ def checkouts_to_compare(against: Path | None) -> dict[str, Path]:
     return {THIS: ROOT} | ({BASELINE: against} if against else {})
 
 
+def release_checkout(commit: str) -> Path:
+    """Return the source of a commit, unpacked into Paceline's cache on first use."""
+
+    def unpack(staging: Path) -> Path:
+        archive = str(staging / "source.tar")
+        command = ["git", "-C", str(ROOT), "archive", "--prefix=source/", "-o", archive, commit, *_SOURCE_FOLDERS]
+        resolver.run_tool(command, f"commit {commit} is not in this checkout's history; name a checkout with --against")
+        resolver.run_tool(["tar", "-xf", archive, "-C", str(staging)], f"cannot unpack commit {commit}")
+        return staging / "source"
+
+    return resolver.ensure_built(resolver.cache_root().absolute() / "bench" / f"source-{commit}", unpack, log_elapsed)
+
+
+def source_digest(checkout: Path) -> str:
+    """Identify the services' code and shipped weights, committed or not."""
+    digest = hashlib.sha256()
+    for path in sorted((checkout / "services").rglob("*")):
+        if path.is_file() and "__pycache__" not in path.parts:
+            digest.update(bytes(path.relative_to(checkout)))
+            digest.update(path.read_bytes())
+    return digest.hexdigest()[:12]
+
+
 def checkout_environment(checkout: Path) -> dict[str, str]:
     """Return an environment in which Python imports Paceline from ``checkout``."""
-    paths = (str(checkout / part) for part in ("services", "clients/python"))
+    paths = (str(checkout / part) for part in _SOURCE_FOLDERS)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
 
 
@@ -75,23 +104,34 @@ class RunningCluster(NamedTuple):
 
 
 @contextmanager
-def paceline_up(checkout: Path, options: Sequence[str]) -> Iterator[RunningCluster]:
-    """Start a cluster on free ports and stop it afterwards. Raises RuntimeError if it does not become ready."""
-    command = [sys.executable, "-m", "paceline.cli.main", "up", "--http-port", "0", "--grpc-port", "0", *options]
-    pipe = subprocess.PIPE
-    process = psutil.Popen(
-        command, cwd=checkout, env=checkout_environment(checkout), stdout=pipe, stderr=pipe, text=True
-    )
-    try:
-        line = process.stdout.readline()
-        if not line.startswith(_READY_PREFIX):
-            raise RuntimeError(f"the cluster of {checkout} did not become ready:\n{process.communicate()[1]}")
-        yield RunningCluster(process, dict(part.split("=", 1) for part in line.removeprefix(_READY_PREFIX).split()))
-    finally:
-        if process.poll() is None:
-            process.send_signal(signal.SIGINT)
+def paceline_up(
+    checkout: Path, options: Sequence[str], *, environment: Mapping[str, str] | None = None, log: Path | None = None
+) -> Iterator[RunningCluster]:
+    """Start a cluster on free ports and stop it afterwards. Raises RuntimeError if it does not become ready.
+
+    ``environment`` has further variables, and ``log`` receives the command's standard error.
+    """
+    command = module_command("paceline.cli.main", "up", "--http-port", "0", "--grpc-port", "0", *options)
+    variables = {**checkout_environment(checkout), **(environment or {})}
+    with log.open("w+") if log else tempfile.TemporaryFile("w+") as errors:
+        process = psutil.Popen(
+            tethered(command), cwd=checkout, env=variables, stdout=subprocess.PIPE, stderr=errors, text=True
+        )
         try:
-            process.communicate(timeout=_STOP_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.communicate()
+            line = process.stdout.readline()
+            if not line.startswith(_READY_PREFIX):
+                errors.seek(0)
+                raise RuntimeError(f"the cluster of {checkout} did not become ready:\n{errors.read()}")
+            yield RunningCluster(process, dict(part.split("=", 1) for part in line.removeprefix(_READY_PREFIX).split()))
+        finally:
+            _stop(process)
+
+
+def _stop(process: psutil.Popen) -> None:
+    if process.poll() is None:
+        process.send_signal(signal.SIGTERM)  # a background job ignores SIGINT
+    try:
+        process.communicate(timeout=_STOP_TIMEOUT_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.communicate()

@@ -15,6 +15,7 @@ from paceline.local.cluster import LocalCluster
 PROC = Path("/proc")
 _NS_PER_MS = 1e6
 _NUM_BUSIEST_THREADS = 4
+_MAX_WAIT_RATIO = 0.1  # time spent waiting for a CPU, as a fraction of CPU time
 
 
 class CpuTime(NamedTuple):
@@ -24,6 +25,10 @@ class CpuTime(NamedTuple):
     waited_ms: float = 0.0  # runnable, but waiting for a CPU
     voluntary: float = 0.0  # context switches because the thread blocked
     involuntary: float = 0.0  # context switches because the thread was preempted
+
+    @property
+    def is_disturbed(self) -> bool:
+        return self.waited_ms > _MAX_WAIT_RATIO * self.cpu_ms
 
     def __sub__(self, other: CpuTime) -> CpuTime:
         return CpuTime(*(a - b for a, b in zip(self, other, strict=True)))
