@@ -31,7 +31,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients agent-loop bench bench-pair bench-ahead bench-peers bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -149,7 +149,8 @@ agent-loop: install ## Run a tool loop with reasoning on SmolLM3-3B (GGUF=FILE a
 vocabularies: install ## Compare GGUF tokenizers with llama.cpp's expected ids (FOLDER=its models folder)
 	$(BIN)/python -m bench vocabularies $(FOLDER) --check --report
 
-bench-pair: install ## Measure the speedup of the 1.7B and 135M pair
+bench-pair: install ## Measure the speedup of everyday chat with a 3B model (needs cmake or LLAMA_SERVER=PATH)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/python -m bench pair --check --report
 
 bench-ahead: install ## Measure drafting ahead, and speculation under load, on the same pair
@@ -164,9 +165,13 @@ bench-ahead: install ## Measure drafting ahead, and speculation under load, on t
 	$(@D)/bin/python -m pip uninstall -q -y torchvision
 	touch $@
 
-bench-peers: install .venv-openvino/.installed ## Measure a 3B model beside llama.cpp and OpenVINO (needs cmake or LLAMA_SERVER=PATH)
+bench-peers: install ## Measure everyday chat beside llama.cpp and ik_llama.cpp (needs cmake)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/python -m bench native_peers --check --report
+
+bench-peers-plain: install .venv-openvino/.installed ## Measure plain decoding and prefill beside llama.cpp and OpenVINO (needs cmake or LLAMA_SERVER=PATH)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
+	$(BIN)/python -m bench native_peers --plain --check --report
 
 bench-quantised: install ## Measure quantised models beside llama.cpp (needs cmake or LLAMA_SERVER=PATH)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'

@@ -15,7 +15,7 @@ class Run:
 
 GROUPS: dict[str, dict[str, Run]] = {
     "Speculation": {
-        "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a draft model, or of a 3B with --auto"),
+        "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
@@ -34,7 +34,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),
     },
     "Serving": {
-        "native_peers": Run("bench.native_peers", "Speed beside llama.cpp and OpenVINO at their best", "bench-peers"),
+        "native_peers": Run("bench.native_peers", "Speed beside llama.cpp, ik_llama.cpp and OpenVINO", "bench-peers"),
         "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
         "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),

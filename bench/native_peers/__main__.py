@@ -1,93 +1,16 @@
-"""Compares Paceline with llama.cpp, built for this processor, and with OpenVINO GenAI, each in its best setting.
-
-`make bench-peers` sets the peers up. llama.cpp is built on first use, unless the variable LLAMA_SERVER names a
-llama-server with llama-quantize beside it. The converted models take about 35 GB in Paceline's cache.
-
-Every engine gets the same prompt tokens, uncached, and the same threads, and decodes greedily. Paceline is timed over
-HTTP, with default settings except that the continuation drafter is off; the peers time themselves. Engines take turns,
-each after a warm-up. Rates are medians with their range. Ratios are geometric means, with a 95 % interval from five
-pairs on. Our prefill time includes the longest stall after the first token, in which a draft model may be prefilling.
-Each engine prefills the long document once, so those samples are minutes apart.
-
-The cases 16bit, 8bit and 4bit run --model; at 8 and 4 bits, Paceline and llama.cpp load the same GGUF file. Their bars:
-
-  plain decoding      at least 1.05 times as fast as the fastest peer; the case demo checks this on the demo model
-  default settings    at least 2 times as fast as the fastest peer's best setting, or 1.5 times at 4 bits
-  prefill             at least 1.5 times as fast as llama.cpp and as fast as OpenVINO, on a short and a long document
-  the long document   at least 0.65 of the short one's prefill rate, and 0.8 of its speculative gain
-  idle verifier       at most 600 MB beyond its weights
-  tokens              none differs between our plain decoding and our default settings
-
-The peers may speculate by n-gram lookup, and with a named --draft-model or else, at 16 bits, with a 4-bit copy of the
-target. --report stores one file per case.
-"""
+"""``bench native_peers`` runs the everyday workload, unless a flag selects plain decoding and prefill."""
 
 from __future__ import annotations
 
-import asyncio
 import sys
-from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
-from functools import partial
-from pathlib import Path
 
-from paceline.types.workers import AUTO
-
-from bench.lib.arguments import SampleSize, base_parser
-from bench.lib.machine import ROOT
-from bench.native_peers.case import CASES, PREFILL_BARS, Case, CaseRun
-from bench.native_peers.documents import NUM_QUESTIONS
-from bench.speculation.pair import cases
-
-
-def multiple(text: str) -> float:
-    if not float(text) > 0:
-        raise ValueError(text)
-    return float(text)
-
-
-def parser() -> ArgumentParser:
-    options = base_parser(__doc__)
-    cases.add_options(options, CASES, per_kind=SampleSize(1, quick=1), max_tokens=SampleSize(32, quick=8))
-    options.set_defaults(model="HuggingFaceTB/SmolLM3-3B", draft_model=AUTO)
-    add = options.add_argument
-    add("--peers", nargs="*", choices=list(PREFILL_BARS), default=list(PREFILL_BARS), help="(default: both)")
-    add("--openvino", type=Path, default=ROOT / ".venv-openvino", metavar="FOLDER", help="OpenVINO's environment")
-    for name, size in (("short", SampleSize(512, quick=128)), ("long", SampleSize(8000, quick=600))):
-        text = f"length of the {name} document (default: %(default)s)"
-        add(f"--{name}-tokens", type=cases.positive, default=size, metavar="N", help=text)
-    add(
-        "--repeats",
-        type=int,
-        choices=range(1, NUM_QUESTIONS),
-        default=SampleSize(3, quick=1),
-        help="pairs of short prefills, and questions about each document (default: %(default)s)",
-    )
-    add(
-        "--stop-after",
-        type=multiple,
-        default=1.6,
-        metavar="X",
-        help="stop a peer's long prefill once it is known to take X times as long as ours, and report a lower bound; "
-        "inf lets it finish (default: %(default)s)",
-    )
-    add("--prepare", action="store_true", help="only build, convert and load the models")
-    return options
-
-
-async def _run_case(case: Case, arguments: Namespace) -> bool:
-    return await CaseRun(case, arguments).run()
+from bench.native_peers import plain
+from bench.native_peers.everyday import command as everyday
 
 
 def main(argv: Sequence[str]) -> int:
-    options = parser()
-    arguments = cases.parse_options("native_peers", options, CASES, argv)
-    if arguments.report and (arguments.prepare or not arguments.peers):
-        options.error("--report needs a comparison: omit --prepare, and name at least one peer")
-    if arguments.short_tokens > arguments.long_tokens:
-        options.error("--short-tokens must not exceed --long-tokens")
-    runs = {name: partial(_run_case, case) for name, case in CASES.items()}
-    return asyncio.run(cases.run("native_peers", options, runs, argv))
+    return plain.main(argv) if plain.FLAG in argv else everyday.main(argv)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from paceline.types.workers import AUTO
 from bench.lib import stats
 from bench.lib.arguments import PROMPTS
 from bench.lib.checkout import RunningCluster
+from bench.lib.failures import continuing
 from bench.lib.idle_memory import MAX_BEYOND_WEIGHTS_MB, idle_memory
 from bench.lib.progress import log_elapsed
 from bench.lib.resources import total_cpu_s
@@ -29,7 +30,7 @@ from bench.native_peers.llama_cpp.gguf_files import converted
 from bench.native_peers.openvino import pipeline as openvino
 from bench.native_peers.ours import ANSWER_TOKENS, Ours, Reading, prefill_rate
 from bench.native_peers.peer import Job, Peer, Setting
-from bench.native_peers.screening import continuing, screen
+from bench.native_peers.screening import screen
 from bench.speculation.pair import workload
 from bench.speculation.pair.pairs import check_identical
 from bench.speculation.pair.testbed import start_cluster
@@ -48,16 +49,16 @@ _START_TIMEOUT_S = 1200.0  # a first start packs the weights and computes refere
 @dataclass(frozen=True, slots=True)
 class Case:
     bits: int
-    default_bar: float | None  # None measures only plain decoding
+    reads_documents: bool = True
     model: str | None = None  # instead of --model
     length_factor: int = 1  # of --max-tokens
 
 
 CASES = {
-    "8bit": Case(8, 2.0),
-    "4bit": Case(4, 1.5),
-    "demo": Case(16, None, resolver.DEMO, length_factor=4),
-    "16bit": Case(16, 2.0),
+    "8bit": Case(8),
+    "4bit": Case(4),
+    "demo": Case(16, reads_documents=False, model=resolver.DEMO, length_factor=4),
+    "16bit": Case(16),
 }
 
 
@@ -66,11 +67,11 @@ class CaseRun:
         self._case = case
         self._arguments = arguments
         self._model = case.model or arguments.model
-        self._is_plain_only = case.default_bar is None
+        self._is_plain_only = not case.reads_documents
         self._max_tokens = arguments.max_tokens * case.length_factor
         self._failures: list[str] = []
         self._met: list[bool] = []
-        self._ratios: dict[str, list[tuple[str, comparison.Ratio]]] = {"plain": [], "default": []}
+        self._ratios: dict[str, comparison.Ratio] = {}  # of plain decoding, by peer and setting
         self._readings: list[Reading] = []  # of the short and the long document
 
     async def run(self) -> bool:
@@ -88,11 +89,8 @@ class CaseRun:
 
     def _prepare_peers(self) -> dict[str, Peer]:
         arguments, bits = self._arguments, self._case.bits
-        # Neither peer accepts a draft model with another vocabulary, such as the one that `auto` may choose.
-        own_copy = (self._model, 4) if bits == 16 else None
-        draft = own_copy if arguments.draft_model == AUTO else (arguments.draft_model, 8)
         context_tokens = arguments.long_tokens + max(ANSWER_TOKENS, self._max_tokens)
-        job = Job(self._model, bits, None if self._is_plain_only else draft, len(available_cpus()), context_tokens)
+        job = Job(self._model, bits, len(available_cpus()), context_tokens)
         preparers: dict[str, Callable[[Job], Peer]] = {
             LLAMA_CPP: llama_cpp.prepare,
             OPENVINO: partial(openvino.prepare, venv=arguments.openvino),
@@ -147,17 +145,10 @@ class CaseRun:
         others = [await ours.token_ids(item) for item in workload.load(PROMPTS, 1, thinking=False)[:_SCREENING_PROMPTS]]
         held_out = workload.load(self._arguments.prompts, self._arguments.per_kind, thinking=False)
         prompts = {prompt: await ours.token_ids(prompt) for prompt in held_out}
-        chosen = await screen(
-            peer, others, self._max_tokens // 2 + 1, self._failures, speculation=not self._is_plain_only
-        )
-        # The screening is short, so our defaults face the peer's plain setting too.
-        plan = {chosen.plain: ["plain"] if self._is_plain_only else ["plain", "default"]}
-        plan.setdefault(chosen.best, ["default"])
-        for setting, sides in plan.items():
-            with continuing(f"{name}, {setting.name}", self._failures):
-                ratios = await comparison.compare_decoding(ours, sides, setting, prompts, self._max_tokens)
-                for side, ratio in ratios.items():
-                    self._ratios[side].append((f"{name}, {setting.name}", ratio))
+        chosen = await screen(peer, others, self._max_tokens // 2 + 1, self._failures)
+        label = f"{name}, {chosen.plain.name}"
+        with continuing(label, self._failures):
+            self._ratios[label] = await comparison.compare_decoding(ours, chosen.plain, prompts, self._max_tokens)
         if self._readings:
             await self._compare_prefill(ours, name, chosen.prefill)
 
@@ -174,11 +165,10 @@ class CaseRun:
                 self._met.append(stats.at_least(label, ratio, bar))
 
     def _judge(self, ours: Ours) -> None:
-        for side, bar in (("plain", PLAIN_BAR), ("default", self._case.default_bar)):
-            if bar is not None and self._ratios[side]:
-                fastest, ratio = min(self._ratios[side], key=lambda item: float(item[1]))
-                label = f"{side} decoding rate as a multiple of the fastest peer's ({fastest})"
-                self._met.append(stats.at_least(label, ratio, bar))
+        if self._ratios:
+            fastest, ratio = min(self._ratios.items(), key=lambda item: float(item[1]))
+            label = f"plain decoding rate as a multiple of the fastest peer's ({fastest})"
+            self._met.append(stats.at_least(label, ratio, PLAIN_BAR))
         if len(self._readings) == 2:
             short, long = self._readings
             short_rate = statistics.median([prefill_rate(short.first), *ours.short_prefill_rates])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
 from bench.lib import stats
@@ -12,8 +12,7 @@ from bench.lib.stats import alternating
 from bench.native_peers.ours import Ours, Reading, prefill_rate, prefill_s
 from bench.native_peers.peer import Completion, Engine, Setting
 from bench.native_peers.screening import warm_up
-from bench.speculation.pair.client import Response
-from bench.speculation.pair.testbed import SIDES
+from bench.speculation.pair.client import PLAIN, Response
 from bench.speculation.pair.workload import Prompt
 
 Ratio = stats.Interval | float
@@ -35,45 +34,36 @@ def _whole_request_rates(outputs: Sequence[Response | Completion]) -> list[float
     return [len(output.tokens) / output.total_s for output in outputs]
 
 
-async def compare_decoding(
-    ours: Ours, sides: Collection[str], setting: Setting, prompts: Mapping[Prompt, list[int]], max_tokens: int
-) -> dict[str, Ratio]:
-    """Compare each of our ``sides``, plain or default, with the setting."""
-    responses: dict[str, list[Response]] = {side: [] for side in sides}
+async def compare_decoding(ours: Ours, setting: Setting, prompts: Mapping[Prompt, list[int]], max_tokens: int) -> Ratio:
+    responses: list[Response] = []
     theirs: list[Completion] = []
-    first, *rest = sides
     async with setting.start() as engine:
         await engine.complete(next(iter(prompts.values())), 2)  # It finishes loading before anything is timed.
         for turn, (prompt, ids) in enumerate(prompts.items()):
-            for side in alternating(turn, (first, _PEER, *rest)):
+            for side in alternating(turn, ("plain", _PEER)):
                 if side == _PEER:
                     await warm_up(engine, ids)
                     theirs.append(await engine.complete(ids, max_tokens))
                 else:
-                    responses[side].append(await ours.complete(prompt, SIDES[side], max_tokens))
-            latest = ", ".join(f"{side} {outputs[-1].rate:.1f}" for side, outputs in responses.items())
-            log_elapsed(f"{prompt.kind}: {latest}, peer {theirs[-1].rate:.1f} tokens/s")
-    if responses.keys() == SIDES.keys():
-        ours.compared += zip(responses["plain"], responses["default"], strict=True)
+                    responses.append(await ours.complete(prompt, PLAIN, max_tokens))
+            log_elapsed(f"{prompt.kind}: Paceline {responses[-1].rate:.1f}, peer {theirs[-1].rate:.1f} tokens/s")
     their_rates = [output.rate for output in theirs]
     # Engines round differently, but a wrongly converted model would agree on hardly any token.
     num_equal = sum(
         sum(takewhile(bool, (a == b for a, b in zip(response.tokens, output.tokens, strict=False))))
-        for response, output in zip(responses[first], theirs, strict=True)
+        for response, output in zip(responses, theirs, strict=True)
     )
     print(f"  decoding, {len(prompts)} prompts x {max_tokens} tokens; {num_equal} tokens before the engines diverge")
     print(f"    {setting.name}: {stats.spread(their_rates)} tokens/s")
-    ratios = {}
-    for side, outputs in responses.items():
-        rates = [output.rate for output in outputs]
-        ratios[side] = paired_ratio(rates, their_rates)
-        whole = paired_ratio(_whole_request_rates(outputs), _whole_request_rates(theirs))
-        print(
-            f"    Paceline, {side}: {stats.spread(rates)} tokens/s, {_formatted(ratios[side])} times as fast; "
-            f"whole requests {_formatted(whole)}",
-            flush=True,
-        )
-    return ratios
+    rates = [response.rate for response in responses]
+    ratio = paired_ratio(rates, their_rates)
+    whole = paired_ratio(_whole_request_rates(responses), _whole_request_rates(theirs))
+    print(
+        f"    Paceline, plain: {stats.spread(rates)} tokens/s, {_formatted(ratio)} times as fast; "
+        f"whole requests {_formatted(whole)}",
+        flush=True,
+    )
+    return ratio
 
 
 async def compare_short_prefill(ours: Ours, engine: Engine, reading: Reading, repeats: int) -> Ratio:

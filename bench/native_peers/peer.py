@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from bench.lib.tether import tethered
 from bench.lib.usage import usage
 
 RESPONSE_TIMEOUT_S = 3600.0
 _LOG_LINES = 12
-_MAX_WAIT_RATIO = 0.1  # time spent waiting for a CPU, as a fraction of CPU time
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +61,6 @@ class Peer:
     description: str
     plain: Sequence[Setting]
     """The first is the engine's default."""
-    speculative: Callable[[Setting], Sequence[Setting]]
-    """The settings to try, given the fastest plain one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,19 +69,23 @@ class Job:
 
     model: str
     bits: int
-    draft: tuple[str, int] | None  # a model with the target's vocabulary, and its bits
     threads: int
     context_tokens: int
 
 
 @asynccontextmanager
-async def peer_process(command: Sequence[str]) -> AsyncIterator[asyncio.subprocess.Process]:
+async def peer_process(
+    command: Sequence[str], *, logs_to_stdout: bool = False
+) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run a command during the block. An exception gets the end of its standard error as a note."""
     # OpenMP settings made for Paceline must not change how the peer's threads wait.
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("OMP_", "GOMP_"))}
     pipe = asyncio.subprocess.PIPE
     with tempfile.TemporaryFile("w+", errors="replace") as log:
-        process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=log, env=environment)
+        stdout = log if logs_to_stdout else pipe  # an unread pipe would fill up and block it
+        process = await asyncio.create_subprocess_exec(
+            *tethered(command), stdin=pipe, stdout=stdout, stderr=log, env=environment
+        )
         try:
             with suppress(OSError):  # If memory runs out, lose this setting rather than the cluster.
                 await asyncio.to_thread(Path(f"/proc/{process.pid}/oom_score_adj").write_text, "1000")
@@ -102,6 +104,6 @@ async def peer_process(command: Sequence[str]) -> AsyncIterator[asyncio.subproce
 def _warn_if_disturbed(pid: int) -> None:
     """A peer's threads may spin at barriers, so a busy machine slows it many times more than it slows Paceline."""
     spent = usage([pid]).spent
-    if spent.waited_ms > _MAX_WAIT_RATIO * spent.cpu_ms:
+    if spent.is_disturbed:
         times = f"waited {spent.waited_ms / 1e3:.1f} s for a CPU and ran {spent.cpu_ms / 1e3:.1f} s"
         print(f"    WARNING: the peer {times}; rerun on an idle machine")

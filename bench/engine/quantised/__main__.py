@@ -5,7 +5,7 @@ HTTP to a cluster with default settings, in pairs of alternating order. Ratios a
 
   quality       mean KL divergence from bfloat16 on over 4,000 tokens of mixed text: at most 0.01 with 8 bits, and for
                 int4 at most that of llama.cpp's Q4_0
-  q8_0, q4_0,   throughput of 16 streams: at least 2 times llama.cpp's on the same file. `native_peers` compares
+  q8_0, q4_0,   throughput of 16 streams: at least 2 times llama.cpp's on the same file. `native_peers --plain` compares
   q4_k_m        single streams and prefill
   self          speedup of `--draft-model self` on the bfloat16 target: at least 1.4
   memory        an idle verifier holds at most its weights and 600 MB, and at most 1.3 times that while it loads

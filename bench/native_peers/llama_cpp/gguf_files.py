@@ -9,7 +9,7 @@ from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint
 
 from bench.lib.progress import log_elapsed
-from bench.native_peers.llama_cpp import programs
+from bench.native_peers.llama_cpp.programs import LLAMA_CPP, QUANTISER
 
 _FILE = "model.gguf"
 _CONVERTER_TYPES = ("F16", "BF16", "Q8_0")
@@ -24,12 +24,12 @@ def converted(model: str, gguf_type: str) -> str:
         file = staging / "model" / _FILE
         file.parent.mkdir()
         if gguf_type in _CONVERTER_TYPES:
-            converter = [sys.executable, str(programs.source() / "convert_hf_to_gguf.py")]
+            converter = [sys.executable, str(LLAMA_CPP.source() / "convert_hf_to_gguf.py")]
             command = [*converter, str(folder), f"--outfile={file}", f"--outtype={gguf_type.lower()}"]
             resolver.run_tool(command, "llama.cpp's converter failed; it needs pip install -e '.[bench]'")
         else:
-            command = [programs.program(programs.QUANTISER), converted(model, "F16"), str(file), gguf_type]
-            resolver.run_tool(command, f"{programs.QUANTISER} failed")
+            command = [LLAMA_CPP.program(QUANTISER), converted(model, "F16"), str(file), gguf_type]
+            resolver.run_tool(command, f"{QUANTISER} failed")
         return file.parent
 
     target = resolver.cache_root() / "models" / f"llama-cpp-{gguf_type.lower()}-{fingerprint(folder)[:16]}"

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 import httpx
 
 from bench.lib.polling import wait_until
-from bench.native_peers.llama_cpp import programs
+from bench.native_peers.llama_cpp.programs import LLAMA_CPP, SERVER
 from bench.native_peers.peer import RESPONSE_TIMEOUT_S, Completion, PrefillTime, peer_process
 
 _GREEDY = {"temperature": 0.0, "samplers": ["top_k"], "top_k": 1, "cache_prompt": False, "return_tokens": True}
@@ -61,7 +61,7 @@ async def llama_server(
     gguf: str, *options: str, threads: int, slots: int = 1, context_tokens: int = 1024
 ) -> AsyncIterator[LlamaCpp]:
     """``context_tokens`` is per slot, for prompt and output."""
-    command = [await asyncio.to_thread(programs.program, programs.SERVER), "--model", gguf, *options]
+    command = [await asyncio.to_thread(LLAMA_CPP.program, SERVER), "--model", gguf, *options]
     command += ["--threads", str(threads), "--parallel", str(slots), "--ctx-size", str(context_tokens * slots)]
     command += ["--batch-size", str(_BATCH_TOKENS), "--cache-ram", "0", "--fit", "off", "--offline"]
     with tempfile.TemporaryDirectory(prefix="llama-") as folder:
@@ -71,13 +71,16 @@ async def llama_server(
             peer_process([*command, "--host", socket]) as process,
             httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=RESPONSE_TIMEOUT_S) as http,
         ):
-
-            async def is_ready() -> bool:
-                if process.returncode is not None:
-                    raise RuntimeError(f"llama.cpp exited with status {process.returncode}")
-                with suppress(httpx.TransportError):
-                    return (await http.get("/health")).is_success
-                return False
-
-            await wait_until(is_ready, "llama.cpp to load its model")
+            await wait_until_loaded(process, http)
             yield LlamaCpp(http, slots)
+
+
+async def wait_until_loaded(process: asyncio.subprocess.Process, http: httpx.AsyncClient) -> None:
+    async def is_ready() -> bool:
+        if process.returncode is not None:
+            raise RuntimeError(f"{SERVER} exited with status {process.returncode}")
+        with suppress(httpx.TransportError):
+            return (await http.get("/health")).is_success
+        return False
+
+    await wait_until(is_ready, f"{SERVER} to load its model")

@@ -13,7 +13,6 @@ from bench.native_peers.openvino.exports import exported, python_command
 from bench.native_peers.peer import RESPONSE_TIMEOUT_S, Completion, Job, Peer, PrefillTime, Setting, peer_process
 
 _WEIGHTS = {16: "FP16", 8: "INT8 per channel", 4: "symmetric INT4 in groups of up to 128"}
-_DRAFT_LENGTH = 4
 
 
 class OpenVino:
@@ -45,16 +44,11 @@ async def _start(venv: Path, options: dict[str, object]) -> AsyncIterator[OpenVi
 
 def prepare(job: Job, venv: Path) -> Peer:
     python_command(venv)
-    common = {"model": exported(venv, job.model, job.bits), "threads": job.threads, "generation": {}}
+    common = {"model": exported(venv, job.model, job.bits), "threads": job.threads}
 
     def setting(name: str, **options: object) -> Setting:
         return Setting(name, partial(_start, venv, common | options))
 
-    speculative = [setting("prompt lookup", generation={"num_assistant_tokens": 3, "max_ngram_size": 3})]
-    if job.draft:
-        name = f"INT{job.draft[1]} draft of {_DRAFT_LENGTH} tokens"
-        generation = {"num_assistant_tokens": _DRAFT_LENGTH}
-        speculative.append(setting(name, draft=exported(venv, *job.draft), generation=generation))
     version = "".join(path.stem for path in venv.glob("lib/*/site-packages/openvino_genai-*.dist-info"))
     plain = [setting("paged attention"), setting("stateful attention", stateful=True)]
-    return Peer(f"{version}, {_WEIGHTS[job.bits]}", plain, lambda _: speculative)
+    return Peer(f"{version}, {_WEIGHTS[job.bits]}", plain)

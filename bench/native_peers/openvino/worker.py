@@ -25,8 +25,7 @@ class Timer(genai.StreamerBase):  # type: ignore[misc]
 
 
 def load(options: dict[str, Any]) -> Any:
-    threads = {"INFERENCE_NUM_THREADS": options["threads"], "ENABLE_HYPER_THREADING": True}
-    properties = dict(threads)
+    properties = {"INFERENCE_NUM_THREADS": options["threads"], "ENABLE_HYPER_THREADING": True}
     if options.get("stateful"):
         properties["ATTENTION_BACKEND"] = "SDPA"
     else:
@@ -34,10 +33,6 @@ def load(options: dict[str, Any]) -> Any:
         scheduler = properties["scheduler_config"] = genai.SchedulerConfig()
         scheduler.max_num_batched_tokens = sys.maxsize
         scheduler.enable_prefix_caching = False
-    if "draft" in options:
-        properties["draft_model"] = genai.draft_model(options["draft"], "CPU", **threads)
-    if "max_ngram_size" in options["generation"]:
-        properties["prompt_lookup"] = True
     return genai.LLMPipeline(options["model"], "CPU", **properties)
 
 
@@ -47,7 +42,7 @@ def main(options: dict[str, Any]) -> None:
     pipeline = load(options)
     for line in sys.stdin:
         request = json.loads(line)
-        config = genai.GenerationConfig(max_new_tokens=request["max_tokens"], **options["generation"])
+        config = genai.GenerationConfig(max_new_tokens=request["max_tokens"])
         prompt = openvino.Tensor(np.array([request["prompt"]], dtype=np.int64))
         timer = Timer()
         started = time.perf_counter()

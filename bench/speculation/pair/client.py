@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any
 
 import httpx
 
+from bench.lib.chat_stream import stream_chat
 from bench.speculation.pair.workload import Prompt
 
 Speculation = Mapping[str, object]
@@ -177,7 +177,7 @@ class Client:
         status = await self.status()
         return Counter({name: status["stats"]["rounds"][name] for name in _COUNTERS})
 
-    async def _stream(
+    def _stream(
         self, prompt: Prompt, speculation: Speculation, max_tokens: int, options: Mapping[str, object]
     ) -> AsyncGenerator[Any, None]:
         body = {
@@ -189,22 +189,9 @@ class Client:
             "seed": prompt.seed,
             "speculation": {**speculation, "continuations": False},
             "return_token_ids": True,
-            "stream": True,
-            "stream_options": {"include_usage": True},
             **options,
         }
-        async with self._http.stream("POST", "/v1/chat/completions", json=body) as response:
-            if response.is_error:
-                raise RuntimeError(f"HTTP {response.status_code}: {(await response.aread()).decode()}")
-            async for line in response.aiter_lines():
-                if line == "data: [DONE]":
-                    return
-                if line.startswith("data: "):
-                    chunk = json.loads(line.removeprefix("data: "))
-                    if "error" in chunk:
-                        raise RuntimeError(f"the stream failed: {chunk['error']}")
-                    yield chunk
-        raise RuntimeError("the stream was cut off")
+        return stream_chat(self._http, body)
 
 
 def _tokens(chunk: Any) -> list[int]:

@@ -7,10 +7,16 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
+from typing import Protocol
 
 from bench.lib import stats
 from bench.speculation.pair.client import Response
 from bench.speculation.pair.workload import Prompt
+
+
+class Output(Protocol):
+    @property
+    def tokens(self) -> Sequence[int]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +85,7 @@ def print_kinds(pairs: Sequence[Pair]) -> None:
         print(f"{kind:10} speedup {speedup}; {round_summary(pair.default for pair in group)}", flush=True)
 
 
-def check_identical(compared: Sequence[tuple[Response, Response]]) -> bool:
+def check_identical(compared: Sequence[tuple[Output, Output]]) -> bool:
     """Judge the bar that no token differs. A missing token counts as different, and an empty comparison fails."""
     differs = [a != b for plain, other in compared for a, b in zip_longest(plain.tokens, other.tokens)]
     name = f"tokens that differ from plain decoding: {sum(differs)} of {len(differs)}"

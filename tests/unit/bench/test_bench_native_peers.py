@@ -9,8 +9,6 @@ import httpx
 import pytest
 from paceline.types.errors import Unavailable
 
-from bench.lib.arguments import parse
-from bench.native_peers import __main__ as native_peers
 from bench.native_peers import documents
 from bench.native_peers.llama_cpp import programs
 from bench.native_peers.llama_cpp.server import LlamaCpp
@@ -18,7 +16,6 @@ from bench.native_peers.openvino.pipeline import OpenVino
 from bench.native_peers.ours import prefill_s
 from bench.native_peers.peer import Completion, Peer, Setting, peer_process
 from bench.native_peers.screening import Selection, screen
-from bench.speculation.pair import __main__ as pair
 from bench.speculation.pair.client import Response
 
 
@@ -32,15 +29,13 @@ def scripted(name, *, prefill_s=1.0, decode_s=None):
     return Setting(name, lambda: nullcontext(Engine()))
 
 
-@pytest.mark.parametrize(("lookup_s", "lookup_wins"), [(1, True), (3, False)])
-async def test_screening_selects_by_measure_and_survives_a_failed_setting(lookup_s, lookup_wins):
+async def test_screening_selects_by_measure_and_survives_a_failed_setting():
     default, other = scripted("default", decode_s=2), scripted("other", prefill_s=0.5, decode_s=4)
-    lookup = scripted("lookup", decode_s=lookup_s)
-    peer = Peer("", [default, other], lambda _: [scripted("draft"), lookup])
+    peer = Peer("", [default, scripted("broken"), other])
     failures = []
-    chosen = await screen(peer, [[1, 2]], 8, failures, speculation=True)
-    assert chosen == Selection(plain=default, best=lookup if lookup_wins else default, prefill=other)
-    assert failures == ["draft"]
+    chosen = await screen(peer, [[1, 2]], 8, failures)
+    assert chosen == Selection(plain=default, prefill=other)
+    assert failures == ["broken"]
 
 
 @pytest.mark.parametrize(("limit_s", "seconds"), [(30, 40), (45, 50), (60, 70), (math.inf, 70)])
@@ -75,12 +70,6 @@ def test_documents_have_the_requested_length_and_end_alike():
 
 
 def test_a_missing_server_is_reported(monkeypatch, tmp_path):
-    monkeypatch.setenv(programs.SERVER_VARIABLE, str(tmp_path / "server"))
+    monkeypatch.setenv(programs.LLAMA_CPP.server_variable, str(tmp_path / "server"))
     with pytest.raises(Unavailable, match="LLAMA_SERVER: expected the program"):
-        programs.program(programs.SERVER)
-
-
-def test_the_deprecated_cases_of_pair_keep_their_models():
-    old = parse(pair.parser(), "pair", ["--cases=greedy,llama_q8", "--check"])
-    new = parse(native_peers.parser(), "native_peers", pair.native_peers_options(old))
-    assert (new.cases, new.model, new.draft_model, new.check) == (["8bit"], old.model, old.draft_model, True)
+        programs.LLAMA_CPP.program(programs.SERVER)

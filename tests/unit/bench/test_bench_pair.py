@@ -74,13 +74,13 @@ def test_long_prompts_differ_from_the_first_word() -> None:
 @pytest.mark.parametrize("option", ["--cases=nothing", "--per-kind=0", "--per-kind=5", "--prompts=nowhere"])
 def test_bad_options_are_refused(option: str) -> None:
     with pytest.raises(SystemExit, match="2"):
-        main([option])
+        main(["--sibling", option])
 
 
 def test_a_crash_fails_its_case_and_keeps_the_others(tmp_path: Path) -> None:
     kept = report.report_path("pair_demo", tmp_path)
     kept.write_text("earlier")
-    assert main(["--check", "--report", "--cases=greedy,long", "--set=router.unknown=1"], tmp_path) == 1
+    assert main(["--sibling", "--check", "--report", "--cases=greedy,long", "--set=router.unknown=1"], tmp_path) == 1
     assert kept.read_text() == "earlier"
     for name in ("greedy", "long"):
         assert "InvalidRequest MISSED" in report.report_path(f"pair_{name}", tmp_path).read_text()

@@ -1,13 +1,12 @@
 """Measures the speedup of a target that has no small sibling, when no draft model is named.
 
 Requests are streamed over HTTP with default settings, except that the continuation drafter is off. They are greedy,
-with thinking off, unless stated. A speedup is the ratio of decode rates, which exclude the first chunk, in pairs of
+with thinking off. A speedup is the ratio of decode rates, which exclude the first chunk, in pairs of
 alternating order. The target prefills each prompt beforehand, so that whole requests can be compared too; the draft
 model does not. The cases and their bars:
 
   translation   its share of the draft's time, without the target's weights: at most 5 %
   greedy        bf16 target: a median speedup of at least 2.2, and 1.3 on each kind of prompt
-  sampled       the model's own sampling defaults, with thinking on: at least 1.6
   chinese       text that the draft model hardly knows: at least 0.97
   edit          a small edit to a file, with and without `prediction`: at least 5, or 0.85 of the ceiling
   first_token   time to first token after a long uncached prompt: at most 1.05 times plain decoding's
@@ -46,7 +45,6 @@ SCENARIO: Scenario[AutoTestbed] = Scenario(
     {
         "bf16": {
             "greedy": partial(speedups.greedy, bar=2.2, kind_bar=1.3),
-            "sampled": partial(speedups.sampled, bar=1.6),
             "chinese": speedups.chinese,
             "edit": edit_file,
             "first_token": first_token,

@@ -7,7 +7,6 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from paceline.config.draft import DraftConfig
 from paceline.types.params import SamplingParams
@@ -17,7 +16,7 @@ from bench.lib.arguments import prompts
 from bench.lib.progress import track
 from bench.lib.stats import alternating
 from bench.speculation.pair import ceiling
-from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_codec, load_drafter, open_session, replay
+from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_drafter, open_session, replay
 from bench.speculation.pair.auto.testbed import AutoTestbed
 from bench.speculation.pair.pairs import Pair, by_kind, check_identical, log_pair, print_kinds, print_rates
 from bench.speculation.pair.testbed import SIDES
@@ -29,11 +28,6 @@ _NO_LOSS_REPLAYS = 3  # a poor draft is slow to replay, and this bar is within r
 
 async def greedy(bed: AutoTestbed, *, bar: float, kind_bar: float | None = None) -> bool:
     return await _compare(bed, bed.prompts, bed.max_tokens, bar, kind_bar=kind_bar)
-
-
-async def sampled(bed: AutoTestbed, *, bar: float) -> bool:
-    thinking = [replace(prompt, thinking=True) for prompt in bed.prompts]
-    return await _compare(bed, thinking, bed.max_tokens, bar, is_sampled=True)
 
 
 async def chinese(bed: AutoTestbed) -> bool:
@@ -71,11 +65,9 @@ async def _compare(
     bar: float,
     *,
     kind_bar: float | None = None,
-    is_sampled: bool = False,
 ) -> bool:
-    options: dict[str, Any] = load_codec(bed.arguments.model).sampling if is_sampled else {"temperature": 0}
-    sampling = SamplingParams(max_tokens=max_tokens, **options)
-    complete = partial(bed.client.complete, max_tokens=max_tokens, counters=True, temperature=None if is_sampled else 0)
+    sampling = SamplingParams(max_tokens=max_tokens, temperature=0)
+    complete = partial(bed.client.complete, max_tokens=max_tokens, counters=True)
     started_ns = time.time_ns()
     pairs = []
     for turn, prompt in enumerate(chosen):
@@ -84,10 +76,7 @@ async def _compare(
         pairs.append(Pair(prompt, **responses))
         log_pair(f"{turn + 1}/{len(chosen)}", pairs[-1])
     num_short = sum(len(pair.plain.tokens) < max_tokens for pair in pairs)
-    print(
-        f"{len(pairs)} prompts x {max_tokens} tokens ({num_short} ended early), temperature {sampling.temperature:g}, "
-        f"top_p {sampling.top_p:g}, thinking {'on' if chosen[0].thinking else 'off'}"
-    )
+    print(f"{len(pairs)} prompts x {max_tokens} tokens ({num_short} ended early), greedy, thinking off")
     print_rates(pairs)
     print_kinds(pairs)
     met = check_identical([(pair.plain, pair.default) for pair in pairs])

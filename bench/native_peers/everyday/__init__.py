@@ -1,0 +1,1 @@
+"""The default cases of ``bench native_peers``, on the everyday workload."""

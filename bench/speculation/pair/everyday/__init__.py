@@ -1,0 +1,1 @@
+"""The default cases of ``bench pair``, on the everyday workload."""
