@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import mmap
+import weakref
 from dataclasses import dataclass
 
 import torch
@@ -31,9 +33,19 @@ class _Arena:
             # Each chunk wastes the rest of its last huge page, but pages that are never written cost nothing.
             self._chunk = map_huge_pages(max(_CHUNK_BYTES, num_bytes, min(16 * num_bytes, 16 * _CHUNK_BYTES)))
             self._used_bytes = 0
-        out = torch.frombuffer(self._chunk, dtype=torch.uint8, offset=self._used_bytes, count=num_bytes)
+        start, end = self._used_bytes, self._used_bytes + num_bytes
+        view = memoryview(self._chunk)[start:end]  # lives as long as any tensor on it
+        weakref.finalize(view, _release_pages, self._chunk, start, end).atexit = False
         self._used_bytes += -(-num_bytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
-        return out
+        return torch.frombuffer(view, dtype=torch.uint8)
+
+
+def _release_pages(chunk: mmap.mmap, start: int, end: int) -> None:
+    """Free an unloaded model's weights, although others keep their chunk mapped."""
+    start += -start % mmap.PAGESIZE
+    end -= end % mmap.PAGESIZE
+    if start < end:
+        chunk.madvise(mmap.MADV_DONTNEED, start, end - start)
 
 
 arena = _Arena()
