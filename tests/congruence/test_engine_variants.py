@@ -84,8 +84,11 @@ def test_gguf_blocks_are_multiplied_with_their_own_values_on_every_variant(porta
     rows[0], rows[1] = 1, -1  # the largest integer sums
     matrix = Matrix((stored(name, blocks, first.dtype),))
     variants = [*portable, native.kernels(first.dtype, CPU)]  # the last uses VNNI, where the CPU has it
-    results = [NativeLinear(matrix, None, kernels=kernels)(rows) for kernels in variants]
+    linears = [NativeLinear(matrix, None, kernels=kernels) for kernels in variants]
+    results = [linear(rows) for linear in linears]
     assert bitwise_equal(results)
+    for count in range(1, 12):  # each single tile, and each remainder after full tiles
+        assert bitwise_equal([results[0][:count], *(linear(rows[:count]) for linear in linears)]), count
     expected = round_activations(rows, FORMATS[name].group_size).double() @ gguf_values(name, blocks).double().T
     torch.testing.assert_close(
         results[0].double(), expected, rtol=2**-8 * (first.dtype.itemsize == 2) + 1e-5, atol=1e-4

@@ -17,6 +17,7 @@
 #define OPAQUE(vector) asm volatile("" : "+x"(vector))  // stops the compiler from reasoning about the value
 #elif defined(__aarch64__)
 #include <arm_neon.h>
+#include <sys/auxv.h>
 #define OPAQUE(vector) asm volatile("" : "+w"(vector))
 #endif
 
@@ -89,6 +90,7 @@ PEAK(scalar, TARGET("fma"), __m128, __m128, _mm_fmadd_ss(a, a, x))
 PEAK(avx2, TARGET("avx2,fma"), __m256, __m256, _mm256_fmadd_ps(a, a, x))
 PEAK(avx2_int8, TARGET("avx2"), __m256i, __m256i,
      _mm256_add_epi32(x, _mm256_madd_epi16(_mm256_maddubs_epi16(a, a), _mm256_set1_epi16(1))))
+PEAK(avxvnni_int8, TARGET("avx2,avxvnni"), __m256i, __m256i, _mm256_dpbusd_avx_epi32(x, a, a))
 PEAK(avx512, TARGET("avx512f"), __m512, __m512, _mm512_fmadd_ps(a, a, x))
 PEAK(avx512_bf16, TARGET("avx512f,avx512bf16"), __m512, __m512, _mm512_dpbf16_ps(x, (__m512bh)a, (__m512bh)a))
 PEAK(avx512_int8, TARGET("avx512f,avx512vnni"), __m512i, __m512i, _mm512_dpbusd_epi32(x, a, a))
@@ -123,6 +125,7 @@ template <bool INT8> void amx(long rounds) {
 PEAK(scalar, __attribute__((noinline)), float, float, __builtin_fmaf(a, a, x))
 PEAK(neon, __attribute__((noinline)), float32x4_t, float32x4_t, vfmaq_f32(x, a, a))
 PEAK(neon_int8, __attribute__((noinline)), int16x8_t, int8x8_t, vmlal_s8(x, a, a))
+PEAK(neondot_int8, __attribute__((noinline, target("arch=armv8.2-a+dotprod"))), int32x4_t, int8x16_t, vdotq_s32(x, a, a))
 #endif
 
 struct Peak {
@@ -137,6 +140,7 @@ const Peak PEAKS[] = {
     {"scalar", bool(__builtin_cpu_supports("fma")), scalar, 2},
     {"avx2", __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"), avx2, 16},
     {"avx2 int8", bool(__builtin_cpu_supports("avx2")), avx2_int8, 64},
+    {"avxvnni int8", bool(__builtin_cpu_supports("avxvnni")), avxvnni_int8, 64},
     {"avx512", bool(__builtin_cpu_supports("avx512f")), avx512, 32},
     {"avx512 bf16", bool(__builtin_cpu_supports("avx512bf16")), avx512_bf16, 64},
     {"avx512 int8", bool(__builtin_cpu_supports("avx512vnni")), avx512_int8, 128},
@@ -147,6 +151,7 @@ const Peak PEAKS[] = {
     {"scalar", true, scalar, 2},
     {"neon", true, neon, 8},
     {"neon int8", true, neon_int8, 16},
+    {"neondot int8", bool(getauxval(AT_HWCAP) & HWCAP_ASIMDDP), neondot_int8, 32},
 #endif
     {nullptr, false, nullptr, 0},
 };

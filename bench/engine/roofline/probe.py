@@ -39,7 +39,9 @@ PEAKS = {
     "avx512bf16": Peaks("avx512 bf16", "avx512 int8"),
     "avx512vnni": Peaks("avx512", "avx512 int8"),
     "avx512": Peaks("avx512", "avx512bw int8"),
+    "avxvnni": Peaks("avx2", "avxvnni int8"),
     "avx2": Peaks("avx2", "avx2 int8"),
+    "neondot": Peaks("neon", "neondot int8"),
     "neon": Peaks("neon", "neon int8"),
     "scalar": Peaks("scalar", "scalar"),
 }
