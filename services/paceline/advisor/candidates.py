@@ -18,6 +18,7 @@ from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.local import catalogue
+from paceline.local.adapted_drafts import all_adapted
 from paceline.local.preflight import locate_models, needs_translation
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
@@ -76,6 +77,10 @@ def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) ->
     # Translation chooses each token on the host, which a GPU's step times do not cover.
     entries = catalogue.draft_models(target.model) if target.engine == "native" else catalogue.siblings(target.model)
     models = [DrafterOption(entry.name, "model", entry.model, entry.source) for entry in entries]
+    if files.target is not None:
+        adapters = [catalogue.bundled_adapter(entry.kind, files.target) for entry in entries]
+        models += [_draft_model(resolver.GENERAL)] if any(adapters) else []
+        models += [_draft_model(str(adapter)) for adapter in all_adapted(files.target)]
     return [*models, *checkpoints, SELF_DRAFT]
 
 

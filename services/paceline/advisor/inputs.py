@@ -51,6 +51,8 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
             suggested = [*given_candidates([report.draft_model], ()), *suggested]
         candidates, skipped = select_candidates(target, files, given, suggested, hardware.check)
         codec = TextCodec(files.target_tokenizer())
+    if options.temperature is None:
+        sampling = replace(sampling, temperature=codec.sampling.get("temperature", SamplingParams().temperature))
     origin = f"generated at temperature {sampling.temperature:g}, up to {sampling.max_tokens} tokens"
     encoded = [
         replace(encode_prompt(kind, prompt, codec, sampling), kind_count=counts[kind]) for kind, prompt in prompts

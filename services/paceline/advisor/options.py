@@ -16,7 +16,7 @@ from paceline.runtime.arguments import Command
 from paceline.runtime.prompt_options import prompt_format_options
 
 DEFAULT_LOADS = (1, 8, 32)
-DEFAULT_MAX_TOKENS = 128
+DEFAULT_MAX_TOKENS = 400
 MAX_STREAMS = 256
 MAX_PROMPTS = 2000
 _PATH = click.Path(path_type=Path)
@@ -94,7 +94,7 @@ class Options:
 @click.option(
     "--max-tokens", type=click.IntRange(2, 32768), help=f"Maximum tokens per answer.  [default: {DEFAULT_MAX_TOKENS}]"
 )
-@click.option("--temperature", type=float, help="Sampling temperature; 0 is greedy.  [default: 0]")
+@click.option("--temperature", type=float, help="Sampling temperature; 0 is greedy.  [default: the model's own]")
 @click.option(
     "--streams",
     type=click.IntRange(1, MAX_STREAMS),

@@ -37,7 +37,8 @@ def absolute(path: str) -> str:
 def local_path(name: str) -> str | None:
     """Return the folder or file that a model name refers to, if any, without its ``@layers=N``."""
     base = resolver.parse(name).base
-    if base == resolver.DEMO or resolver.is_fake(base):
+    is_general = base == resolver.GENERAL and resolver.adapter_folder(base) == resolver.GENERAL_ADAPTER
+    if base == resolver.DEMO or is_general or resolver.is_fake(base):
         return None
     path = absolute(base)
     return path if os.path.exists(path) or base.endswith(".gguf") or not HubId.parse(base) else None
@@ -55,6 +56,8 @@ def foreign(name: str) -> Model:
         raise Inexpressible(f"Only Paceline can run the model {name}.")
     if name == resolver.DEMO:
         return Model(resolver.DEMO_REPOSITORY, resolver.DEMO_REVISION)
+    if resolver.adapter_folder(name):
+        return Model(str(resolver.fetch(name).absolute()))  # the merged checkpoint
     hub_id = HubId.parse(name)
     if hub_id is None or local_path(name):
         return Model(absolute(name))
