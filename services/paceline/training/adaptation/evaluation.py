@@ -18,8 +18,8 @@ from paceline.sampling.noise import target_exponentials
 from paceline.training.adaptation.examples import Example
 from paceline.training.adaptation.model import AdaptedModel
 
-_TEMPERATURES = tuple(round(2 ** (step / 6), 2) for step in range(-7, 8))
-_SMOOTHING = 2  # neighbouring temperatures on each side, because the optimum is flat and the counts are noisy
+_TEMPERATURES = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25, 1.4, 1.6, 2.0)
+_TOLERANCE = 0.003
 _MIN_ODDS = 0.03  # against the best token; below it the target probably truncates, so noise cannot help
 
 
@@ -85,10 +85,10 @@ def measure(model: AdaptedModel, examples: Iterable[Example]) -> float:
 
 
 def fit_temperature(predictions: Sequence[Prediction]) -> float:
-    """Return the temperature at which most tokens are accepted. It is 1 for greedy answers, where it has no effect."""
-    counts = [sum(sum(item.accepted(temperature)) for item in predictions) for temperature in _TEMPERATURES]
+    """Among the temperatures at which about the most tokens are accepted, return the closest to 1.
 
-    def merit(index: int) -> tuple[int, float]:
-        return sum(counts[index - _SMOOTHING : index + _SMOOTHING + 1]), -abs(_TEMPERATURES[index] - 1)
-
-    return float(_TEMPERATURES[max(range(_SMOOTHING, len(counts) - _SMOOTHING), key=merit)])
+    The optimum is flat, and a draft that is sharpened needlessly loses its confidences, which decide its length.
+    """
+    counts = {value: sum(sum(item.accepted(value)) for item in predictions) for value in _TEMPERATURES}
+    enough = (1 - _TOLERANCE) * max(counts.values())
+    return min((value for value, count in counts.items() if count >= enough), key=lambda value: abs(value - 1))

@@ -19,7 +19,6 @@ from paceline.text.codec import token_table, vocabularies_differ
 
 MAX_PROMPT_TOKENS = 512
 MAX_ANSWER_TOKENS = 1024
-LABEL_TEMPERATURE = 1.0
 
 _Label = dict[int, float]  # unnormalised probabilities by token
 
@@ -127,7 +126,7 @@ def _target_label(completion: CapturedCompletion, index: int) -> _Label:
     token = completion.tokens[index]
     if not completion.top_ids or token not in completion.top_ids[index]:
         return {token: 1.0}
-    weights = (math.exp(logprob / LABEL_TEMPERATURE) for logprob in completion.top_logprobs[index])
+    weights = map(math.exp, completion.top_logprobs[index])
     return dict(zip(completion.top_ids[index], weights, strict=True))
 
 

@@ -43,7 +43,7 @@ class _LowRankLinear(nn.Module):
         rows = inputs.flatten(0, -2)
         outputs: Tensor = self.frozen(rows)
         outputs.addmm_(rows @ self.down.T.to(rows.dtype), self.up.T.to(rows.dtype))
-        return outputs.unflatten(0, inputs.shape[:-1])
+        return outputs.view(*inputs.shape[:-1], -1)
 
 
 def _bounded_forward(forward: Callable[..., Any], states: Tensor, *args: Any, **kwargs: Any) -> Any:

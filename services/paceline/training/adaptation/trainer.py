@@ -17,8 +17,9 @@ from torch import Tensor
 from paceline.training import state
 from paceline.training.adaptation.examples import Example
 from paceline.training.adaptation.model import AdaptedModel
+from paceline.training.adaptation.muon import Muon
 
-_LEARNING_RATE = 2e-3
+_LEARNING_RATE = 1e-3
 _WARMUP_STEPS = 5
 _TYPICAL_TOKENS = 400  # divides the summed loss, so that a token weighs the same in a short answer as in a long one
 
@@ -69,7 +70,7 @@ def fine_tune(
     """Train on at least one example. A state that an earlier call with the same examples left in ``folder`` resumes."""
     folder.mkdir(parents=True, exist_ok=True)
     factors = list(model.factors.values())
-    optimiser = torch.optim.AdamW(factors, betas=(0.9, 0.98), weight_decay=0.0, fused=True)
+    optimiser = Muon(model.factors)
     checksums = [zlib.crc32(repr(example.answer).encode()) for example in examples]
     step, elapsed_s = _restore(model, optimiser, folder, checksums)
     saved_at_s = elapsed_s
@@ -79,18 +80,17 @@ def fine_tune(
     while progress < 1:
         example = next(order)
         step += 1
-        for group in optimiser.param_groups:
-            group["lr"] = _LEARNING_RATE * min(1.0, step / _WARMUP_STEPS) * (1 - progress)
-        optimiser.zero_grad()
+        for factor in factors:
+            factor.grad = None
         loss = summed_loss(model, example)
         torch.autograd.backward(loss / _TYPICAL_TOKENS)
         if torch.nn.utils.clip_grad_norm_(factors, 1.0).isfinite():
-            optimiser.step()
+            optimiser.step(_LEARNING_RATE * min(1.0, step / _WARMUP_STEPS) * (1 - progress))
         elapsed_s = time.monotonic() - started_at
         progress = schedule.progress(step, elapsed_s)
         if progress == 1 or elapsed_s - saved_at_s >= schedule.save_interval_s:
             weights = {name: factor.detach() for name, factor in model.factors.items()}
-            state.save(folder, state.TrainingState(step, elapsed_s, weights, optimiser.state_dict(), checksums))
+            state.save(folder, state.TrainingState(step, elapsed_s, weights, optimiser.momenta, checksums))
             saved_at_s = elapsed_s
         report(StepReport(step, progress, loss.item() / len(example.answer)))
 
@@ -100,9 +100,7 @@ def _epochs(examples: Sequence[Example]) -> Iterator[Example]:
         yield from Random(epoch).sample(examples, len(examples))  # noqa: S311  # not a secret
 
 
-def _restore(
-    model: AdaptedModel, optimiser: torch.optim.Optimizer, folder: Path, checksums: list[int]
-) -> tuple[int, float]:
+def _restore(model: AdaptedModel, optimiser: Muon, folder: Path, checksums: list[int]) -> tuple[int, float]:
     """Return the steps done and the seconds spent. Without a usable state, training starts anew."""
     try:
         saved = state.load(folder)
@@ -113,5 +111,5 @@ def _restore(
     with torch.no_grad():
         for name, factor in model.factors.items():
             factor.copy_(saved.weights[name])
-    optimiser.load_state_dict(saved.optimiser)
+            optimiser.momenta[name].copy_(saved.optimiser[name])
     return saved.step, saved.elapsed_s

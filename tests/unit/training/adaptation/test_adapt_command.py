@@ -57,7 +57,8 @@ def stored_answers(options):
 def test_only_an_intact_and_better_result_is_used(options, tmp_path):
     target, base = resolver.resolve(options.model), resolver.resolve(options.draft_model)
     first = run(replace(options, out=tmp_path / "out"))
-    assert first.before.accepted_length < 1.5 < 4 < first.accepted_length
+    assert first.before.accepted_length < 1.5
+    assert first.accepted_length > 4
     assert find_adapted(target, base, print) == first.installed
     assert all_adapted(target) == [first.installed]
     assert read_adapter(tmp_path / "out") == read_adapter(first.installed)
@@ -109,7 +110,7 @@ def test_two_runs_for_one_target_exclude_each_other(options):
         (["missing.jsonl"], "missing.jsonl"),
     ],
 )
-def test_bad_input_is_refused_before_any_work(options, arguments, message, tmp_path, monkeypatch, capsys):
+def test_bad_input_is_refused_before_any_work(options, arguments, message, *, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     shutil.copytree("target", "base", ignore=shutil.ignore_patterns("*.jinja"))
     (tmp_path / "few.jsonl").write_text('{"prompt": "cat"}\n' * 30)

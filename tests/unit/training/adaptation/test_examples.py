@@ -3,7 +3,7 @@ import random
 
 import pytest
 from paceline.drafters.translation.spelling import Spelling
-from paceline.training.adaptation.examples import LABEL_TEMPERATURE, ExampleBuilder, Span
+from paceline.training.adaptation.examples import ExampleBuilder, Span
 
 from tests.unit.drafters.translation.kit import KINDS, random_text, tokenizer_files
 from tests.unit.training.adaptation.kit import completion
@@ -18,7 +18,7 @@ def labels_of(draft_files, sampled, probabilities):
         target.encode(b"x"),
         [target.ids[sampled]],
         top_ids=[[target.ids[word] for word in probabilities]],
-        top_logprobs=[[LABEL_TEMPERATURE * math.log(value) for value in probabilities.values()]],
+        top_logprobs=[[math.log(value) for value in probabilities.values()]],
     )
     example = ExampleBuilder(draft_files, WORDS).build(answer)
     rows = zip(example.label_ids.tolist(), example.label_probabilities.tolist(), strict=True)
