@@ -22,7 +22,7 @@ from paceline.engine.loader import resolver
 from paceline.evaluation.report_file import check_destination
 from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
-from paceline.terminal.errors import Failure, handle_cli_errors
+from paceline.terminal.errors import Failure, exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.progress import percent_progress
 from paceline.terminal.table import printable
@@ -84,13 +84,7 @@ def _write(path: Path, text: str) -> list[str]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return the exit code: 0 on success, 1 on failure and 2 for invalid input. Ctrl-C exits with 130."""
-    try:
-        run(command.run(argv))
-    except click.ClickException as error:
-        error.show()
-        return error.exit_code
-    return 0
+    return exit_code_of(lambda: run(command.run(argv)))
 
 
 if __name__ == "__main__":

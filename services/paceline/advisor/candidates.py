@@ -78,8 +78,8 @@ def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) ->
     entries = catalogue.draft_models(target.model) if target.engine == "native" else catalogue.siblings(target.model)
     models = [DrafterOption(entry.name, "model", entry.model, entry.source) for entry in entries]
     if files.target is not None:
-        adapters = [catalogue.bundled_adapter(entry.kind, files.target) for entry in entries]
-        models += [_draft_model(resolver.GENERAL)] if any(adapters) else []
+        if any(catalogue.bundled_adapter(entry.kind, files.target) for entry in entries):
+            models.append(_draft_model(resolver.GENERAL))
         models += [_draft_model(str(adapter)) for adapter in all_adapted(files.target)]
     return [*models, *checkpoints, SELF_DRAFT]
 

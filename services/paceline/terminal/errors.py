@@ -66,6 +66,16 @@ class Regression(_EscapedError):
     exit_code = REGRESSED
 
 
+def exit_code_of(command: Callable[[], object]) -> int:
+    """Run a command and show its error. Returns 0 on success, 1 on failure and 2 for invalid input."""
+    try:
+        command()
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    return 0
+
+
 def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
     """Convert errors that the user can act on to a message and an exit code. Any other exception is a bug."""
 

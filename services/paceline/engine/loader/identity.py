@@ -1,4 +1,4 @@
-"""Model fingerprints."""
+"""Model fingerprints. A quantisation scheme counts only by its ``str``, so that the CLI need not import torch."""
 
 from __future__ import annotations
 
@@ -7,20 +7,16 @@ import json
 import os
 from collections.abc import Collection
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from paceline.engine.loader import resolver
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 from paceline.types.errors import InvalidRequest
 
-if TYPE_CHECKING:  # the CLI uses this module, and must not import torch
-    from paceline.engine.layers.quantisation import Scheme
-
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}
 _CHUNK_BYTES = 1 << 22
 
 
-def fingerprint(folder: Path, layers: int | None = None, scheme: Scheme | str | None = None) -> str:
+def fingerprint(folder: Path, layers: int | None = None, scheme: object = None) -> str:
     """Return a SHA-256 over a model's weights and configuration, its number of kept layers and its quantisation.
 
     The hash of the files is cached until they change. Raises InvalidRequest if the folder has no configuration, and
@@ -36,9 +32,7 @@ def fingerprint(folder: Path, layers: int | None = None, scheme: Scheme | str | 
     return digest
 
 
-def is_same_model(
-    model: resolver.LocalModel, recorded: str, schemes: Collection[Scheme | str | None] = (None,)
-) -> bool:
+def is_same_model(model: resolver.LocalModel, recorded: str, schemes: Collection[object] = (None,)) -> bool:
     """Whether stored data with the fingerprint ``recorded`` was made with this model, in one of the quantisations.
 
     Earlier releases expanded a quantised GGUF file, and recorded the fingerprint of the result. It is expanded again

@@ -69,6 +69,8 @@ class ModelName:
         """The name reported in responses."""
         if self.base == DEMO:
             return DEMO_MODEL_ID + self.suffix
+        if _is_general(self.base):
+            return GENERAL_ADAPTER.name + self.suffix
         path = _path(self.base)
         name = self.base
         if os.path.isdir(path):
@@ -115,9 +117,12 @@ def parse(name: str) -> ModelName:
     return ModelName(base, int(count))
 
 
+def _is_general(name: str) -> bool:
+    """A model folder of that name in the working directory takes precedence."""
+    return name == GENERAL and not os.path.isfile(Path(name, CONFIG))
+
+
 def _path(name: str) -> Path:
-    if name == GENERAL and not os.path.isfile(Path(name, CONFIG)):
-        return GENERAL_ADAPTER
     return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
 
 
@@ -204,6 +209,8 @@ def _ignore(line: str) -> None:
 def adapter_folder(name: str) -> Path | None:
     """Return the draft adapter that a model name refers to, if any."""
     base = parse(name).base
+    if _is_general(base):
+        return GENERAL_ADAPTER
     return _path(base).absolute() if base not in ("", DEMO) and is_adapter(_path(base)) else None
 
 

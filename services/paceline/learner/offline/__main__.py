@@ -13,7 +13,7 @@ from paceline.learner.offline.options import Options, command
 from paceline.learner.offline.progress import AdaptProgress
 from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
-from paceline.terminal.errors import handle_cli_errors
+from paceline.terminal.errors import exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.table import printable
 
@@ -47,13 +47,7 @@ def _deferred_signals() -> Iterator[threading.Event]:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Return the exit code: 0 on success, 1 on failure and 2 for invalid input. Ctrl-C exits with 130."""
-    try:
-        run(command.run(argv))
-    except click.ClickException as error:
-        error.show()
-        return error.exit_code
-    return 0
+    return exit_code_of(lambda: run(command.run(argv)))
 
 
 if __name__ == "__main__":

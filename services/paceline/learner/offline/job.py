@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import gc
 import shutil
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 
 import torch
 
@@ -28,6 +30,8 @@ from paceline.training.adaptation.model import AdaptedModel
 from paceline.training.adaptation.trainer import Schedule, StepReport, fine_tune, seconds_per_token
 from paceline.types.errors import InvalidRequest
 
+_SMOOTHED_STEPS = 30
+
 
 def adapt(options: Options, progress: AdaptProgress, interruptions: Interruptions) -> Outcome:
     """Raises InvalidRequest or Unsupported for unusable input, and Unavailable if it cannot run now."""
@@ -46,7 +50,7 @@ class _Job:
         self._workspace = workspace
         self._progress = progress
         self._model = AdaptedModel(inputs.draft_name, torch.device(options.device))
-        self._answers_file = workspace.answers_file(key_of(item.digest for item in inputs.conversations))
+        self._answers_file = workspace.answers_file(inputs.conversations)
 
     def run(self, interruptions: Interruptions) -> Outcome:
         state = self._generate(interruptions)
@@ -108,8 +112,11 @@ class _Job:
         budget = Budget(60 * self._options.minutes, state.training_token_s)
         seconds = budget.training_s(state.generating_s, sum(len(item.prompt) + len(item.answer) for item in held_out))
 
+        losses: deque[float] = deque(maxlen=_SMOOTHED_STEPS)
+
         def show(report: StepReport) -> None:
-            status = f"training: epoch {report.step / len(training):.2f}, loss {report.loss:.2f}"
+            losses.append(report.loss)
+            status = f"training: epoch {report.step / len(training):.2f}, loss {fmean(losses):.2f}"
             self._progress.show((state.generating_s + report.progress * seconds) / budget.total_s, status)
 
         fine_tune(self._model, training, Schedule(MAX_EPOCHS * len(training), seconds), self._workspace.run, show)

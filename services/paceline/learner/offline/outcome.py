@@ -48,4 +48,5 @@ class Outcome:
         elif self.is_default_base:
             yield f"On a CPU, `paceline up` now drafts for this model with {self.installed}"
         else:
-            yield f"`paceline up` chooses another drafter; to use this, add --draft-model {shlex.quote(str(self.installed))}"
+            folder = shlex.quote(str(self.installed))
+            yield f"`paceline up` chooses another drafter; to use this one, add --draft-model {folder}"

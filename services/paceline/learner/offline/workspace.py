@@ -12,6 +12,7 @@ from pathlib import Path
 from paceline.config.base import StrictConfig
 from paceline.files.atomic import write_atomically
 from paceline.learning.folder import PRIVATE
+from paceline.training.capture.conversations import Conversation
 from paceline.types.errors import Unavailable
 
 
@@ -28,7 +29,8 @@ class Workspace:
         self.run = folder / "run"
         self._state_file = self.run / "run.json"
 
-    def answers_file(self, prompts_key: str) -> Path:
+    def answers_file(self, conversations: Iterable[Conversation]) -> Path:
+        prompts_key = key_of(conversation.digest for conversation in conversations)
         return self._folder / f"answers-{prompts_key}.jsonl"
 
     def resume(self, key: str) -> RunState | None:
