@@ -1,7 +1,7 @@
 """Ranks draft models for a target on a CPU by their estimated gain for one request, without loading anything.
 
 A step reads the weights once and multiplies them by each row, so its time follows from a model's size. The rates were
-fitted on two cores. Other machines change both models' steps alike, and only the ratio of the two matters much.
+fitted on two AVX2 cores. Other machines change both models' steps alike, and mostly their ratio matters.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ from paceline.local.catalogue import DraftKind
 
 MIN_GAIN = 1.2  # less is within the error of the estimate
 _LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load and prefill
-# Measured on SmolLM models: 0.8 for a sibling, and 0.55 to 0.77 for the general draft. 0.9 explains the gain of `self`.
-_ACCEPTANCE: dict[DraftKind, float] = {"sibling": 0.78, "general": 0.6, "self": 0.9}
+# Measured on SmolLM models: the untuned general draft on sampled reasoning, and the others on greedy answers.
+_ACCEPTANCE: dict[DraftKind, float] = {"sibling": 0.78, "general": 0.55, "self": 0.9}
 _MAX_DRAFT_TOKENS = 7
 
-_THREAD_BYTES_PER_S = 9.3e9
+_THREAD_BYTES_PER_S = 15.5e9
 _MAX_BYTES_PER_S = 80e9  # where more threads no longer read faster
-_THREAD_MULTIPLICATIONS_PER_S = 280e9
+_THREAD_FLOAT_PRODUCTS_PER_S = 43e9
+_THREAD_INTEGER_PRODUCTS_PER_S = 75e9
+_MAX_QUANTISED_BYTES = 1.5  # per weight
+_EXPOSED_SHARE = 0.15  # of a further row's arithmetic; the rest overlaps with reading the weights
 _LAYER_S = 70e-6
 _ROUND_TRIP_S = 0.0025  # from the router to a worker and back
 
@@ -57,8 +60,11 @@ def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
         return 1 - size.expert_share * (1 - size.active_expert_share) ** num_rows
 
     read_s = size.weights * used_share(rows) / min(threads * _THREAD_BYTES_PER_S, _MAX_BYTES_PER_S)
-    row_s = size.parameters * used_share(1) / (threads * _THREAD_MULTIPLICATIONS_PER_S)
-    return size.layers * _LAYER_S + read_s + (rows - 1) * row_s
+    is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
+    products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
+    row_s = size.parameters * used_share(1) / (threads * products_per_s)
+    memory_bound_s = read_s + _EXPOSED_SHARE * (rows - 1) * row_s
+    return size.layers * _LAYER_S + max(memory_bound_s, rows * row_s)
 
 
 def rank_drafts(

@@ -1,7 +1,9 @@
 """``--draft-model auto``. The models are sparse files with the sizes of real ones, and are never loaded."""
 
+import hashlib
 import json
 import os
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -10,7 +12,9 @@ import numpy as np
 import pytest
 import yaml
 from paceline.engine.loader import resolver
+from paceline.engine.loader.adapter import AdapterConfig, read_adapter
 from paceline.engine.loader.footprint import footprint
+from paceline.local.adapted_drafts import install_adapted, target_folder
 from paceline.local.auto_draft import choose_draft, is_choice_open
 from paceline.local.catalogue import GENERAL_DRAFT, Shape, draft_models
 from paceline.local.cluster import ClusterSpec, LocalCluster
@@ -62,10 +66,12 @@ def choose(spec, gib=64):
 @pytest.mark.parametrize(
     ("shape", "weights", "rows", "measured_ms"),
     [
-        (SMOLLM3, "", 1, 357),
-        (SMOLLM3, "w8a8", 16, 263),
-        (SMOLLM3, "int4", 1, 127),
-        (GENERAL_DRAFT.shape, "int8", 1, 10),
+        (SMOLLM3, "", 1, 193),  # these three: the matmuls alone, on Zen 3
+        (SMOLLM3, "", 4, 218),
+        (SMOLLM3, "", 8, 294),
+        (SMOLLM3, "int4", 1, 65),  # these three: whole steps of a Q4_K_M file
+        (SMOLLM3, "int4", 8, 186),
+        (SMOLLM3, "int4", 16, 350),
     ],
 )
 def test_step_times_are_near_those_measured_on_two_cores(shape, weights, rows, measured_ms):
@@ -101,6 +107,54 @@ def test_a_model_without_siblings_gets_the_general_draft(spec, general, weights,
     draft, told = choose(replace(spec, weights=weights, threads=threads))
     assert (draft.engine.model, draft.engine.model_id, draft.target) == (general, resolver.DEMO_MODEL_ID, spec.model)
     assert told.startswith("SmolLM2-135M-Instruct, a small general model: its step takes about")
+
+
+def write_adapter(folder, base, accepted_length):
+    """Its merged copy exists already, since sparse files cannot be merged."""
+    content = str(accepted_length).encode()
+    digest = hashlib.sha256(content).hexdigest()
+    config = AdapterConfig(base="demo", base_fingerprint="", weights_sha256=digest, accepted_length=accepted_length)
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text(config.model_dump_json())
+    (folder / "model.safetensors").write_bytes(content)
+    resolver.merged_folder(config).symlink_to(base)
+    return folder
+
+
+def printed_gain(told):
+    return float(re.search(r"estimated (\S+) times", told)[1])
+
+
+def test_chat_models_of_other_families_get_the_bundled_adapter(spec, general, tmp_path):
+    def chosen_for(name):
+        model = write_model(tmp_path / name, SMOLLM3)
+        (tmp_path / name / "chat_template.jinja").write_text("{{ messages }}")
+        draft, told = choose(replace(spec, model=model))
+        return draft.engine.model_id, printed_gain(told)
+
+    resolver.merged_folder(read_adapter(resolver.GENERAL_ADAPTER)).symlink_to(general)
+    untuned_gain = printed_gain(choose(spec)[1])
+    assert chosen_for("other") == ("SmolLM2-135M-Instruct-general", untuned_gain)
+    assert chosen_for("SmolLM3-3B-chat")[1] > untuned_gain
+    assert chosen_for("SmolLM2-1.7B-Instruct")[0] == resolver.DEMO_MODEL_ID
+
+
+def test_the_newest_intact_adapted_draft_is_chosen(spec, general, tmp_path):
+    spec = replace(spec, model=write_model(tmp_path / "small", Shape(700, 2, 64)))
+    target, base = resolver.locate(spec.model), resolver.locate("demo")
+    installed = []
+    for length in (2, 3, 4):
+        installed.append(install_adapted(target, base, write_adapter(target_folder(target) / "new", general, length)))
+        os.utime(installed[-1], (length, length))
+    oldest, previous, newest = installed
+    assert not oldest.exists()
+    draft, told = choose(spec)
+    assert (draft.engine.model, draft.engine.model_id) == (str(newest), newest.name)
+    (newest / "model.safetensors").write_bytes(b"damaged")
+    draft, after_damage = choose(spec)
+    assert draft.engine.model == str(previous)
+    assert f"skipping {newest.name}" in after_damage
+    assert printed_gain(after_damage) < printed_gain(told)
 
 
 def test_a_sparse_mixture_of_the_same_size_gets_none(spec, general, tmp_path):
