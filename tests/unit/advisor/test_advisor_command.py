@@ -218,6 +218,6 @@ def test_a_failed_output_does_not_cost_the_other(tmp_path, capsys):
 
 def test_a_useless_drafter_and_a_very_fast_target_are_pointed_out(tmp_path):
     write_report(tmp_path, ((1, 0.001), (256, 0.002)), model="fake:seed=5")
-    notes = " ".join(run(tmp_path, "--model", "fake:seed=5", "--max-tokens", "64")["notes"])
+    notes = " ".join(run(tmp_path, "--model", "fake:seed=5", "--max-tokens", "64", "--temperature", "0")["notes"])
     assert "almost never accepted" in notes
     assert "the trip through the router" in notes

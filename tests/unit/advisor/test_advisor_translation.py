@@ -41,12 +41,14 @@ def test_a_draft_with_other_ids_is_scored_by_its_text(tmp_path, monkeypatch):
     write_model(tmp_path / "large", LETTERS)
     write_model(tmp_path / "small", LETTERS[::-1])
     steps = {"target_steps": ((1, 0.03), (256, 0.04)), "draft_steps": ((1, 0.002),)}
+    (tmp_path / "large" / "generation_config.json").write_text('{"temperature": 0.05}')  # the default of `advise`
     (tmp_path / "gpu.txt").write_text(GpuReport(device="X", model="large", draft_model="small", **steps).line)
     (tmp_path / "prompts.jsonl").write_text(json.dumps({"prompt": "0123456789" * 30 + "a"}))
     options = "--model large --gpu-report gpu.txt --max-tokens 21 --streams 1 --no-resume --json advice.json"
     assert main(["prompts.jsonl", *options.split()]) == 0
     advice = json.loads((tmp_path / "advice.json").read_text())
     assert advice["candidates"][1]["accepted_length_by_k"]["3"] == 4
+    assert "generated at temperature 0.05" in json.dumps(advice)
     assert advice["recommendation"]["candidate"]["is_translated"]
     assert [name for name, emitted in advice["settings"].items() if emitted["supported"]] == ["paceline", "helm"]
 

@@ -67,7 +67,7 @@ def test_a_damaged_state_or_other_examples_start_anew(base, examples, tmp_path):
 @pytest.mark.parametrize("family", ["llama", "gemma3_text"])
 def test_the_merged_model_has_the_trained_logits_at_the_fitted_temperature(family, examples, tmp_path):
     base = write_model(tmp_path / "base", FILES, family=family)
-    model = trained(base, examples, tmp_path, 20)
+    model = trained(base, examples, tmp_path, 60)
     model.temperature = 0.5
     model.save(tmp_path / "tuned")
     merged = resolver.resolve(str(tmp_path / "tuned"))
