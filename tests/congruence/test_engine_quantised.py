@@ -23,7 +23,7 @@ from paceline_client import Speculation
 from torch import Tensor
 
 from bench.lib.small_cluster import small_cluster
-from tests.congruence.blocks_kit import random_blocks, stored
+from tests.congruence.blocks_kit import gguf_values, random_blocks, stored
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 
 pytestmark = pytest.mark.multithreaded
@@ -67,6 +67,19 @@ def test_weight_packing_preserves_every_element(weight_format) -> None:
     out = NativeLinear(weight, None, kernels=kernels_or_skip(), quantise_to=weight_format)(torch.eye(72).bfloat16())
     expected = quantise(weight, weight_format).dequantised(torch.float32)
     torch.testing.assert_close(out.T.float(), expected, rtol=2**-8, atol=1e-6)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize("byte", [0x00, 0x80, 0xFF])
+def test_the_largest_products_do_not_overflow_their_16_bit_sums(name, byte):
+    block_format, blocks = FORMATS[name], random_blocks(name, 32, 256)
+    size = block_format.block_size * block_format.bits // 8
+    integers = slice(size) if name == "Q6_K" else slice(-size, None)
+    blocks.view(-1, block_format.gguf_block_bytes)[:, integers] = byte
+    rows = torch.tensor([[1, 1, 1, 1], [-1, -1, -1, -1], [1, 1, -1, -1], [-1, 0, 1, 1]]).repeat(1, 64)
+    linear = NativeLinear(Matrix((stored(name, blocks, torch.bfloat16),)), None, kernels=kernels_or_skip())
+    expected = rows.float() @ gguf_values(name, blocks).T
+    torch.testing.assert_close(linear(rows.bfloat16()).float(), expected, rtol=2**-7, atol=1e-3)
 
 
 def test_a_layer_may_mix_formats() -> None:

@@ -26,6 +26,7 @@ template <int BITS_, int GROUP_, int GROUPS_, bool HAS_OFFSET_> struct Format {
     static constexpr int HEADER_BYTES = SCALES_BYTES + GROUPS * MULTIPLIER_BYTES;
     static constexpr int GROUP_BYTES = GROUP * PANEL * BITS / 8, BLOCK_BYTES = HEADER_BYTES + GROUPS * GROUP_BYTES;
     using Dot = IntegerDot<BITS, ZERO_POINT>;
+    static constexpr bool NEEDS_CORRECTION = ZERO_POINT && !Dot::SUBTRACTS_ZERO_POINT;
 
     static long blocks(long k) { return (k + GROUP * GROUPS - 1) / (GROUP * GROUPS); }
     static long panel_bytes(long k) { return blocks(k) * BLOCK_BYTES; }
@@ -50,7 +51,7 @@ template <int QUADS> struct Input {
     int32_t quads[QUADS];
     int32_t correction;  // for the weights' zero point
     float scale;         // NaN if an activation is not finite
-    float sum;           // of the rounded activations
+    float sum;           // of the rounded activations, for the weights' offset
 };
 
 INLINE void store_bytes(void* at, Ints x) {
@@ -87,9 +88,10 @@ template <class F, class T> INLINE void quantise_group(const T* x, long count, I
         total = total + rounded;
     }
     const float integer_sum = sum(total);
-    out.correction = F::Dot::SUBTRACTS_ZERO_POINT ? 0 : -F::ZERO_POINT * int32_t(integer_sum);
+    out.correction = 0;
+    if constexpr (F::NEEDS_CORRECTION) out.correction = F::Dot::correction(out.quads, int32_t(integer_sum));
     out.scale = top / 127.0f;
-    out.sum = integer_sum * out.scale;
+    out.sum = F::HAS_OFFSET ? integer_sum * out.scale : 0.0f;
 }
 
 INLINE Reg load_float16(const uint8_t* at) {

@@ -25,7 +25,7 @@ INLINE Reg load_partial(const bf16* at, long count) {
     return widen(read<Halves>(scratch));
 }
 INLINE Reg as_stored(const float*, Reg x) { return x; }
-INLINE Reg as_stored(const bf16*, Reg x) { return widen(narrow(x)); }
+INLINE Reg as_stored(const bf16*, Reg x) { return round_to_bfloat16(x); }
 INLINE void store_reg(float* at, Reg x, long count) { std::memcpy(at, &x, count * sizeof *at); }
 INLINE void store_reg(bf16* at, Reg x, long count) {
     const Halves halves = narrow(x);

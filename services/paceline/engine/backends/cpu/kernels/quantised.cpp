@@ -56,13 +56,13 @@ INLINE void accumulate(const Source (&columns)[TILE_COLUMNS], const Input<F::QUA
         typename Dot::Weights weights[TILE_COLUMNS];
 #pragma GCC unroll 2
         for (int c = 0; c < TILE_COLUMNS; c++) weights[c] = columns[c].quad(q);
-        const bool starts_sum = q + 1 == Dot::QUADS_PER_WIDENING;
 #pragma GCC unroll 6
         for (int r = 0; r < ROWS; r++) {
             const typename Dot::Inputs inputs(x[r].quads[q]);
 #pragma GCC unroll 2
             for (int c = 0; c < TILE_COLUMNS; c++) {
-                if (starts_sum && F::ZERO_POINT && !Dot::SUBTRACTS_ZERO_POINT) dots[r][c].sum = Ints{} + x[r].correction;
+                if constexpr (F::NEEDS_CORRECTION)
+                    if (q == 0) dots[r][c].start(x[r].correction);
                 dots[r][c].add(q, weights[c], inputs);
             }
         }

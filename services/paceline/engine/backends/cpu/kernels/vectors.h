@@ -80,14 +80,28 @@ INLINE Reg widen(Halves halves) {
 #endif
 }
 
-// Converts to bfloat16, rounding to nearest even. NaN gets torch's bit pattern.
+// Returns bfloat16 in the low half of each lane, rounded to nearest even. NaN gets torch's bit pattern.
+INLINE Words bfloat16_bits(Reg x) {
+    const Words bits = (Words)x;
+    return x == x ? (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16 : Words{} + 0x7FC0;
+}
+
 INLINE Halves narrow(Reg x) {
 #ifdef PACELINE_DOTS
     return (Halves)_mm512_cvtneps_pbh(x);
+#elif PACELINE_LANES == 8
+    const __m256i bits = (__m256i)bfloat16_bits(x);
+    return (Halves)_mm_packus_epi32(_mm256_castsi256_si128(bits), _mm256_extracti128_si256(bits, 1));
 #else
-    const Words bits = (Words)x, nan = (Words)(x != x);
-    const Words nearest = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16;
-    return __builtin_convertvector((nearest & ~nan) | (nan & 0x7FC0), Halves);
+    return __builtin_convertvector(bfloat16_bits(x), Halves);
+#endif
+}
+
+INLINE Reg round_to_bfloat16(Reg x) {
+#ifdef PACELINE_DOTS
+    return widen(narrow(x));
+#else
+    return (Reg)(bfloat16_bits(x) << 16);
 #endif
 }
 
@@ -245,7 +259,7 @@ template <class T> INLINE void store(T* at, long count, Vector x) {
 
 // Rounds to T, as torch does after every operation on such tensors.
 template <class T> INLINE Vector rounded(Vector x) {
-    if constexpr (sizeof(T) == sizeof(bf16)) FOR_EACH_REGISTER x.part[i] = widen(narrow(x.part[i]));
+    if constexpr (sizeof(T) == sizeof(bf16)) FOR_EACH_REGISTER x.part[i] = round_to_bfloat16(x.part[i]);
     return x;
 }
 
