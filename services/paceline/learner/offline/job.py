@@ -55,9 +55,9 @@ class _Job:
     def run(self, interruptions: Interruptions) -> Outcome:
         state = self._generate(interruptions)
         training, held_out = self._examples()
-        self._train(state, training, held_out)
+        trained = self._train(state, training, held_out)
         candidate = self._workspace.run / "adapter"
-        outcome = self._evaluate(candidate, training, held_out)
+        outcome = self._evaluate(candidate, trained, held_out)
         if outcome.beats(outcome.before):
             if (out := self._options.out) is not None:
                 shutil.copytree(candidate, out, dirs_exist_ok=True)
@@ -108,7 +108,7 @@ class _Job:
             [example for example in examples if example.source.conversation in held_out],
         )
 
-    def _train(self, state: RunState, training: Sequence[Example], held_out: Sequence[Example]) -> None:
+    def _train(self, state: RunState, training: Sequence[Example], held_out: Sequence[Example]) -> list[Example]:
         budget = Budget(60 * self._options.minutes, state.training_token_s)
         seconds = budget.training_s(state.generating_s, sum(len(item.prompt) + len(item.answer) for item in held_out))
 
@@ -119,7 +119,8 @@ class _Job:
             status = f"training: epoch {report.step / len(training):.2f}, loss {fmean(losses):.2f}"
             self._progress.show((state.generating_s + report.progress * seconds) / budget.total_s, status)
 
-        fine_tune(self._model, training, Schedule(MAX_EPOCHS * len(training), seconds), self._workspace.run, show)
+        schedule = Schedule(MAX_EPOCHS * len(training), seconds)
+        return fine_tune(self._model, training, schedule, self._workspace.run, show)
 
     def _evaluate(self, candidate: Path, training: Sequence[Example], held_out: Sequence[Example]) -> Outcome:
         """Fit the temperature, write the candidate, and measure the drafts that it must beat."""

@@ -66,8 +66,11 @@ def fine_tune(
     schedule: Schedule,
     folder: Path,
     report: Callable[[StepReport], None],
-) -> None:
-    """Train on at least one example. A state that an earlier call with the same examples left in ``folder`` resumes."""
+) -> list[Example]:
+    """Return the distinct examples that the schedule had time for. There must be at least one.
+
+    A state that an earlier call with the same examples left in ``folder`` resumes.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     factors = list(model.factors.values())
     optimiser = Muon(model.factors)
@@ -93,6 +96,7 @@ def fine_tune(
             state.save(folder, state.TrainingState(step, elapsed_s, weights, optimiser.momenta, checksums))
             saved_at_s = elapsed_s
         report(StepReport(step, progress, loss.item() / len(example.answer)))
+    return list(islice(_epochs(examples), min(step, len(examples))))
 
 
 def _epochs(examples: Sequence[Example]) -> Iterator[Example]:

@@ -123,3 +123,9 @@ def test_the_fitted_temperature_undoes_an_overconfident_draft(tmp_path):
     temperature = fit_temperature(predictions)
     assert 1.2 < temperature < 1.8
     assert accepted_length(predictions, temperature) > 3.5  # only with the noise that the engine sampled with
+
+
+@pytest.mark.parametrize(("steps", "count"), [(2, 2), (5, 3)])
+def test_only_the_examples_that_were_reached_count_as_trained(base, examples, tmp_path, steps, count):
+    used = fine_tune(AdaptedModel(base), examples, Schedule(steps), tmp_path, lambda _: None)
+    assert len({tuple(example.prompt) for example in used}) == len(used) == count
