@@ -17,7 +17,7 @@ from pathlib import Path
 
 from paceline.config.draft import DraftEngineConfig
 from paceline.draft.engine_thread import LOAD_LIMIT_S
-from paceline.engine.loader import resolver
+from paceline.engine.loader import reference_files, resolver
 from paceline.runtime.interpreter import module_command
 from paceline.types.errors import Unavailable
 
@@ -77,7 +77,5 @@ def _locked(folder: Path) -> Iterator[None]:
 
 def _delete(folder: Path) -> None:
     with suppress(FileNotFoundError):
-        fingerprint = (folder / FINGERPRINT).read_text()
-        for path in (resolver.cache_root() / "references").glob(f"{fingerprint[:32]}-*"):  # logits of the copy
-            path.unlink()
+        reference_files.delete_all((folder / FINGERPRINT).read_text())
     shutil.rmtree(folder)

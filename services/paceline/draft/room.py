@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from dataclasses import dataclass
 
-from paceline.engine.kv_cache.capacity import DEVICE_FRACTION, HOST_FRACTION, format_bytes
+from paceline.engine.kv_cache.capacity import default_fraction, format_bytes
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.runtime.heap import release_free_memory
@@ -50,7 +50,7 @@ class VersionSize:
 
 
 def cache_fraction(device: str) -> float:
-    return HOST_FRACTION if device == "cpu" else DEVICE_FRACTION
+    return default_fraction(on_host=device == "cpu")
 
 
 def free_bytes(device: str) -> int:

@@ -47,7 +47,7 @@ class Shape:
 
 
 @dataclass(frozen=True, slots=True)
-class DraftModel:
+class CatalogueDraft:
     name: str
     model: str  # as --draft-model takes it
     kind: DraftKind
@@ -62,7 +62,7 @@ class PublishedDrafter:
     source: str
 
 
-GENERAL_DRAFT = DraftModel(resolver.DEMO_MODEL_ID, resolver.DEMO, "general", Shape(135, 30, 192), _SMOLLM2)
+GENERAL_DRAFT = CatalogueDraft(resolver.DEMO_MODEL_ID, resolver.DEMO, "general", Shape(135, 30, 192), _SMOLLM2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,14 +178,14 @@ def wrote_bundled_text(model: str) -> bool:
     return "smollm3" in _identify(model)[1].lower()
 
 
-def draft_models(model: str) -> list[DraftModel]:
+def draft_models(model: str) -> list[CatalogueDraft]:
     """Return the target's siblings, and the general draft unless it is one of them or cannot help."""
     found, name = siblings(model), _identify(model)[1].lower()
     is_useless = not name or resolver.is_fake(name) or "smollm2-135m" in name
     return found if is_useless or any(one.shape == GENERAL_DRAFT.shape for one in found) else [*found, GENERAL_DRAFT]
 
 
-def siblings(model: str) -> list[DraftModel]:
+def siblings(model: str) -> list[CatalogueDraft]:
     """Return at most two smaller models of the target's family, the smallest first."""
     name = _identify(model)[1].lower()
     for family in _FAMILIES:
@@ -198,10 +198,10 @@ def siblings(model: str) -> list[DraftModel]:
     return []
 
 
-def _sibling(family: _Family, name: str, shape: Shape) -> DraftModel:
+def _sibling(family: _Family, name: str, shape: Shape) -> CatalogueDraft:
     repository = f"{family.owner}/{name}"
     model = resolver.DEMO if repository == resolver.DEMO_REPOSITORY else repository  # avoids a second download
-    return DraftModel(name, model, "sibling", shape, family.source)
+    return CatalogueDraft(name, model, "sibling", shape, family.source)
 
 
 def published_drafters(model: str) -> list[PublishedDrafter]:

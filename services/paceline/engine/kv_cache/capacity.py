@@ -24,7 +24,7 @@ class KvBudget:
     def tokens(self, available: int, *, token_bytes: int, context: int | None, on_host: bool) -> int:
         """Return the capacity, given the bytes available after loading the weights. Raises if too few tokens fit."""
         reserved = self.host_reserved_bytes if on_host else 0
-        fraction = self.fraction or (HOST_FRACTION if on_host else DEVICE_FRACTION)
+        fraction = self.fraction or default_fraction(on_host=on_host)
         budget = int(max(0, available - reserved) * fraction)
         basis = f"{fraction:.0%} of {format_bytes(available)} available less {format_bytes(reserved)} for other caches"
         if self.max_bytes is not None and self.max_bytes < budget:
@@ -43,6 +43,10 @@ class KvBudget:
             # although their free memory differs slightly.
             return 1 << (tokens.bit_length() - 1)
         return tokens
+
+
+def default_fraction(*, on_host: bool) -> float:
+    return HOST_FRACTION if on_host else DEVICE_FRACTION
 
 
 def format_bytes(count: float) -> str:

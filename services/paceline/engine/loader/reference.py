@@ -23,7 +23,7 @@ from safetensors.torch import load, save
 from tokenizers import Tokenizer
 from torch import Tensor
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import reference_files, resolver
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.weights import as_invalid_request
@@ -124,8 +124,7 @@ def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference
     Raises what ``load_model`` raises, and Unavailable if the subprocess fails.
     """
     dtype_name = str(dtype).removeprefix("torch.")
-    name = f"{fingerprint(folder, layers)[:32]}-{dtype_name}-{version('transformers')}.reference"
-    path = resolver.cache_entry("references", name)
+    path = reference_files.path(fingerprint(folder, layers), f"{dtype_name}-{version('transformers')}")
     with contextlib.suppress(OSError):
         content = path.read_bytes()
         if xxhash.xxh3_64_digest(content[_CHECKSUM_BYTES:]) == content[:_CHECKSUM_BYTES]:
@@ -134,7 +133,7 @@ def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference
         content = _serialised(folder, dtype, layers)
     else:
         with tempfile.TemporaryDirectory() as directory:
-            target = Path(directory) / name
+            target = Path(directory) / path.name
             arguments = [str(folder), dtype_name, "all" if layers is None else str(layers), str(target)]
             resolver.run_reader("loader.reference", folder, arguments)
             content = target.read_bytes()

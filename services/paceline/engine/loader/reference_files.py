@@ -1,0 +1,22 @@
+"""Where the logits of ``reference`` are cached. This module needs no torch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from paceline.engine.loader import resolver
+
+_FOLDER = "references"
+
+
+def path(fingerprint: str, variant: str) -> Path:
+    return resolver.cache_entry(_FOLDER, _name(fingerprint, variant))
+
+
+def delete_all(fingerprint: str) -> None:
+    for file in (resolver.cache_root() / _FOLDER).glob(_name(fingerprint, "*")):
+        file.unlink(missing_ok=True)
+
+
+def _name(fingerprint: str, variant: str) -> str:
+    return f"{fingerprint[:32]}-{variant}.reference"
