@@ -1,4 +1,4 @@
-"""Training of hidden-state drafters."""
+"""Training of hidden-state drafters and draft models."""
 
 from paceline.runtime.compute import limit_openmp_spinning
 

@@ -35,7 +35,7 @@ class AdapterConfig(VersionedConfig):
     target: str = ""
     """The model that wrote the training text."""
     num_tokens: int = Field(0, ge=0)
-    """The length of that text, in the target's tokens."""
+    """The length of that text, in the target's tokens, including that of the adapters that this one continues."""
     accepted_length: float | None = Field(None, ge=1)
     """Measured on held-out answers of that target."""
 

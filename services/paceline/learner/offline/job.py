@@ -141,7 +141,7 @@ class _Job:
             current = find_adapted(inputs.target, model.base, self._progress.log)
         scores = {adapter: self._score(adapter, held_out) for adapter in {inputs.draft.adapter, current}}
         return Outcome(
-            num_training_tokens=config.num_tokens,
+            num_training_tokens=_num_tokens(training),
             num_held_out_tokens=_num_tokens(held_out),
             before=scores[inputs.draft.adapter],
             current=scores[current],

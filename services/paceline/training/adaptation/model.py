@@ -61,6 +61,7 @@ class AdaptedModel:
     Attributes:
         factors: the trainable tensors, by their names in an adapter.
         temperature: is applied by ``save`` and by the evaluation, but not by ``logits``.
+        num_earlier_tokens: the length of the loaded adapter's training text.
     """
 
     def __init__(self, name: str, device: torch.device = _CPU) -> None:
@@ -69,6 +70,7 @@ class AdaptedModel:
         self.device = device
         self.tokenizer_files = tokenizer_files(self.base.folder)
         self.temperature = 1.0
+        self.num_earlier_tokens = 0
         self._base_name = read_adapter(draft.adapter).base if draft.adapter else _absolute(name)
         self._model = load_model(self.base.folder, dtype=compute_dtype(device), layers=self.base.layers)
         self._model.requires_grad_(requires_grad=False)
@@ -102,6 +104,7 @@ class AdaptedModel:
                 else:
                     factor.zero_()
             self.temperature = 1.0
+            self.num_earlier_tokens = 0
             return
         update = read_update(self.base.folder, adapter)
         shapes = [(name, update[name].shape, factor.shape) for name, factor in self.factors.items() if name in update]
@@ -109,7 +112,9 @@ class AdaptedModel:
         require_exact_weights(missing=self.factors.keys() - update.keys(), mismatched=mismatched, unexpected=())
         for name, factor in self.factors.items():
             factor.copy_(update[name])
-        self.temperature = read_adapter(adapter).temperature
+        config = read_adapter(adapter)
+        self.temperature = config.temperature
+        self.num_earlier_tokens = config.num_tokens
 
     def logits(self, prompt: Sequence[int], answer: Sequence[int]) -> Tensor:
         """Return float32 [answer, vocabulary]: the prediction of each token of the answer."""
@@ -117,8 +122,8 @@ class AdaptedModel:
         logits: Tensor = self._model(tokens, use_cache=False, logits_to_keep=len(answer)).logits
         return logits.squeeze(0).float()
 
-    def save(self, folder: Path, **provenance: Any) -> AdapterConfig:
-        """Write an adapter. ``provenance`` has further fields of its configuration."""
+    def save(self, folder: Path, *, num_tokens: int = 0, **provenance: Any) -> AdapterConfig:
+        """Write an adapter that has seen ``num_tokens`` more. ``provenance`` has further fields of its config."""
         tensors = {name: factor.detach().to("cpu", torch.bfloat16) for name, factor in self.factors.items()}
         content = save(tensors | self._tempered_norm())
         config = AdapterConfig(
@@ -126,6 +131,7 @@ class AdaptedModel:
             base_fingerprint=fingerprint(self.base.folder),
             weights_sha256=hashlib.sha256(content).hexdigest(),
             temperature=self.temperature,
+            num_tokens=self.num_earlier_tokens + num_tokens,
             **provenance,
         )
         folder.mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,8 @@ from paceline.training.adaptation.muon import Muon
 
 _LEARNING_RATE = 1e-3
 _WARMUP_STEPS = 5
+_DECAY_STEPS = 20
+_MAX_EARLIER_STEPS = 1000  # so that a draft with a long history can still follow its traffic
 _TYPICAL_TOKENS = 400  # divides the summed loss, so that a token weighs the same in a short answer as in a long one
 
 
@@ -41,6 +43,16 @@ class StepReport:
     step: int
     progress: float
     loss: float  # per token
+
+
+def learning_rate(step: int, progress: float, num_earlier_tokens: int) -> float:
+    """The rate also falls with the square root of all steps so far, including those of the adapter that is continued.
+
+    The rate that suits a new adapter would undo much of what a trained one has learned.
+    """
+    total_steps = step + min(_MAX_EARLIER_STEPS, num_earlier_tokens / _TYPICAL_TOKENS)
+    warm_up = min(1.0, step / _WARMUP_STEPS)
+    return _LEARNING_RATE * warm_up * (1 - progress) / math.sqrt(1 + total_steps / _DECAY_STEPS)
 
 
 def summed_loss(model: AdaptedModel, example: Example) -> Tensor:
@@ -88,7 +100,7 @@ def fine_tune(
         loss = summed_loss(model, example)
         torch.autograd.backward(loss / _TYPICAL_TOKENS)
         if torch.nn.utils.clip_grad_norm_(factors, 1.0).isfinite():
-            optimiser.step(_LEARNING_RATE * min(1.0, step / _WARMUP_STEPS) * (1 - progress))
+            optimiser.step(learning_rate(step, progress, model.num_earlier_tokens))
         elapsed_s = time.monotonic() - started_at
         progress = schedule.progress(step, elapsed_s)
         if progress == 1 or elapsed_s - saved_at_s >= schedule.save_interval_s:

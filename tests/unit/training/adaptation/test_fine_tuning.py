@@ -129,3 +129,18 @@ def test_the_fitted_temperature_undoes_an_overconfident_draft(tmp_path):
 def test_only_the_examples_that_were_reached_count_as_trained(base, examples, tmp_path, steps, count):
     used = fine_tune(AdaptedModel(base), examples, Schedule(steps), tmp_path, lambda _: None)
     assert len({tuple(example.prompt) for example in used}) == len(used) == count
+
+
+def test_a_trained_adapter_is_continued_with_smaller_steps(base, examples, tmp_path):
+    def largest_change(num_tokens):
+        adapter = tmp_path / str(num_tokens)
+        AdaptedModel(base).save(adapter, num_tokens=num_tokens)
+        model = AdaptedModel(base)
+        model.load(adapter)
+        fine_tune(model, examples, Schedule(1), adapter / "run", lambda _: None)
+        assert model.save(adapter / "next", num_tokens=7).num_tokens == num_tokens + 7
+        return max(factor.abs().max().item() for name, factor in model.factors.items() if name.endswith(".up"))
+
+    new = largest_change(0)
+    assert largest_change(200_000) == pytest.approx(new / 5, rel=0.02)
+    assert largest_change(10**9) == pytest.approx(new / 7, rel=0.02)
