@@ -28,14 +28,14 @@ T = TypeVar("T")
 
 # Barrier waits are short when every thread has a CPU, so a low count costs nothing. With two engines on two CPUs,
 # a step measured the expected 2x of its solo time, against 7x with libgomp's default.
-_SPIN_COUNT = "200"
+_SPIN_COUNT = 200
 _COMM_CHARS = 15  # Linux limit on thread names
 
 
-def limit_openmp_spinning() -> None:
+def limit_openmp_spinning(count: int = _SPIN_COUNT) -> None:
     """Shorten OpenMP spin-waits, unless ``GOMP_SPINCOUNT`` or ``OMP_WAIT_POLICY`` is set. Call before loading torch."""
     if "OMP_WAIT_POLICY" not in os.environ:
-        os.environ.setdefault("GOMP_SPINCOUNT", _SPIN_COUNT)
+        os.environ.setdefault("GOMP_SPINCOUNT", str(count))
 
 
 class ComputeThread:

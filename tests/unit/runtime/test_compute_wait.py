@@ -34,3 +34,7 @@ def test_spin_count_is_set_before_torch_loads(package: str) -> None:
 def test_existing_openmp_settings_are_kept() -> None:
     assert shown("paceline.verifier", GOMP_SPINCOUNT="77") == "77"
     assert shown("paceline.verifier", OMP_WAIT_POLICY="active") == "None"
+
+
+def test_adapt_can_still_choose_its_own_spin_count_after_its_imports() -> None:
+    assert shown("paceline.learner.offline.__main__") == "None"

@@ -10,19 +10,22 @@ from contextlib import contextmanager
 import click
 
 from paceline.learner.offline.options import Options, command
-from paceline.learner.offline.progress import AdaptProgress
 from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
 from paceline.terminal.errors import exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.table import printable
 
+# No service shares the cores, and a thread that sleeps between torch's operations is slow to wake in a virtual machine.
+_SPIN_COUNT = 50_000
+
 
 @handle_cli_errors
 def run(options: Options) -> None:
-    limit_openmp_spinning()
+    limit_openmp_spinning(_SPIN_COUNT)  # before the training package sets its own
     with loading():  # importing torch takes seconds
         from paceline.learner.offline.job import adapt  # noqa: PLC0415
+        from paceline.learner.offline.progress import AdaptProgress  # noqa: PLC0415
 
     with AdaptProgress() as progress:
         try:
