@@ -172,7 +172,7 @@ def _title(name: str) -> str:
 def _summary(item: RankedDraft, model_id: str) -> str:
     return (
         f"{model_id}, {_DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "
-        f"of the target's, for an estimated {item.gain:.1f} times the speed of plain decoding"
+        f"of the target's, for an estimated {item.request_gain:.1f} times the speed of plain decoding in a chat"
     )
 
 

@@ -18,6 +18,7 @@ _LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load
 # Measured on SmolLM models: the untuned general draft on sampled reasoning, and the others on greedy answers.
 _ACCEPTANCE: dict[DraftKind, float] = {"sibling": 0.78, "general": 0.55, "self": 0.9}
 _MAX_DRAFT_TOKENS = 7
+_PROMPT_SHARE = 0.75  # uncached prompt tokens per output token, in a chat with a system prompt
 
 _THREAD_BYTES_PER_S = 15.5e9
 _MAX_BYTES_PER_S = 80e9  # where more threads no longer read faster
@@ -50,19 +51,25 @@ class DraftOption:
 class RankedDraft:
     option: DraftOption
     step_share: float  # its step time divided by the target's
-    gain: float  # speed divided by that of plain decoding
+    gain: float  # decoding speed divided by that of plain decoding
+    request_gain: float  # the same for a whole chat request, whose prefill gains nothing
+
+
+def _used_share(size: Footprint, rows: int) -> float:
+    """Each row of a mixture of experts chooses its own experts, so there more rows read more weights."""
+    return 1 - size.expert_share * (1 - size.active_expert_share) ** rows
+
+
+def _row_seconds(size: Footprint, threads: int) -> float:
+    """Return the time of one row's arithmetic."""
+    is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
+    products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
+    return size.parameters * _used_share(size, 1) / (threads * products_per_s)
 
 
 def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
-    """Each row of a mixture of experts chooses its own experts, so there more rows read more weights."""
-
-    def used_share(num_rows: int) -> float:
-        return 1 - size.expert_share * (1 - size.active_expert_share) ** num_rows
-
-    read_s = size.weights * used_share(rows) / min(threads * _THREAD_BYTES_PER_S, _MAX_BYTES_PER_S)
-    is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
-    products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
-    row_s = size.parameters * used_share(1) / (threads * products_per_s)
+    read_s = size.weights * _used_share(size, rows) / min(threads * _THREAD_BYTES_PER_S, _MAX_BYTES_PER_S)
+    row_s = _row_seconds(size, threads)
     memory_bound_s = read_s + _EXPOSED_SHARE * (rows - 1) * row_s
     return size.layers * _LAYER_S + max(memory_bound_s, rows * row_s)
 
@@ -97,4 +104,8 @@ def estimate(target: Footprint, option: DraftOption, *, target_threads: int, dra
         return tokens / (num_draft_tokens * draft_s + verify_s + 2 * _ROUND_TRIP_S)
 
     best = max(map(tokens_per_s, range(1, _MAX_DRAFT_TOKENS + 1)))
-    return RankedDraft(option, draft_s / plain_s, best * (plain_s + _ROUND_TRIP_S))
+    plain_token_s = plain_s + _ROUND_TRIP_S
+    prefill_s = _PROMPT_SHARE * _row_seconds(target, target_threads)
+    draft_prefill_s = _PROMPT_SHARE * _row_seconds(option.size, draft_threads)
+    request_gain = (prefill_s + plain_token_s) / (prefill_s + draft_prefill_s + 1 / best)
+    return RankedDraft(option, draft_s / plain_s, best * plain_token_s, request_gain)

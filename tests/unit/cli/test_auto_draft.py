@@ -126,6 +126,8 @@ def printed_gain(told):
 
 
 def test_chat_models_of_other_families_get_the_bundled_adapter(spec, general, tmp_path):
+    spec = replace(spec, threads=8, weights="w8a8")  # with the defaults, both estimates round to the same tenth
+
     def chosen_for(name):
         model = write_model(tmp_path / name, SMOLLM3)
         (tmp_path / name / "chat_template.jinja").write_text("{{ messages }}")
@@ -313,3 +315,10 @@ def test_vllm_gets_the_checkpoints_own_head_unless_another_is_named(tmp_path, fi
     configs = Configurations(choose_draft(spec, resolver.locate(spec.model), GIB, print).spec)
     vllm = configs.verifier.engine.vllm
     assert (vllm.args, vllm.num_speculative_tokens, configs.draft.engine) == (args, num_tokens, None)
+
+
+def test_prefill_lowers_the_gain_of_a_whole_request():
+    option = DraftOption("demo", "general", GENERAL_DRAFT.shape.footprint("bfloat16", "int8"), accepted_length=2.2)
+    (item,) = rank_drafts(SMOLLM3.footprint("bfloat16", "int4"), [option], target_threads=2, draft_threads=2)
+    # The prefill is about a fifth of a plain request.
+    assert item.request_gain == pytest.approx(1 / (0.2 + 0.8 / item.gain), rel=0.03)
