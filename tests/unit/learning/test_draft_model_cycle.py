@@ -25,6 +25,7 @@ class Cycles:
             tenants=["a", "b"],
             draft_model=save_model(root / "draft", tokenizer),
             engine={"model": save_model(root / "target")},
+            epochs=4,  # a random model has everything to learn
         )
         (root / "target/model.safetensors").write_text("never read")
         with owning(self.config):

@@ -25,7 +25,7 @@ from paceline.types.errors import InvalidRequest, Unavailable
 from tests.unit.drafters.translation.kit import tokenizer_files
 from tests.unit.training.adaptation.kit import write_model
 
-NUM_PROMPTS = 20
+NUM_PROMPTS = 40
 
 
 def always_say_x(model, spelling):

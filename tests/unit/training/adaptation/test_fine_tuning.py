@@ -39,7 +39,7 @@ def trained(name, examples, folder, steps, report=lambda _: None):
 
 def test_training_raises_the_accepted_length(base, examples, tmp_path):
     assert measure(AdaptedModel(base), examples) < 1.2
-    assert measure(trained(base, examples, tmp_path, 100), examples) > 3
+    assert measure(trained(base, examples, tmp_path, 250), examples) > 3
 
 
 def test_an_interrupted_run_resumes_bit_for_bit(base, examples, tmp_path):
