@@ -5,8 +5,11 @@ therefore measured in interleaved passes, and the minimum time counts. A row cou
 passes, when two runs after the warm-up are close to its minimum and that minimum is plausible: more rows are never
 faster, and twice the rows never take longer than two steps.
 
-Load can also last for a whole measurement, so the times that an earlier start stored are checked briefly. A faster step
-disproves them. A slower one does not, since the machine may be busy now.
+Load can also last for a whole measurement: on one machine, the workers and the router start together. That makes rows
+look so costly that no draft seems to pay, so a step on a CPU counts only the time in which its thread was running.
+
+The times that an earlier start stored are checked briefly. A faster step disproves them. A slower one does not, since
+the machine may be busy now.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ def measure(
     counts: Sequence[int],
     clock: Callable[[], float],
     *,
+    cpu_clock: Callable[[], float] | None = None,
     budget_s: float = BUDGET_S,
     stored: Curve = (),
     required_rows: int = 0,
@@ -50,6 +54,7 @@ def measure(
     Args:
         step_of: Prepares a repeatable, synchronous step with the given number of rows.
         counts: Ascending row counts. The larger ones are omitted if time runs out.
+        cpu_clock: The CPU time of the calling thread, if that thread computes throughout a step.
         stored: An earlier result, which is returned unless a step is clearly faster.
         required_rows: A new measurement also runs the counts up to this one twice, whatever the budget. A slow model's
             curve would otherwise end while it is still flat, and make every larger step look cheap.
@@ -68,13 +73,21 @@ def measure(
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:
         for rows in filter(may_run, due):
             step = steps.get(rows) or steps.setdefault(rows, step_of(rows))
-            start = clock()
-            step()
-            timings.add(rows, clock() - start)
+            timings.add(rows, _time_step(step, clock, cpu_clock or clock))
     if stored_holds():
         return stored
     stored_s = dict(stored)
     return tuple((rows, min(seconds, stored_s.get(rows, seconds))) for rows, seconds in timings.curve())
+
+
+def _time_step(step: Step, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> float:
+    started_at = clock()
+    cpu_before_s = cpu_clock()
+    step()
+    cpu_s = cpu_clock() - cpu_before_s
+    elapsed_s = clock() - started_at
+    # Some sandboxes count CPU time in ticks that are longer than a step.
+    return cpu_s if 0 < cpu_s < elapsed_s else elapsed_s
 
 
 class _Timings:

@@ -268,6 +268,7 @@ class TorchEngine:
                 step_of,
                 row_counts,
                 time.perf_counter,
+                cpu_clock=time.thread_time if self._device.type == "cpu" else None,
                 budget_s=0 if timing.is_quick() else timing.BUDGET_S,
                 stored=self._stored_curve,
                 required_rows=2 * _PROBE_ROWS,

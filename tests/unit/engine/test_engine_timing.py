@@ -27,6 +27,7 @@ class Machine:
         factor: float = 4.0,
     ) -> None:
         self.now, self.ran = 0.0, list[int]()
+        self.cpu_s = 0.0
         self._takes, self._bursts, self._factor = takes, bursts, factor
 
     def clock(self) -> float:
@@ -38,6 +39,7 @@ class Machine:
     def _run(self, rows: int) -> None:
         work = self._takes(rows) * (1 if rows in self.ran else WARM_UP)
         self.ran.append(rows)
+        self.cpu_s += work
         while work > 1e-12:
             busy = any(begin <= self.now < end for begin, end in self._bursts)
             edges = [edge for burst in self._bursts for edge in burst if edge > self.now]
@@ -102,6 +104,19 @@ def test_constant_load_keeps_the_budget_and_beats_the_baseline() -> None:
         assert machine.now < BUDGET_S + 4 * usual(128)
         assert all(before <= 1.06 * after for (_, before), (_, after) in pairwise(curve)), curve
     assert sum(errors) < 0.75 * sum(others)
+
+
+def test_load_throughout_the_start_does_not_distort_cpu_times() -> None:
+    machine = Machine(bursts=[(0, 1e6)])
+    curve = measure(machine.step_of, COUNTS, machine.clock, cpu_clock=lambda: machine.cpu_s)
+    assert dict(curve) == pytest.approx({rows: usual(rows) for rows in COUNTS}, rel=0.1)
+    assert machine.now < BUDGET_S + 4 * usual(128)
+
+
+def test_a_cpu_clock_with_ticks_longer_than_a_step_is_ignored() -> None:
+    machine = Machine()
+    curve = measure(machine.step_of, COUNTS, machine.clock, cpu_clock=lambda: machine.cpu_s // 0.2 * 0.2)
+    assert dict(curve) == pytest.approx({rows: usual(rows) for rows in COUNTS})
 
 
 def test_unsettled_times_are_capped_by_the_others() -> None:
