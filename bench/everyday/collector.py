@@ -6,6 +6,7 @@ blocks of conversations, in alternating order, so that the machine's drift favou
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import date
@@ -39,6 +40,24 @@ class Collector:
             self._discard_earlier_days(sides, block)
             await self._complete(alternating(turn, sides), block)
         return {side.name: [self._stored(side, conversation) for conversation in conversations] for side in sides}
+
+    async def collect_untimed(
+        self, sides: Sequence[Side], conversations: Sequence[Conversation], concurrency: int
+    ) -> Samples:
+        """For samples of which only the counts matter. Each server takes one turn, and answers in batches."""
+        slots = asyncio.Semaphore(concurrency)
+
+        async def measure(side: Side, conversation: Conversation) -> None:
+            async with slots:
+                await self._measure(side, conversation)
+
+        for side in sides:
+            if missing := [each for each in conversations if self.store.get(side, each) is None]:
+                await self.endpoint(side.server)
+                async with asyncio.TaskGroup() as group:
+                    for conversation in missing:
+                        group.create_task(measure(side, conversation))
+        return await self.collect(sides, conversations, len(conversations))
 
     async def endpoint(self, server: Server) -> Endpoint:
         """Start and warm up a server, unless it is running."""

@@ -97,6 +97,15 @@ async def test_servers_take_turns_and_a_failed_run_resumes(tmp_path):
     assert not unused.bodies
 
 
+async def test_untimed_samples_take_one_turn_per_server_and_are_reused(tmp_path):
+    log = []
+    sides = [Side(name, ScriptedServer(name, log), 8) for name in "ab"]
+    async with aclosing(Collector(SampleStore(tmp_path))) as collector:
+        await collector.collect_untimed(sides[:1], HELD_OUT[:1], 2)
+        await collector.collect_untimed(sides, HELD_OUT[:3], 2)
+    assert " ".join(log) == "a1 a2 a3 b1 b2 b3"
+
+
 async def test_damaged_outdated_and_other_samples_are_measured_again(tmp_path):
     server = ScriptedServer("a")
     await collect(tmp_path, server)

@@ -37,8 +37,7 @@ async def measure(
     if "plain" in measures and arguments.draft_model == AUTO:  # `up` estimates only a draft that it chose
         met &= bars.judge_estimate(samples)
     if "accepted" in measures:
-        # Counts do not drift, so each server takes a single turn.
-        drafted = await collector.collect(_fixed_k_sides(arguments, server), conversations, len(conversations))
+        drafted = await collector.collect_untimed(_fixed_k_sides(arguments, server), conversations, arguments.block)
         met &= bars.judge_accepted_length(drafted, _accepted_length_bar(arguments))
         samples |= drafted
     return bars.judge_tokens(samples) and met
