@@ -87,12 +87,12 @@ class ModelTraining:
             run.report(f"training: {step.progress:.0%} of {schedule.steps:,} steps")
 
         self._switch_to(parent or self.base)
-        fine_tune(model, [*new, *replayed], schedule, run.training, report)
+        reached = fine_tune(model, [*new, *replayed], schedule, run.training, report)
         recent = evaluated(held_out)
         earlier = evaluated(self._sample(older, HELD_OUT, MAX_EVALUATED))
         run.report("fitting the temperature")
         model.temperature = fit_temperature([predict(model, example) for example in (*recent, *earlier)])
-        num_tokens = sum(example.num_target_tokens for example in new)
+        num_tokens = sum(example.num_target_tokens for example in set(reached).intersection(new))
         model.save(run.drafter, target=self._state.model_id, num_tokens=num_tokens)
         return Trained({run.cache, *older}, partial(self._measure, recent, earlier))
 

@@ -32,7 +32,7 @@ class Span:
     is_aligned: bool  # whether it starts where the first of them does
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Example:
     source: CapturedCompletion
     prompt: Sequence[int]

@@ -46,9 +46,9 @@ class StepReport:
 
 
 def learning_rate(step: int, progress: float, num_earlier_tokens: int) -> float:
-    """The rate also falls with the square root of all steps so far, including those of the adapter that is continued.
+    """Return a rate with warm-up, linear decay over this run, and inverse square root decay over all runs.
 
-    The rate that suits a new adapter would undo much of what a trained one has learned.
+    Earlier runs count because the rate that suits a new adapter would undo much of what a trained one has learned.
     """
     total_steps = step + min(_MAX_EARLIER_STEPS, num_earlier_tokens / _TYPICAL_TOKENS)
     warm_up = min(1.0, step / _WARMUP_STEPS)
@@ -79,9 +79,9 @@ def fine_tune(
     folder: Path,
     report: Callable[[StepReport], None],
 ) -> list[Example]:
-    """Return the distinct examples that the schedule had time for. There must be at least one.
+    """Train the model in place on one or more examples, and return those that the schedule reached.
 
-    A state that an earlier call with the same examples left in ``folder`` resumes.
+    If ``folder`` holds the state of an earlier call with the same examples, training resumes from it.
     """
     folder.mkdir(parents=True, exist_ok=True)
     factors = list(model.factors.values())
