@@ -8,6 +8,7 @@ bar: 4 streams, speed at least 0.97: 1.11 met
 bar: 32 streams, speed at least 0.97: 0.955 [0.86, 1.07] MISSED
 bar: 64 streams, speed at least 0.97: not measured MISSED
 bar: responses at least 1e+05: 100,000 met
+against a peer: 1.22 (0.9–1.4); pairs at most 6 minutes apart
 """
 
 
@@ -31,6 +32,7 @@ def reports(tmp_path):
         (["bar:"], "1.11"),
         (["32 streams", "speed"], "0.955 [0.86, 1.07]"),
         (["responses"], "100,000"),
+        (["a peer"], "1.22 (0.9–1.4)"),
     ],
 )
 def test_a_figure_is_the_measurement_and_not_a_number_of_its_label(reports, landmarks, figure):

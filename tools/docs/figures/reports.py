@@ -16,7 +16,7 @@ _PROCESSORS = {
 }  # by family, model and stepping, since virtual machines hide the product name
 _NUMBER = r"-?\d(?:,?\d)*(?:\.\d+)?(?:e[-+]\d+)?"
 _FIGURE = re.compile(
-    rf"(?:[^\n]*? at (?:least|most) {_NUMBER})?+:? *"  # the rest of a bar's label, and its threshold
+    rf"(?:[^\n]*? at (?:least|most) {_NUMBER}(?=:))?+:? *"  # the rest of a bar's label, and its threshold
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
 )
 _LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
