@@ -42,6 +42,7 @@ class Learner:
         self._attempts: Attempts | None = None  # of the latest cycle
         self._census = Census()
         self._verified: set[object] = set()  # file signatures of intact versions
+        self._rejection = ""  # why the latest cycle gave no version
 
     def tick(self, now: float) -> None:
         """Do whatever is due. Raises OSError or InvalidRequest, after which it can be called again."""
@@ -98,6 +99,7 @@ class Learner:
         version, num_fruitless = result.version, state.num_fruitless
         outcome = f"{version.model_id} is the canary" if version else "no gain"
         log.info("cycle %d: %s; %s", state.cycle, result.message, outcome)
+        self._rejection = "" if version else f"cycle {state.cycle} gave no version: {result.message}"
         if version is None:
             num_fruitless += 1
         else:
@@ -129,7 +131,7 @@ class Learner:
             return "paused while a version is pinned: run `paceline learn unpin`" if state.pinned else NO_TENANTS
         if not run.path.exists():
             if reason := self._reason_to_wait(state, now):
-                return reason
+                return f"{reason} ({self._rejection})" if self._rejection else reason
             self._folder.traffic.rename(run.path)
             self._folder.drift_alert.unlink(missing_ok=True)
         return self._supervise(run, now)

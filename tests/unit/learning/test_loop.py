@@ -53,7 +53,7 @@ class Loop:
         trained = version(cycle, tenants=tenants, checksum=checksum(run.drafter)) if gains else None
         for folder, content in (
             (run.cache, CacheSummary(tenants=tenants, num_tokens=1, num_trained_tokens=1)),
-            (run.path, CycleResult(message="", version=trained, duration_s=100)),
+            (run.path, CycleResult(message="held-out τ 2.01 vs 2.00", version=trained, duration_s=100)),
         ):
             (folder / content.file_name).write_text(content.model_dump_json())
         return run
@@ -92,6 +92,14 @@ def test_only_an_intact_version_that_no_router_rejects_is_promoted(tmp_path, eve
     if is_damaged:
         (loop.folder.versions / "learned-2/model.safetensors").write_text("other weights")
     assert states(loop.tick()) == expected
+
+
+def test_it_says_why_the_latest_cycle_gave_no_version(tmp_path):
+    loop = Loop(tmp_path)
+    loop.train(gains=False)
+    assert loop.tick().message.endswith("(cycle 1 gave no version: held-out τ 2.01 vs 2.00)")
+    loop.train()
+    assert "no version" not in loop.tick().message
 
 
 def test_training_pauses_ever_longer_while_it_does_not_pay_until_a_drift_alert(tmp_path):
