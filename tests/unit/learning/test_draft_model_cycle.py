@@ -47,6 +47,11 @@ def test_a_draft_model_learns_from_consented_text_without_the_targets_weights(tm
     assert not any("70,70" in path.read_text() for path in run.cache.iterdir())
 
 
+def test_a_version_counts_only_the_responses_that_training_reached(tmp_path):
+    run, _ = Cycles(tmp_path).run(1, "a", ANSWER, epochs=0.25)
+    assert read_adapter(run.drafter).num_tokens == 5 * len(ANSWER)
+
+
 def test_the_next_cycle_continues_from_the_version_and_is_checked_on_earlier_traffic(tmp_path):
     cycles = Cycles(tmp_path)
     first, _ = cycles.run(1, "a", ANSWER)

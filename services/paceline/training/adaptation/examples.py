@@ -32,7 +32,7 @@ class Span:
     is_aligned: bool  # whether it starts where the first of them does
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False)  # hashed by identity, so that examples can be kept in sets
 class Example:
     source: CapturedCompletion
     prompt: Sequence[int]
