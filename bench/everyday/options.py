@@ -42,7 +42,13 @@ def everyday_parser(doc: str | None) -> ArgumentParser:
         metavar="N",
         help="output tokens per request (default: %(default)s)",
     )
-    add("--block", type=positive, default=4, metavar="N", help="conversations per turn of a server (default: 4)")
+    add(
+        "--block",
+        type=positive,
+        default=4,
+        metavar="N",
+        help="conversations per turn of a server; those for accepted lengths are sent at once (default: %(default)s)",
+    )
     add(
         "--samples",
         type=Path,
