@@ -26,7 +26,7 @@ def find_adapted(target: LocalModel, base: LocalModel, progress: Progress) -> Pa
         try:
             read_adapter(adapter)
         except InvalidRequest as error:
-            progress(f"draft: skipping {adapter.name}: {error}")
+            progress(f"draft: skipping {adapter.name}: {error}; `paceline adapt` makes a new one")
         else:
             return adapter
     return None

@@ -170,9 +170,11 @@ def _title(name: str) -> str:
 
 
 def _summary(item: RankedDraft, model_id: str) -> str:
+    basis = "an assumed" if item.option.accepted_length is None else "its measured"
     return (
         f"{model_id}, {_DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "
-        f"of the target's, for an estimated {item.request_gain:.1f} times the speed of plain decoding in a chat"
+        f"of the target's, for an estimated {item.request_gain:.1f} times the speed of plain decoding in a chat, "
+        f"at {basis} acceptance rate"
     )
 
 

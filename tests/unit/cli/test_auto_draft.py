@@ -144,6 +144,7 @@ def test_chat_models_of_other_families_get_the_bundled_adapter(spec, general, tm
 def test_the_newest_intact_adapted_draft_is_chosen(spec, general, tmp_path):
     spec = replace(spec, model=write_model(tmp_path / "small", Shape(700, 2, 64)))
     target, base = resolver.locate(spec.model), resolver.locate("demo")
+    assert "at an assumed acceptance rate" in choose(spec)[1]
     installed = []
     for length in (2, 3, 4):
         installed.append(install_adapted(target, base, write_adapter(target_folder(target) / "new", general, length)))
@@ -152,6 +153,7 @@ def test_the_newest_intact_adapted_draft_is_chosen(spec, general, tmp_path):
     assert not oldest.exists()
     draft, told = choose(spec)
     assert (draft.engine.model, draft.engine.model_id) == (str(newest), newest.name)
+    assert "at its measured acceptance rate" in told
     (newest / "model.safetensors").write_bytes(b"damaged")
     draft, after_damage = choose(spec)
     assert draft.engine.model == str(previous)
