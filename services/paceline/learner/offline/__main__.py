@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from types import FrameType
 
 import click
 
@@ -27,7 +28,7 @@ def run(options: Options) -> None:
         from paceline.learner.offline.job import adapt  # noqa: PLC0415
         from paceline.learner.offline.progress import AdaptProgress  # noqa: PLC0415
 
-    with AdaptProgress() as progress:
+    with AdaptProgress() as progress, _on_stop_signals(signal.default_int_handler):
         try:
             outcome = adapt(options, progress, _deferred_signals)
         except KeyboardInterrupt:
@@ -41,12 +42,18 @@ def run(options: Options) -> None:
 def _deferred_signals() -> Iterator[threading.Event]:
     """Within the block, Ctrl-C and SIGTERM only set the event, so that the answers in progress can be stored."""
     received = threading.Event()
-    previous = {number: signal.signal(number, lambda *_: received.set()) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
+    with _on_stop_signals(lambda *_: received.set()):
         yield received
+
+
+@contextmanager
+def _on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    previous = {number: signal.signal(number, handler) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
     finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+        for number, restored in previous.items():
+            signal.signal(number, restored)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

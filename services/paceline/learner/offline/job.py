@@ -38,8 +38,10 @@ def adapt(options: Options, progress: AdaptProgress, interruptions: Interruption
     inputs = prepare_inputs(options, progress.log)
     if options.threads:
         torch.set_num_threads(options.threads)
-    progress.log(f"adapting {inputs.draft.model_id} to {inputs.target.model_id} for {options.minutes:g} minutes")
-    with open_workspace(target_folder(inputs.target)) as workspace:
+    progress.log(f"adapting {inputs.draft.model_id} to {inputs.target.model_id} for {options.minutes:g} min")
+    folder = target_folder(inputs.target)
+    progress.log(f"answers and results are stored in {folder}")
+    with open_workspace(folder) as workspace:
         return _Job(options, inputs, workspace, progress).run(interruptions)
 
 

@@ -33,7 +33,11 @@ class Options:
 @click.argument("prompts", type=click.Path(path_type=Path), nargs=-1)
 @prompt_format_options
 @click.option("--model", required=True, help="Target model: a folder, a GGUF file or a Hugging Face id.")
-@click.option("--draft-model", default="auto", help="Draft model to start from. `auto` is the one that `up` chooses.")
+@click.option(
+    "--draft-model",
+    default="auto",
+    help="Draft model to start from. `auto` is the one that `up` chooses, without earlier results of this command.",
+)
 @click.option(
     "--minutes",
     type=click.FloatRange(0, _MAX_MINUTES, min_open=True),

@@ -39,10 +39,13 @@ class Outcome:
         yield f"  before  {self.before.accepted_length:.2f}  {self.before.model_id}"
         if self.current != self.before:
             yield f"  in use  {self.current.accepted_length:.2f}  {self.current.model_id}"
-        change = self.accepted_length / self.before.accepted_length - 1
-        yield f"  after   {self.accepted_length:.2f}  {change:+.0%}"
+        change = self._change_from(self.before)
+        if self.current != self.before:
+            change += f", or {self._change_from(self.current)} against the draft in use"
+        yield f"  after   {self.accepted_length:.2f}  {change}"
         if self.written is not None:
-            yield f"Wrote {self.written}"
+            caveat = "" if self.installed else f", although it does not beat {self.current.model_id}"
+            yield f"Wrote {self.written}{caveat}"
         if self.installed is None:
             yield "The result is not clearly better, so the draft stays as it is. A longer run reuses these answers."
         elif self.is_default_base:
@@ -50,3 +53,6 @@ class Outcome:
         else:
             folder = shlex.quote(str(self.installed))
             yield f"`paceline up` chooses another drafter; to use this one, add --draft-model {folder}"
+
+    def _change_from(self, other: Score) -> str:
+        return f"{self.accepted_length / other.accepted_length - 1:+.0%}"

@@ -2,8 +2,10 @@
 
 import json
 import shutil
-from contextlib import nullcontext
+import signal
+from contextlib import nullcontext, redirect_stderr
 from dataclasses import replace
+from io import StringIO
 from itertools import count
 from threading import Event
 from types import SimpleNamespace
@@ -65,7 +67,9 @@ def test_only_an_intact_and_better_result_is_used(options, tmp_path):
     assert f"--draft-model {first.installed}" in "\n".join(first.lines())
     assert find_adapted(base, base, print) is None
 
-    second = run(options)
+    second = run(replace(options, out=tmp_path / "again"))
+    assert f"Wrote {tmp_path / 'again'}, although it does not beat {first.installed.name}" in second.lines()
+    assert "+0% against the draft in use" in "\n".join(second.lines())
     assert (second.installed, second.current.model_id) == (None, first.installed.name)
     assert len(stored_answers(options)) == NUM_PROMPTS
 
@@ -86,6 +90,20 @@ def test_an_interrupted_run_keeps_the_answers_in_progress(options):
     assert run(options).installed
     assert stored_answers(options)[:4] == begun
     assert len(stored_answers(options)) == NUM_PROMPTS
+
+
+def test_sigterm_outside_generation_ends_the_run_like_ctrl_c(options):
+    class Terminal(StringIO):
+        def write(self, text):
+            if "are stored in" in text and "are stored in" not in self.getvalue():
+                super().write(text)
+                assert callable(signal.getsignal(signal.SIGTERM)), "SIGTERM would end pytest"
+                signal.raise_signal(signal.SIGTERM)
+            return super().write(text)
+
+    with redirect_stderr(Terminal()) as terminal, pytest.raises(SystemExit, match="130"):
+        main(["--model", options.model, "--draft-model", options.draft_model, str(*options.prompts)])
+    assert "run the same command again to resume" in terminal.getvalue()
 
 
 def test_too_little_time_is_an_error(options):
