@@ -46,6 +46,7 @@ ReasoningParserName = Literal[
     "", "apertus", "apriel", "cohere", "command_r", "gemma4", "gpt_oss", "hunyuan", "ifm", "inkling", "kimi", "kimi_k3",
     "minimax_m3", "mistral", "muse", "none", "seed", "solar", "think",
 ]  # fmt: skip
+UnknownFields = Literal["auto", "refuse", "warn"]
 VllmNames = Literal["beside", "within", "none"]
 
 
@@ -122,13 +123,15 @@ class RouterConfig(ServiceConfig):
     """Maximum queued requests per tenant, unless the keys file sets one. Null means no limit."""
     http_origins: tuple[str, ...] = ()
     """Origins allowed by CORS, such as `https://chat.example`. `*` allows any."""
-    unknown_fields: Literal["refuse", "warn"] = "refuse"
-    """Whether an unknown field in an HTTP request is rejected (`refuse`) or ignored with a logged warning (`warn`)."""
+    unknown_fields: UnknownFields = "auto"
+    """Whether an unknown field in an HTTP request is rejected (`refuse`) or ignored with a warning (`warn`). `auto`
+    ignores it on the Responses and Messages APIs, unless it resembles a known one, and rejects it elsewhere."""
     generation_config: bool = True
     """Take default sampling parameters from the model's generation_config.json. If false, the default is untruncated
     sampling."""
     max_tokens_limit: int | None = Field(None, ge=1)
-    """Upper limit and default for a request's max_tokens. Null means the remaining context length."""
+    """Default for a request's max_tokens, to which higher values are lowered. Null means the remaining context
+    length."""
     default_draft_tokens: int = Field(11, ge=0, le=64)
     """Maximum draft tokens per round (K) if the request sets none. The actual number adapts to measured speed."""
     max_lookup_tokens: int = Field(63, ge=0, le=64)
@@ -138,6 +141,9 @@ class RouterConfig(ServiceConfig):
     """The drafter for requests that name none. Empty uses the draft worker's default."""
     tool_format: ToolFormatName = ""
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
+    undeclared_tool_calls: Literal["deliver", "text"] = "deliver"
+    """Whether a call in the model's tool-call markers that names an undeclared tool is returned as a call, so that the
+    client can correct the model (`deliver`), or as `text`."""
     reasoning_parser: ReasoningParserName = ""
     """Markers that enclose a model's reasoning; `think` is `<think>` and `</think>`. Empty detects them from the chat
     template and the tokenizer."""
