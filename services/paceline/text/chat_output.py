@@ -33,6 +33,7 @@ class OutputSpec:
     reasoning_format: ReasoningFormat = "separate"
     tools: Mapping[str, Any] = field(default_factory=dict)  # the schema of each, by name
     tool_format: str = JSON
+    undeclared_calls: bool = False  # a call between markers may name a tool that is not in ``tools``
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
     budget: Budget | None = None
