@@ -17,7 +17,7 @@ from typing import TypeVar
 from paceline.text.tools.syntax import is_gap, split_pattern
 from paceline.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
 
-MAX_NAME_CHARS = 64
+MAX_NAME_CHARS = 256
 NAME = re.compile(rf"[A-Za-z0-9_.-]{{1,{MAX_NAME_CHARS}}}")
 MAX_KEY_CHARS = 256
 MAX_TEXT_CHARS = 2**14  # limit on text that is buffered until its meaning is known
