@@ -24,6 +24,11 @@ TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 TOOLS_buildx := docker-buildx=0.34
 TOOLS_jaeger := jaeger-all-in-one=1.31
 TOOLS_llama := llama.cpp=9222
+TOOLS_node := nodejs=22
+# The coding agents among the names that `make clients ONLY=...` accepts.
+AGENTS := codex opencode qwen-code aider
+ONLY_AGENTS := $(filter $(AGENTS),$(ONLY))
+ONLY_LIBRARIES := $(filter-out $(AGENTS),$(ONLY))
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 # Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
 # replaced, so its image has only generation.proto and its imports (--path), compared at wire level.
@@ -31,7 +36,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients client-libraries agents agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -137,10 +142,24 @@ chaos: install ## Check that no response is lost while processes are killed (up 
 soak: install ## Check 100,000 responses under random faults and a rolling upgrade, and look for leaks
 	$(BIN)/python -m bench soak --check --report
 
-clients: install ## Test third-party clients (MODEL=fake: is faster; ONLY=name selects one)
+clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (MODEL=fake: is faster; ONLY=name selects one)
+
+client-libraries: install
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
-	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))
+	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY_LIBRARIES))
+
+# Install scripts are off because they would start an agent outside the test's network namespace.
+.tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node
+	mkdir -p $(@D)
+	cp tests/acceptance/agents/package.json $(@D)
+	PATH="$(CURDIR)/.tools/node/bin:$$PATH" npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund
+	test -x $(@D)/aider/bin/python || $(PYTHON) -m venv $(@D)/aider
+	$(@D)/aider/bin/python -m pip install --progress-bar off -q -r tests/acceptance/agents/requirements.txt
+	touch $@
+
+agents: install .tools/agents/.installed ## Test only the coding agents, in a separate network namespace (needs micromamba)
+	$(BIN)/python -m bench agents $(if $(ONLY),,--report) $(addprefix --only ,$(ONLY_AGENTS))
 
 agent-loop: install ## Run a tool loop with reasoning on SmolLM3-3B (GGUF=FILE adds that file)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)

@@ -23,7 +23,6 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from importlib.metadata import distributions
 from importlib.metadata import version as own_version
 from pathlib import Path
@@ -40,6 +39,7 @@ from paceline.runtime.ports import shared_socket
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.clients import tides
+from tests.acceptance.clients.results import CheckResult, print_table
 from tests.acceptance.status_lines import status_lines
 from tests.e2e.programs import up
 from tests.scripted_model import MODEL_ID, Script, scripted_cluster
@@ -52,22 +52,6 @@ RUNNER = Path(__file__).with_name("run_example.py")
 VENV = Path(__file__).parents[3] / ".venv-clients"
 UP_OPTIONS: Mapping[str, tuple[str, ...]] = {"lm-eval": ("--set", "verifier.engine.dtype=float32")}
 """Extra options of ``paceline up``, by client. The lm-eval example compares with its own results in float32."""
-MAX_ERROR_CHARS = 160
-"""The table truncates errors to this length. The client's full output is printed above the table."""
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """The outcome of one function of an example."""
-
-    client: str
-    version: str
-    check: str
-    error: str = ""
-
-    def __str__(self) -> str:
-        outcome = f"FAILED: {' '.join(self.error.split())[:MAX_ERROR_CHARS]}" if self.error else "works"
-        return f"{self.client:30}{self.version:10}{self.check.replace('_', ' '):36}{outcome}"
 
 
 def client_packages(examples: Path = EXAMPLES) -> list[str]:
@@ -224,7 +208,7 @@ async def measure(arguments: argparse.Namespace) -> bool:
         results = await run_on_cluster(EXAMPLES, clients, arguments.model, up_options, arguments.deadline)
         tables.setdefault(f"examples, {arguments.model}", []).extend(results)
     for title, results in tables.items():
-        print(f"\n{title}\n{'client':30}{'version':10}{'check':36}result", *results, sep="\n")
+        print_table(title, results)
     everything = [result for results in tables.values() for result in results]
     return bool(everything) and not any(result.error for result in everything)
 
