@@ -9,8 +9,10 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from types import FrameType
 
 READY_PREFIX = "PACELINE-READY "
 ADDRESS_PREFIX = "PACELINE-ADDRESS "
@@ -99,6 +101,17 @@ def handled_signals(*numbers: int) -> tuple[int, ...]:
     return tuple(
         number for number in numbers if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN
     )
+
+
+@contextmanager
+def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    """Within the block, SIGTERM calls ``handler``, and so does SIGINT unless it is ignored."""
+    previous = {number: signal.signal(number, handler) for number in handled_signals(signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, restored in previous.items():
+            signal.signal(number, restored)
 
 
 def exit_on_sigterm_as_pid_1() -> None:

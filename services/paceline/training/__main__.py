@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ import torch
 from paceline.engine.loader import resolver
 from paceline.runtime.arguments import Command, ListOption
 from paceline.runtime.command import EXIT_INTERRUPTED, Progress, report_error
-from paceline.runtime.process import handled_signals
+from paceline.runtime.process import on_stop_signals
 from paceline.training import quick as quick_run
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup
@@ -126,14 +125,10 @@ def _train_until_signal(
         progress.log("stopping after this step; press Ctrl-C again to exit immediately")
         trainer.stop()
 
-    previous = {number: signal.signal(number, on_signal) for number in handled_signals(signal.SIGINT, signal.SIGTERM)}
-    try:
+    with on_stop_signals(on_signal):
         if trainer.step == 0 and group.is_leader:
             trainer.save()
         trainer.run(progress.step, save_interval_s=save_interval_s)
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
     return interrupted
 
 

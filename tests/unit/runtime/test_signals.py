@@ -54,3 +54,15 @@ def test_sigterm_is_always_obeyed() -> None:
 def test_children_can_be_interrupted_however_pytest_was_started() -> None:
     assert output_with_ignored(signal.SIGINT, RESTORED, "as it is") == "False\n"
     assert output_with_ignored(signal.SIGINT, RESTORED, "restored") == "True\n"
+
+
+def test_stop_signals_are_handled_only_within_the_block_and_an_ignored_one_never():
+    code = """
+import signal
+from paceline.runtime.process import on_stop_signals
+with on_stop_signals(lambda number, _: print(signal.Signals(number).name)):
+    signal.raise_signal(signal.SIGINT)
+    signal.raise_signal(signal.SIGTERM)
+print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL)
+"""
+    assert output_with_ignored(signal.SIGINT, code).split() == ["SIGTERM", "True"]

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from types import FrameType
 
 import click
 
 from paceline.learner.offline.options import Options, command
 from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
+from paceline.runtime.process import on_stop_signals
 from paceline.terminal.errors import exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.table import printable
@@ -28,7 +28,7 @@ def run(options: Options) -> None:
         from paceline.learner.offline.job import adapt  # noqa: PLC0415
         from paceline.learner.offline.progress import AdaptProgress  # noqa: PLC0415
 
-    with AdaptProgress() as progress, _on_stop_signals(signal.default_int_handler):
+    with AdaptProgress() as progress, on_stop_signals(signal.default_int_handler):
         try:
             outcome = adapt(options, progress, _deferred_signals)
         except KeyboardInterrupt:
@@ -42,18 +42,8 @@ def run(options: Options) -> None:
 def _deferred_signals() -> Iterator[threading.Event]:
     """Within the block, Ctrl-C and SIGTERM only set the event, so that the answers in progress can be stored."""
     received = threading.Event()
-    with _on_stop_signals(lambda *_: received.set()):
+    with on_stop_signals(lambda *_: received.set()):
         yield received
-
-
-@contextmanager
-def _on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
-    previous = {number: signal.signal(number, handler) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        yield
-    finally:
-        for number, restored in previous.items():
-            signal.signal(number, restored)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

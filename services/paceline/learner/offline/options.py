@@ -36,7 +36,7 @@ class Options:
 @click.option(
     "--draft-model",
     default="auto",
-    help="Draft model to start from. `auto` is the one that `up` chooses, without earlier results of this command.",
+    help="Draft model to start from. `auto` is the one that `up` would choose if this command had never run.",
 )
 @click.option(
     "--minutes",

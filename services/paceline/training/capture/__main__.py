@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from paceline.runtime.command import EXIT_INTERRUPTED, log_line, report_error
+from paceline.runtime.process import on_stop_signals
 from paceline.training.capture.options import command
 from paceline.types.errors import PacelineError
 
@@ -14,19 +15,17 @@ from paceline.types.errors import PacelineError
 def main(arguments: Sequence[str] | None = None) -> int:
     """Return the exit code: 0 on success, 1 on failure, 2 for invalid arguments, 130 if interrupted."""
     log = partial(log_line, "dataset capture")
-    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        options = command.run(arguments)
-        from paceline.training.capture.job import run  # noqa: PLC0415  # imports torch, which --help does not need
+        with on_stop_signals(signal.default_int_handler):
+            options = command.run(arguments)
+            from paceline.training.capture.job import run  # noqa: PLC0415  # imports torch, which --help does not need
 
-        run(options, log)
+            run(options, log)
     except (PacelineError, OSError) as error:
         return report_error(error)
     except KeyboardInterrupt:
         log("interrupted; finished work is saved, so run the same command to resume")
         return EXIT_INTERRUPTED
-    finally:
-        signal.signal(signal.SIGTERM, previous_handler)
     return 0
 
 
