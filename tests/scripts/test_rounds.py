@@ -62,7 +62,7 @@ class Router:
                  [head=MODEL]                   its own drafter
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
-                  [relaxed=0.5]
+                  [relaxed=0.5] [progress=SECONDS]
         opened ID [draft]                       the verifier, or the draft worker, opened the session
         refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
@@ -70,6 +70,7 @@ class Router:
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
                  [on] [lost]                    the verifier decodes on; the verdict does not arrive
         heartbeat NAME IDs…                     the sessions with a round on that verifier
+        step NAME                               the verifier reports a step without results
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
         wait SECONDS                            advance the clock
     """
@@ -161,6 +162,9 @@ class Router:
     def do_heartbeat(self, name: str, *session_ids: str) -> None:
         self.rounds.heartbeat(name, session_ids, self.now)
 
+    def do_step(self, name: str) -> None:
+        self.rounds.on_verdicts(name, [], StepReport(1, 1, 256), self.now)
+
     # Clients.
 
     def do_submit(self, session_id: str, **options: str) -> None:
@@ -175,6 +179,7 @@ class Router:
             committed=_tokens(options.get("committed", "")),
             lease_epoch=int(options.get("epoch", 0)),
             deadline=float(options.get("deadline", 1000)),
+            progress_timeout_s=float(options.get("progress", "inf")),
         )
         self.rounds.submit(spec, self.rounds.workers.resolve(MODEL), self.now)
 

@@ -211,7 +211,8 @@ class Cluster(VirtualRouter):
         if link.up and isinstance(worker, SimVerifier) and worker.alive:
             Heartbeats(link.streams, worker.verifier).beat()
             for message in link.stream.take():
-                link.to_router(router_id, partial(self._on_heartbeat, address, message.heartbeat.session_ids))
+                if message.HasField("heartbeat"):
+                    link.to_router(router_id, partial(self._on_heartbeat, address, message.heartbeat.session_ids))
         self.world.after(HEARTBEAT_S, partial(self._send_heartbeat, address))
 
     def _on_heartbeat(self, address: str, session_ids: Sequence[str]) -> None:

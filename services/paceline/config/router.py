@@ -69,7 +69,7 @@ class AuditConfig(StrictConfig):
     subfolder of the log."""
     on_write_error: Literal["degrade", "block"] = "degrade"
     """While the log cannot be written, requests continue and are marked unaudited (`degrade`). With `block`, running
-    requests wait until their deadline, new ones are refused and the router reports that it is not ready."""
+    requests wait until their time limit, new ones are refused and the router reports that it is not ready."""
     wait_ms: float = Field(1000.0, gt=0)
     """With `degrade`: maximum time a token waits for its record to be written."""
     fsync_s: float = Field(1.0, gt=0)
@@ -86,7 +86,7 @@ class RouterConfig(ServiceConfig):
     """A router serves the HTTP and gRPC APIs and schedules rounds on the workers."""
 
     alias_scope = "router"
-    never_blank = ("tenant_max_sessions", "tenant_max_waiting", "max_tokens_limit")
+    never_blank = ("tenant_max_sessions", "tenant_max_waiting", "max_tokens_limit", "request_timeout_s")
 
     verifiers: tuple[str, ...] = ()
     """Addresses of verifiers, as host:port."""
@@ -181,8 +181,11 @@ class RouterConfig(ServiceConfig):
     affinity_redis: str = ""
     """Redis or Valkey URL through which routers share prefix locations (redis://, rediss:// or unix://, with any
     credentials). If empty, each router uses only its own history."""
-    request_timeout_s: float = Field(600.0, gt=0)
-    """Timeout of requests that set no deadline."""
+    request_timeout_s: float | None = Field(None, gt=0)
+    """Total time limit of requests that set no deadline. Null applies `progress_timeout_s` instead."""
+    progress_timeout_s: float = Field(600.0, gt=0)
+    """A request without a total time limit ends after this long without progress. Progress is a new token, or a
+    verifier's work on its prompt or on the requests ahead of it."""
     keep_alive_s: float = Field(10.0, ge=0, le=3_600)
     """A stream that has been silent for this long, in the queue or during prefill, gets a keep-alive. 0 sends none."""
     drain_timeout_s: float = Field(20.0, ge=0)

@@ -120,7 +120,7 @@ class Auditor:
         position = self.writer.appended if session is None else session.log_position
         written = await self.writer.written(position, timeout_s)
         if self._blocking and not written:
-            raise DeadlineExceeded("the audit log was not written by the request's deadline")
+            raise DeadlineExceeded("the audit log was not written within the request's time limit")
         if session is not None:  # otherwise it has ended, here or on the stream that resumed it
             displaced = session.first_position < self.writer.lost_through
             if displaced and self._blocking:

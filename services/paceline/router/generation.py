@@ -19,11 +19,11 @@ from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.metering import Metering
 from paceline.speculation.prediction import PredictionUsage
+from paceline.types.deadline import Deadline
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Committed, Completed, Event, Request, Started
 
-MIN_TIMEOUT_S = 0.001  # a request's timeout of 0 would mean the default
 MAX_OPENING_PAUSE_S = 0.05
 
 
@@ -56,22 +56,25 @@ class Generation:
         """Route a choice, and return the generator of its events."""
         deadline = self._deadline(request)
         if (routing := await self._preparation.route(request)) is None:
-            return self._attempt(choice, Attempt(request))
+            return self._attempt(choice, deadline, Attempt(request))
         return generate_with_fallbacks(
             request,
             routing,
-            generate=partial(self._attempt, choice),
+            generate=partial(self._attempt, choice, deadline),
             is_up=lambda model: self._context.preparation.workers.serves(model, ()),
-            time_left_s=lambda: max(deadline - self._clock(), MIN_TIMEOUT_S),
         )
 
-    def _deadline(self, request: Request) -> float:
-        return self._clock() + (request.timeout_s or self._context.preparation.config.request_timeout_s)
+    def _deadline(self, request: Request) -> Deadline:
+        """Return the client's or the operator's total limit, or else one that only a lack of progress reaches."""
+        config = self._context.preparation.config
+        if timeout_s := request.timeout_s or config.request_timeout_s:
+            return Deadline(at=self._clock() + timeout_s)
+        return Deadline(progress_timeout_s=config.progress_timeout_s)
 
-    async def _attempt(self, choice: ChoiceMeter, attempt: Attempt) -> AsyncGenerator[Event, None]:
+    async def _attempt(self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt) -> AsyncGenerator[Event, None]:
         """Serve a choice with the one model that the attempt names."""
         context, request, auditor = self._context, attempt.request, self._context.monitors.auditor
-        arrived_at, deadline = self._clock(), self._deadline(request)
+        arrived_at = self._clock()
         span = context.spans.start_request(request, context.monitors.versions())
         fact = choice.fact = RequestFact(request=request, trace=span.trace(), buffered=self._meter.buffered)
         queue = turn = None
@@ -85,7 +88,7 @@ class Generation:
             while not choice.completed:
                 event, first = turn.parse(first or await queue.get()), None
                 if auditor is not None:
-                    event = await auditor.wait_recorded(fact.session_id, event, deadline - self._clock())
+                    event = await auditor.wait_recorded(fact.session_id, event, deadline.timeout_s(self._clock()))
                 if prediction is not None:
                     event = count_usage(prediction, event)
                 if isinstance(event, Committed):
@@ -129,7 +132,7 @@ class Generation:
                 raise
             self._last_opening_s = self._clock() - started_at
 
-    async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: float) -> None:
+    async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: Deadline) -> None:
         request, metering = attempt.request, self._context.metering
         self._meter.raise_if_interrupted()
         choice.fact.model = self._preparation.model(request).model_id
@@ -138,12 +141,17 @@ class Generation:
         prompt = await self._preparation.check(request)
         try:
             await self._preparation.once("grant", partial(self._grant, choice, deadline))
-            await metering.admit(choice, prompt.max_work, deadline - self._clock())
+            timeout_s = deadline.timeout_s(self._clock())
+            await metering.admit(choice, prompt.max_work, timeout_s, partial(self._queue_time_left_s, deadline))
         except PacelineError:
             attempt.refused = True
             raise
 
-    async def _grant(self, choice: ChoiceMeter, deadline: float) -> None:
+    def _queue_time_left_s(self, deadline: Deadline) -> float:
+        """A queued request makes progress while verifiers work, since that ends the requests that hold the slots."""
+        return deadline.expiry(self._context.preparation.workers.last_step_at) - self._clock()
+
+    async def _grant(self, choice: ChoiceMeter, deadline: Deadline) -> None:
         """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
         request, metering = choice.fact.request, self._context.metering
         requests = self._meter.requests or [choice.request]
@@ -153,10 +161,10 @@ class Generation:
         if request.quota.budgets or requests[-1].prompt_index:
             sizes = await self._preparation.sizes(requests, deadline)
             if request.quota.budgets:
-                await metering.reserve(self.bill, choice, sizes, deadline - self._clock())
+                await metering.reserve(self.bill, choice, sizes, deadline.timeout_s(self._clock()))
 
     async def _submit(
-        self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: float
+        self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: Deadline
     ) -> tuple[EventQueue, ChatTurn, PredictionUsage | None]:
         context, fact = self._context, choice.fact
         prompt = await self._preparation.check(fact.request)
@@ -164,7 +172,8 @@ class Generation:
         merges = fact.buffered or fact.request.merges_rounds
         spec = replace(
             spec,
-            deadline=deadline,
+            deadline=deadline.at,
+            progress_timeout_s=deadline.progress_timeout_s,
             trace=fact.trace,
             arrived_at=arrived_at,
             merges_rounds=merges or fact.request.merges_when_busy,
@@ -184,7 +193,7 @@ class Generation:
         context.spans.bind_session(span, spec.session_id, spec.sampling)
         return context.sessions.submit(spec, prompt.model, finish), turn, prediction
 
-    async def _complete(self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: float) -> Event:
+    async def _complete(self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: Deadline) -> Event:
         """Save the charge and the end record before the client sees the end, so that a crash cannot lose them."""
         model = (await self._preparation.check(choice.fact.request)).model
         if event.prompt_tokens + event.completion_tokens >= model.context_length:
@@ -195,7 +204,7 @@ class Generation:
         await self.bill.saved()
         if (auditor := self._context.monitors.auditor) is None:
             return event
-        return await auditor.wait_recorded(choice.fact.session_id, event, deadline - self._clock())
+        return await auditor.wait_recorded(choice.fact.session_id, event, deadline.timeout_s(self._clock()))
 
     def _report_end(self, fact: RequestFact, arrived_at: float) -> None:
         context = self._context

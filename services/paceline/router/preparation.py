@@ -33,6 +33,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.capabilities import FORCED_IDS
+from paceline.types.deadline import Deadline
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.messages import Finish
 from paceline.types.requests import Model, Quota, Request
@@ -108,7 +109,7 @@ class Preparation:
         """Run the checks that need no tokens, and plan the tool calls."""
         return await self.once(("check", request.prompt_index, request.model), partial(self._check, request))
 
-    async def resolve(self, request: Request, deadline: float) -> tuple[SessionSpec, Finish | None]:
+    async def resolve(self, request: Request, deadline: Deadline) -> tuple[SessionSpec, Finish | None]:
         """Return the choice's session, and the finish reason if it resumes an output that had already ended."""
         key = "resolve", request.prompt_index, request.model
         spec, finish = await self.once(key, partial(self._resolve, request, deadline))
@@ -116,7 +117,7 @@ class Preparation:
             spec = replace(spec, choice=request.choice, session_id=new_session_id(self._context.rng))
         return spec, finish
 
-    async def sizes(self, requests: Sequence[Request], deadline: float) -> list[PromptSize]:
+    async def sizes(self, requests: Sequence[Request], deadline: Deadline) -> list[PromptSize]:
         """Resolve the prompts of all choices, so that an invalid one fails the request before any has output."""
         num_choices = Counter(request.prompt_index for request in requests)
         sizes: dict[int, PromptSize] = {}
@@ -131,7 +132,7 @@ class Preparation:
                 await asyncio.sleep(0)  # short prompts are tokenised inline
         return list(sizes.values())
 
-    async def _possible_sessions(self, request: Request, deadline: float) -> list[SessionSpec]:
+    async def _possible_sessions(self, request: Request, deadline: Deadline) -> list[SessionSpec]:
         """A model that fails here keeps its error, so none that a reservation left out can answer later."""
         routing = await self.route(request)
         specs: list[SessionSpec] = []
@@ -164,7 +165,7 @@ class Preparation:
             max_work = Work(min(max_work.prompt_tokens, limit), max_work.output_tokens)
         return CheckedPrompt(model, codec, turn, texts, max_work, {})
 
-    async def _resolve(self, request: Request, deadline: float) -> tuple[SessionSpec, Finish | None]:
+    async def _resolve(self, request: Request, deadline: Deadline) -> tuple[SessionSpec, Finish | None]:
         context, prompt = self._context, await self.check(request)
         model, codec, turn = prompt.model, prompt.codec, prompt.turn
         try:
@@ -181,7 +182,7 @@ class Preparation:
             spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.cache_scope, spec.prompt))
         return spec, finish
 
-    async def _encode(self, request: Request, prompt: CheckedPrompt, deadline: float) -> EncodedTexts:
+    async def _encode(self, request: Request, prompt: CheckedPrompt, deadline: Deadline) -> EncodedTexts:
         codec, texts, context_length = prompt.codec, prompt.texts, prompt.model.context_length
         if codec is None or texts == NO_TEXTS:
             return EncodedTexts()
@@ -192,7 +193,7 @@ class Preparation:
         inline = self._num_characters <= MAX_INLINE_CHARACTERS
         encode = partial(self._context.texts.encode, codec, texts, context_length, request.tenant, inline=inline)
         try:
-            async with asyncio.timeout(deadline - self._context.clock()):
+            async with asyncio.timeout(deadline.timeout_s(self._context.clock())):
                 return await self.once(key, encode)
         except TimeoutError:
             raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None

@@ -33,6 +33,7 @@ class VerdictStream(RouterStream):
 
     _held: pb.VerifyBatchResult | None = None
     cost_curve: Sequence[tuple[int, float]] = ()  # the last that was sent
+    step_id = 0  # of the last step that was reported
 
     def send(self, message: Any) -> None:
         self._flush()
@@ -66,6 +67,7 @@ class VerdictStreams(Streams):
         self._log_failure = RateLimitedLogger(log)
         self._cache_tiers: tuple[CacheTier, ...] = ()
         self._cost_curve: tuple[tuple[int, float], ...] = ()
+        self._last_step = StepReport()
 
     def add(self) -> RouterStream:
         stream = super().add()
@@ -101,6 +103,7 @@ class VerdictStreams(Streams):
 
         Logprobs can make it necessary to split a message; the first part then carries the step report.
         """
+        self._last_step = step
         self._cost_curve = step.cost_curve or self._cost_curve  # its own step may have no result for a router
         for router_id, results in results_by_router.items():
             stream = self.latest(router_id)
@@ -108,6 +111,7 @@ class VerdictStreams(Streams):
                 continue
             report = step if stream.cost_curve is self._cost_curve else replace(step, cost_curve=self._cost_curve)
             stream.cost_curve = self._cost_curve
+            stream.step_id = step.step_id
             message = pb.VerifyBatchResult(step=wire.to_step(report))
             num_bytes = 0
             for result in _encode_plain(results, message):
@@ -123,6 +127,16 @@ class VerdictStreams(Streams):
             else:
                 stream.send(message)
 
+    def report_progress(self, stream: RouterStream) -> None:
+        """Report the latest step to a router for which it had no result, as during a prefill.
+
+        The report has no duration, because routers take a timed step for one that decoded their sessions.
+        """
+        step = self._last_step
+        if isinstance(stream, VerdictStream) and stream.step_id != step.step_id:
+            stream.step_id = step.step_id
+            stream.send(pb.VerifyBatchResult(step=wire.to_step(replace(step, duration_us=0, cost_curve=()))))
+
 
 def _encode_plain(results: Sequence[VerifyResult], message: pb.VerifyBatchResult) -> Sequence[VerifyResult]:
     """Return the results that remain to be encoded: all of them if one is invalid, so that it fails alone."""
@@ -134,9 +148,9 @@ def _encode_plain(results: Sequence[VerifyResult], message: pb.VerifyBatchResult
 
 
 class Heartbeats:
-    """Periodically sends each router its pending rounds and the KV cache usage."""
+    """Periodically sends each router its pending rounds, whether they advance, and the KV cache usage."""
 
-    def __init__(self, streams: Streams, verifier: Verifier[Any, Any]) -> None:
+    def __init__(self, streams: VerdictStreams, verifier: Verifier[Any, Any]) -> None:
         self._streams = streams
         self._verifier = verifier
 
@@ -150,6 +164,8 @@ class Heartbeats:
         kv_held = self._verifier.num_used_kv_tokens
         for stream in self._streams:
             session_ids = self._verifier.pending_session_ids(stream.router_id)
+            if session_ids:
+                self._streams.report_progress(stream)
             heartbeat = pb.Heartbeat(
                 session_ids=session_ids, kv_held=kv_held, num_received_tasks=stream.num_received_tasks
             )

@@ -85,10 +85,11 @@ def batch(*tasks: VerifyTask, router: str = "r1") -> pb.VerifyBatch:
 
 
 async def read(stream: Any) -> tuple[list[VerifyResult], StepReport]:
-    """Return the next results, skipping heartbeats."""
+    """Return the next results, skipping heartbeats and the progress reports before them."""
     message = await bounded(stream.read())
     assert message is not grpc.aio.EOF
-    if message.HasField("heartbeat"):
+    is_progress_report = message.HasField("step") and not message.results and not message.HasField("plain")
+    if message.HasField("heartbeat") or is_progress_report:
         return await read(stream)
     return [wire.from_verify_result(result) for result in message.results], wire.from_step(message.step)
 

@@ -84,7 +84,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         self, message: generation.GenerateRequest, headers: dict[str, str], context: Context
     ) -> tuple[Request, Meter]:
         caller = self._keys.authenticate(headers)
-        meter = await Meter.admit(caller)
+        admit = Meter.admit_resume if message.HasField("resume") else Meter.admit
+        meter = await admit(caller)
         context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:

@@ -1,6 +1,7 @@
 """The router's sans-I/O state machine. It takes events with their time and produces ``Actions``.
 
-Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting`` or ``loop``.
+Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting``, ``loop`` or
+``expiry``.
 
 The package never blocks, reads a clock or uses randomness, and an input takes time proportional to the sessions in it.
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
@@ -11,7 +12,6 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from functools import partial
 from typing import TypeVar
 
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
@@ -19,6 +19,7 @@ from paceline.router.rounds.counters import LeaseState
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.drafting import Drafting
+from paceline.router.rounds.expiry import Expiry
 from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.loop import RoundLoop
 from paceline.router.rounds.policy import RoundPolicy
@@ -69,6 +70,7 @@ class Rounds:
         self.counters = state.counters
         self._records = RoundRecords(state, observers, traced=traced)
         self._leases = Leases(state, self._records)
+        self._expiry = Expiry(state, self._leases)
         self._verifiers = VerifierPlacement(state, self._records, self._leases, self._resume_session)
         self._drafts = DraftPlacement(state, self._leases)
         grants = CreditGrants(state, round_spans=self._records.traced)
@@ -92,6 +94,7 @@ class Rounds:
 
     def heartbeat(self, address: str, session_ids: Collection[str], now: float, *, kv_held: int = 0) -> None:
         self._verifiers.heartbeat(address, session_ids, now, kv_held=kv_held)
+        self._expiry.on_heartbeat(address)
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str, now: float) -> None:
         self._drafts.up(address, info, router_id, now)
@@ -137,8 +140,7 @@ class Rounds:
         session = self.sessions[spec.session_id] = Session(spec, model)
         session.last_commit_at = now if spec.arrived_at is None else spec.arrived_at
         self.counters.answers_started += 1
-        is_running = partial(self._has_deadline, spec.session_id, spec.deadline)
-        self._state.schedule(spec.deadline, partial(self._expire, spec.session_id), is_running)
+        self._expiry.watch(session, now)
         self._verifiers.place(session, now)
         if session.phase is not Phase.DONE:
             self._drafts.place(session, now)
@@ -215,6 +217,8 @@ class Rounds:
         if verifier is not None:
             verifier.last_seen_at = now
             verifier.step = step
+            if step.tokens:
+                verifier.last_step_at = now
         if cohorts is not None and step.duration_us:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
         for result in results:
@@ -234,15 +238,6 @@ class Rounds:
         sessions = list(filter(None, map(self.sessions.get, session_ids)))
         for session in sessions:
             session.total_router_us += spent_us / len(sessions)
-
-    def _has_deadline(self, session_id: str, deadline: float) -> bool:
-        session = self.sessions.get(session_id)
-        return session is not None and session.spec.deadline == deadline
-
-    def _expire(self, session_id: str, now: float) -> None:
-        self._leases.fail(
-            self.sessions[session_id], DeadlineExceeded("the request did not complete before its deadline")
-        )
 
     def _resume_session(self, session: Session, now: float) -> None:
         self._loop.begin(session, now)

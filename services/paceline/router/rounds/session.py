@@ -61,6 +61,7 @@ class SessionSpec:
     tenant: str = ""
     choice: int = 0
     deadline: float = float("inf")
+    progress_timeout_s: float = float("inf")
     trace: Trace = NO_TRACE  # context of the request's span
     arrived_at: float | None = None  # None means the time of submission
     cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
@@ -103,6 +104,10 @@ class Session:
     remote_drafter: str | None = None
     max_head_drafts = 0
     head: HeadAcceptance | None = None  # set while the head may draft
+
+    # Its time limit, which ``expiry`` keeps.
+    advanced_at = 0.0  # its latest progress other than a commit
+    expiry_check_at = 0.0
 
     late_scores: tuple[LateDraftScore, ...] = ()  # reported with the next committed round
 

@@ -10,8 +10,9 @@
 A session considers only the verifiers whose capabilities cover its options, as if the others did not exist.
 If all other verifiers refuse a session, it keeps running on the draining one.
 
-Verdicts have only the request's deadline, because a long step does not imply an unhealthy verifier. Instead, heartbeats
-list the sessions with a round on the verifier, so a round lost in transit is detected and its session reopened.
+Verdicts have only the request's time limit, because a long step does not imply an unhealthy verifier. Instead,
+heartbeats list the sessions with a round on the verifier, so a round lost in transit is detected and its session
+reopened.
 """
 
 from __future__ import annotations
@@ -209,7 +210,7 @@ class VerifierPlacement:
         return None
 
     def _on_no_verifier(self, session: Session, now: float) -> None:
-        """Retry or fail. A running request waits until its deadline, or for ``grace_s`` if no verifier is up."""
+        """Retry or fail. A running request waits until it expires, or for ``grace_s`` if no verifier is up."""
         model_id, options = session.model.model_id, session.required_options
         model_is_up = self._state.workers.serves(model_id, options)
         running = session.started or session.spec.lease_epoch > 0

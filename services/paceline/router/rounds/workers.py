@@ -48,7 +48,8 @@ class _KnownWorker(Generic[InfoT]):
 class KnownVerifier(_KnownWorker[VerifierInfo]):
     last_seen_at: float = -math.inf  # time of its last message of any kind
     last_heartbeat_at: float = -math.inf
-    step: StepReport = field(default_factory=StepReport)  # from its latest verdicts
+    last_step_at: float = -math.inf  # when it last reported a step that computed tokens
+    step: StepReport = field(default_factory=StepReport)  # its latest report
     kv_held: int = 0  # KV cache tokens in use at the last heartbeat
 
     side = Side.VERIFIER
@@ -81,6 +82,11 @@ class Workers:
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
         self._may_draft_ahead: dict[tuple[AheadMode, str, str], bool] = {}  # cached until the workers change
+
+    @property
+    def last_step_at(self) -> float:
+        """When any verifier last reported a step."""
+        return max((verifier.last_step_at for verifier in self.verifiers.values()), default=-math.inf)
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         """Register a connected verifier. ``router_id`` identifies the connection."""

@@ -57,7 +57,6 @@ async def generate_with_fallbacks(
     *,
     generate: Generate,
     is_up: Callable[[str], bool],
-    time_left_s: Callable[[], float],
 ) -> AsyncGenerator[Event, None]:
     """Yield the events of the first model that answers. If none does, raise the error of the first one.
 
@@ -67,7 +66,7 @@ async def generate_with_fallbacks(
     first_error: PacelineError | None = None
     for index, model in enumerate(models):
         has_fallback = index + 1 < len(models)
-        attempt = Attempt(replace(_request_for(model, request, choice), timeout_s=time_left_s()))
+        attempt = Attempt(_request_for(model, request, choice))
         async with aclosing(generate(attempt)) as events:
             try:
                 if has_fallback and "unavailable" in route.fallback_on and not is_up(model):

@@ -239,18 +239,18 @@ class Admission:
         self._clock = clock
         self._waiters: dict[Ticket, asyncio.Future[None]] = {}
 
-    async def acquire(self, ticket: Ticket, timeout_s: float) -> None:
-        """Wait for a slot, which the caller must ``release``. Raises Overloaded or DeadlineExceeded."""
+    async def acquire(self, ticket: Ticket, timeout_s: float, extension_s: Callable[[], float] = lambda: 0.0) -> None:
+        """Wait for a slot, which the caller must ``release``. Raises Overloaded or DeadlineExceeded.
+
+        Whenever the time is up, ``extension_s`` says how much longer to wait.
+        """
         self._wake(self._slots.arrive(ticket, self._clock()))
         if ticket.state is TicketState.WAITING:
             waiter = self._waiters[ticket] = asyncio.get_running_loop().create_future()
             try:
-                async with asyncio.timeout(timeout_s):
-                    await waiter
-            except (TimeoutError, asyncio.CancelledError) as error:
+                await _wait_for_slot(waiter, timeout_s, extension_s)
+            except (DeadlineExceeded, asyncio.CancelledError):
                 self.release(ticket, Work())  # it may have been admitted in the same loop iteration
-                if isinstance(error, TimeoutError):
-                    raise DeadlineExceeded("the deadline passed while the request waited to be admitted") from error
                 raise
             finally:
                 del self._waiters[ticket]
@@ -265,3 +265,12 @@ class Admission:
             waiter = self._waiters.get(ticket)  # None if it has just arrived
             if waiter is not None and not waiter.done():
                 waiter.set_result(None)
+
+
+async def _wait_for_slot(admitted: asyncio.Future[None], timeout_s: float, extension_s: Callable[[], float]) -> None:
+    while timeout_s > 0:
+        await asyncio.wait([admitted], timeout=timeout_s)
+        if admitted.done():
+            return
+        timeout_s = extension_s()
+    raise DeadlineExceeded("the deadline passed while the request waited to be admitted")

@@ -13,7 +13,7 @@ from paceline.router.tenants.admission import Ticket, Work
 from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.reservations import Amounts
-from paceline.types.errors import PacelineError
+from paceline.types.errors import Overloaded, PacelineError
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Completed, Request
 
@@ -29,10 +29,13 @@ class Meter:
         self.requests: Sequence[Request] = ()  # empty for a single stream
         self.buffered = False
         self.choices: list[ChoiceMeter] = []  # those that have begun
+        self.started = False  # a verifier has accepted a prompt
         self.num_completed = 0
         self.billed_prompts: set[int] = set()  # by index
         self.closed = False
         self.interruption: PacelineError | None = None  # why nothing more may be delivered
+        self.refusal: Overloaded | None = None  # by the rate limit; it stands unless a receipt exempts the request
+        self._is_request_counted = True
         self._rated_prompts: dict[int, int] = {}  # tokens charged to the rate limit, by index
         self._on_close: list[Callable[[], object]] = []
 
@@ -41,6 +44,32 @@ class Meter:
         """Count a request against its key's rate limit, or raise Overloaded."""
         await caller.rate.acquire()
         return cls(caller.rate)
+
+    @classmethod
+    async def admit_resume(cls, caller: Caller) -> Meter:
+        """As ``admit``, but keep a refusal until the resume's receipt has been checked."""
+        try:
+            return await cls.admit(caller)
+        except Overloaded as refusal:
+            if not caller.rate.begin_resume_check():
+                raise
+            meter = cls(caller.rate)
+            meter.refusal = refusal
+            meter._is_request_counted = False
+            return meter
+
+    def exempt(self, prompt_index: int, prompt_tokens: int) -> None:
+        """Note that the rate limit has counted this request and its prompt before, with an earlier stream."""
+        self.refund_request()
+        self._rated_prompts[prompt_index] = prompt_tokens
+        if self.refusal is not None:
+            self.refusal = None
+            self.rate.pass_resume_check()
+
+    def refund_request(self) -> None:
+        if self._is_request_counted:
+            self._is_request_counted = False
+            self.rate.charge(-1, "requests")
 
     def expect(self, requests: Sequence[Request], *, buffered: bool) -> None:
         """Declare all choices, so that they are granted or refused together. The caller must then ``close`` the meter.
@@ -111,6 +140,7 @@ class ChoiceMeter:
 
     def start(self) -> None:
         """Note that a verifier has accepted the prompt."""
+        self.meter.started = True
         if self.paid_until is None:
             self.meter.rate_prompt(self.fact.request.prompt_index, self.fact.prompt_tokens + self._resumed_at)
 
@@ -141,8 +171,8 @@ class ChoiceMeter:
 
     @property
     def needs_receipt(self) -> bool:
-        """Whether it can be resumed, and a limit would then count its tokens twice."""
-        return not self.meter.requests and bool(self.request.quota.budgets or self.meter.rate.tokens_per_minute)
+        """Whether it can be resumed, and a limit would then count it twice."""
+        return not self.meter.requests and bool(self.request.quota.budgets or self.meter.rate.is_limited)
 
     @property
     def is_new_response(self) -> bool:

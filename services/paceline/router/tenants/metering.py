@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -14,7 +14,7 @@ from paceline.router.tenants.admission import Admission, Ticket, Work
 from paceline.router.tenants.budgets.ledger import CLOSE_TIMEOUT_S, FLUSH_INTERVAL_S, BudgetLedger
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.receipt_stores import ReceiptStore
-from paceline.router.tenants.receipts import Receipt
+from paceline.router.tenants.receipts import Receipt, StreamState
 from paceline.router.tenants.reservations import Demand, Reservation, Reservations
 from paceline.types.errors import PacelineError, StaleLease, Unavailable
 from paceline.types.requests import Request
@@ -45,7 +45,7 @@ class Bill:
 
 
 class Metering:
-    """Belongs to one event loop. Requests without a budget or a limit on tokens per minute touch no store."""
+    """Belongs to one event loop. Requests without a budget or a rate limit touch no store."""
 
     def __init__(self, admission: Admission, ledger: BudgetLedger, receipts: ReceiptStore, max_waiting: int) -> None:
         self._admission = admission
@@ -76,19 +76,28 @@ class Metering:
         """Give a stream its receipt. Return the bill of the response's previous stream, if that is still here."""
         bill.meter.raise_if_interrupted()
         self._forget_receipt(bill)  # of the attempt before a fallback
-        receipt = bill.receipt = Receipt(self._receipts, choice.fact.model, spec)
+        receipt = bill.receipt = Receipt(self._receipts, choice.fact.model, spec, bill.meter.rate.key_digest)
         choice.output = receipt.output
         previous = self._by_receipt.get(receipt.key)
         self._by_receipt[receipt.key] = bill
         return previous
 
     async def redeem(self, bill: Bill, choice: ChoiceMeter, spec: SessionSpec) -> None:
-        """Credit a resume with what its response has paid, and issue its own receipt."""
+        """Credit a resume with what its response has paid, and issue its own receipt.
+
+        Raises Overloaded if its key is over the rate limit and the receipt does not exempt it.
+        """
         if (previous := self.issue_receipt(bill, choice, spec)) is not None:
             previous.meter.interrupt(StaleLease(f"session {spec.session_id} was resumed on another stream"))
             await previous.saved()
         assert bill.receipt is not None
-        choice.paid_until = await bill.receipt.redeem()
+        meter = bill.meter
+        redemption = await bill.receipt.redeem(same_key_only=meter.refusal is not None)
+        choice.paid_until = redemption.paid_until
+        if redemption.same_key:
+            meter.exempt(choice.request.prompt_index, len(spec.prompt))
+        if meter.refusal is not None:
+            raise meter.refusal
         self._save([bill])
 
     async def reserve(self, bill: Bill, choice: ChoiceMeter, sizes: Sequence[PromptSize], timeout_s: float) -> None:
@@ -101,19 +110,21 @@ class Metering:
                 request.tenant, quota.budgets, demand, timeout_s=timeout_s, max_waiting=max_waiting
             )
         except Unavailable:  # retries during an outage of the store must not use up the rate limit
-            bill.meter.rate.charge(-1, "requests")
+            bill.meter.refund_request()
             raise
         if bill.meter.closed:  # it was interrupted meanwhile
             self._reservations.release(reservation)
         else:
             bill.reservation = reservation
 
-    async def admit(self, choice: ChoiceMeter, max_work: Work, timeout_s: float) -> None:
-        """Wait for a slot, unless an earlier attempt got one. Raises Overloaded or DeadlineExceeded."""
+    async def admit(
+        self, choice: ChoiceMeter, max_work: Work, timeout_s: float, extension_s: Callable[[], float]
+    ) -> None:
+        """Wait for a slot as ``Admission.acquire`` does, unless an earlier attempt got one."""
         if choice.ticket is None:
             request = choice.fact.request
             ticket = Ticket(request.tenant, request.quota, max_work, has_begun=bool(choice.meter.billed_prompts))
-            await self._admission.acquire(ticket, timeout_s)
+            await self._admission.acquire(ticket, timeout_s, extension_s)
             choice.ticket = ticket
 
     def complete(self, bill: Bill, choice: ChoiceMeter) -> None:
@@ -170,9 +181,8 @@ class Metering:
             return None
         receipts = {}
         for bill in bills:
-            receipt, meter = bill.receipt, bill.meter
-            if receipt and (data := receipt.snapshot(ended=meter.closed, completed=meter.num_completed > 0)):
-                receipts[receipt.key] = data
+            if bill.receipt and (data := bill.receipt.snapshot(_stream_state(bill.meter))):
+                receipts[bill.receipt.key] = data
         tenants = {bill.reservation.tenant for bill in bills if bill.reservation}
         earlier = {bill.saving for bill in bills if bill.saving and not bill.saving.done()}
 
@@ -198,6 +208,10 @@ class Metering:
                 self._charge(bill)
             if (saving := self._save(self._bills)) is not None:
                 await asyncio.wait([saving])
+
+
+def _stream_state(meter: Meter) -> StreamState:
+    return StreamState(started=meter.started, completed=meter.num_completed > 0, ended=meter.closed)
 
 
 def _demand(sizes: Sequence[PromptSize], paid_until: int | None) -> Demand:

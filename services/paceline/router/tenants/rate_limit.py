@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol
 from paceline.types.errors import Overloaded
 
 MINUTE_S = 60.0
+MAX_UNPROVEN_RESUMES = 1024  # per minute; finding that a resume has no receipt takes work that no limit counts
 HEADERS = tuple(
     f"x-ratelimit-{kind}-{unit}" for unit in ("requests", "tokens") for kind in ("limit", "remaining", "reset")
 )
@@ -66,10 +67,12 @@ class RateLimit:
     clock: Callable[[], float] = field(default=time.monotonic, compare=False)
     _buckets: dict[str, _Bucket] = field(init=False, compare=False)
     _store: RateStore | None = field(default=None, init=False, compare=False)
-    _digest: str = field(default="", init=False, compare=False, repr=False)
+    key_digest: str = field(default="", init=False, compare=False, repr=False)
+    _unproven_resumes: _Bucket = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         self._buckets = {}
+        self._unproven_resumes = _Bucket(MAX_UNPROVEN_RESUMES)
         self.set_limits(self.requests_per_minute, self.tokens_per_minute)
 
     def set_limits(self, requests_per_minute: int | None, tokens_per_minute: int | None) -> None:
@@ -86,7 +89,21 @@ class RateLimit:
                 self._buckets.pop(unit, None)
 
     def share(self, store: RateStore | None, digest: str) -> None:
-        self._store, self._digest = store, digest
+        self._store, self.key_digest = store, digest
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self._buckets)
+
+    def begin_resume_check(self) -> bool:
+        """Return whether a resume that is over the limit may have its receipt checked."""
+        if self._unproven_resumes.refill(self.clock()) < 1:
+            return False
+        self._unproven_resumes.used += 1
+        return True
+
+    def pass_resume_check(self) -> None:
+        self._unproven_resumes.used = max(0.0, self._unproven_resumes.used - 1)
 
     async def acquire(self) -> None:
         """As ``admit``, but with the usage on all routers. A key that is known to be over its limit costs no I/O."""
@@ -109,7 +126,7 @@ class RateLimit:
         """A negative amount is a refund."""
         self._count(amount, unit)
         if self._store is not None and unit in self._buckets:
-            self._store.sync_soon(self._digest, self)
+            self._store.sync_soon(self.key_digest, self)
 
     async def sync(self) -> dict[str, float]:
         """Send the charges to the store. Adopt and return its usage by unit, which is empty if there is no reply."""
@@ -123,7 +140,7 @@ class RateLimit:
             bucket.in_flight += amount
             charges.append(Charge(unit, bucket.limit, amount, max(0.0, bucket.used - bucket.in_flight)))
         try:
-            totals = await self._store.add(self._digest, charges)
+            totals = await self._store.add(self.key_digest, charges)
         finally:
             for charge in charges:
                 buckets[charge.unit].in_flight -= charge.amount

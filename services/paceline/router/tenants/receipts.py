@@ -3,6 +3,9 @@
 A receipt is saved whenever a stream is charged, under a digest of everything that determines the output. It has a short
 keyed hash of each prefix of the output, so a resume from any position can be checked, and the store learns no text.
 Each stream's receipt can be redeemed once.
+
+A receipt also exempts a resume from the rate limit of the API key that it was issued to. That limit counts a prompt
+before its first token, so a stream that has none yet gets a receipt on which nothing is paid.
 """
 
 from __future__ import annotations
@@ -13,20 +16,34 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
+from typing import NamedTuple
 
 from paceline.audit.records import hash_tokens, sampling_options
-from paceline.audit.resumes import ResumeHistory
+from paceline.audit.resumes import MAX_FREE_RESUMES, ResumeHistory
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.tenants.receipt_stores import ReceiptStore
 from paceline.runtime.offload import offload
 
 _TAG_BYTES = 2  # per token; a wrong guess is billed as a new request
 _WORK_BYTES_PER_TOKEN = 8  # hashing a token takes about as long as parsing this much
+_NONCE_CHARS = 16
+_UNPAID = -1  # as ``paid_until``: not even the prompt is paid for. It covers no position, so older routers ignore it.
+
+
+class StreamState(NamedTuple):
+    started: bool  # a verifier has accepted it
+    completed: bool
+    ended: bool
+
+
+class Redemption(NamedTuple):
+    paid_until: int | None = None  # output tokens that are paid for; None if the response has not been billed
+    same_key: bool = False  # it continues a stream that this API key's rate limit has admitted
 
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    stream_id: str
+    stream_id: str  # a nonce, then a tag of the API key; older routers wrote no tag
     salt: str  # unknown to the client, as the session id is to the store
     history: ResumeHistory
     tags: bytes
@@ -62,21 +79,23 @@ class _PrefixTags:
 class Receipt:
     """The receipt of one stream. Append its tokens to ``output`` as they are delivered."""
 
-    def __init__(self, store: ReceiptStore, model: str, spec: SessionSpec) -> None:
+    def __init__(self, store: ReceiptStore, model: str, spec: SessionSpec, key_digest: str) -> None:
         options = sampling_options(spec.sampling)
         identity = [spec.tenant, spec.session_id, model, spec.choice, hash_tokens(spec.prompt), options]
         self.key = hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:32]
         self.output: list[int] = []
         self._store = store
         self._spec = spec
-        self._stream_id = secrets.token_hex(8)
+        # The store does not know the session id, so its reader cannot test guesses of the API key.
+        self._key_tag = hashlib.sha256(f"{spec.session_id} {key_digest}".encode()).hexdigest()[:16]
+        self._stream_id = secrets.token_hex(_NONCE_CHARS // 2) + self._key_tag
         self._prefixes = _PrefixTags(secrets.token_hex(16), spec.session_id)
         self._resumed_at: int | None = None
         self._redeemed: _Stored | None = None
         self._num_tagged = 0  # of ``output``
 
-    async def redeem(self) -> int | None:
-        """Begin a resumed stream. Return how many output tokens are paid for, or None if it continues no response."""
+    async def redeem(self, *, same_key_only: bool = False) -> Redemption:
+        """Begin a resumed stream. With ``same_key_only``, another API key's receipt is left unclaimed."""
         spec, position = self._spec, len(self._spec.committed)
         self._resumed_at = position
         stored = _Stored.decode(await self._store.get(self.key))
@@ -84,27 +103,52 @@ class Receipt:
             self._prefixes = _PrefixTags(stored.salt, spec.session_id)
         tag = partial(self._prefixes.extend, spec.committed)
         await offload(spec.tenant, tag, num_bytes=position * _WORK_BYTES_PER_TOKEN)
-        if stored is None or position > spec.sampling.max_tokens or not stored.history.covers(position):
-            return None
-        # After a crash, the client has more tokens than the receipt. They are charged now.
-        matches = stored.tags.startswith(self._prefixes.tags[: len(stored.tags)])
-        if not (matches and await self._store.claim(f"{self.key}-{stored.stream_id}")):
-            return None
+        if stored is None or not self._continues(stored):
+            return Redemption()
+        same_key = stored.stream_id[_NONCE_CHARS:] in ("", self._key_tag)
+        if same_key_only and not same_key:
+            return Redemption()
+        if not await self._store.claim(f"{self.key}-{stored.stream_id}"):
+            return Redemption()
         self._redeemed = stored
-        return stored.history.paid_until
+        paid_until = stored.history.paid_until
+        return Redemption(None if paid_until == _UNPAID else paid_until, same_key)
 
-    def snapshot(self, *, ended: bool, completed: bool) -> bytes | None:
+    def snapshot(self, stream: StreamState) -> bytes | None:
         """Return what to store under ``key`` now that the output so far has been charged, if anything."""
         earlier = self._redeemed
-        if not self.output and earlier is None:
-            return None
         self._prefixes.extend(self.output[self._num_tagged :])
         self._num_tagged = len(self.output)
-        history, earlier_tags = (ResumeHistory(), b"") if earlier is None else (earlier.history, earlier.tags)
-        if self.output or completed:
-            history = history.after_stream(self._resumed_at, len(self.output))
-            tags = bytes(self._prefixes.tags) + earlier_tags[len(self._prefixes.tags) :]
-            return _Stored(self._stream_id, self._prefixes.salt, history, tags).encode()
-        if not ended:  # otherwise nothing was delivered, so the client may send the same resume again
+        if self.output or (stream.completed and earlier is not None):
+            return self._with_output().encode()
+        if earlier is not None:
+            return self._without_output(earlier, stream).encode()
+        if stream.started and not self._spec.committed:
+            return _Stored(self._stream_id, self._prefixes.salt, ResumeHistory(_UNPAID), b"").encode()
+        return None
+
+    def _continues(self, stored: _Stored) -> bool:
+        position, history = len(self._spec.committed), stored.history
+        if history.paid_until == _UNPAID:
+            return position == 0 and history.num_resumes < MAX_FREE_RESUMES
+        if position > self._spec.sampling.max_tokens or not history.covers(position):
+            return False
+        # After a crash, the client has more tokens than the receipt. They are charged now.
+        return stored.tags.startswith(self._prefixes.tags[: len(stored.tags)])
+
+    def _with_output(self) -> _Stored:
+        history = ResumeHistory()
+        tags = bytes(self._prefixes.tags)
+        if (earlier := self._redeemed) is not None and earlier.history.paid_until != _UNPAID:
+            history = earlier.history
+            tags += earlier.tags[len(tags) :]
+        history = history.after_stream(self._resumed_at, len(self.output))
+        return _Stored(self._stream_id, self._prefixes.salt, history, tags)
+
+    def _without_output(self, earlier: _Stored, stream: StreamState) -> _Stored:
+        history = earlier.history
+        if stream.started:  # it may have cost a prefill, so it cannot be repeated for ever
+            history = replace(history, num_resumes=history.num_resumes + 1)
+        if not stream.ended:  # otherwise nothing was delivered, so the client may send the same resume again
             history = replace(history, resumed_at=len(self._spec.committed))
-        return _Stored(self._stream_id, self._prefixes.salt, history, earlier_tags).encode()
+        return _Stored(self._stream_id, self._prefixes.salt, history, earlier.tags)

@@ -1,0 +1,64 @@
+"""Ends sessions at their deadline, or when they have made no progress for too long.
+
+A session makes progress when it commits a token, and whenever its verifier runs a step while its round is due there.
+That step computes either its prompt or the work ahead of it, which is finite because a verifier serves the oldest
+session first. A session that waits for its client, or for a verifier with capacity, makes no progress.
+
+Nothing here runs per token: a timer that finds later progress sets itself again.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from paceline.router.rounds.leases import Leases
+from paceline.router.rounds.session import Phase, Session
+from paceline.router.rounds.state import RoundsState
+from paceline.types.deadline import Deadline
+
+_AWAITING_STEP = frozenset({Phase.READY, Phase.VERIFYING})
+
+
+class Expiry:
+    def __init__(self, state: RoundsState, leases: Leases) -> None:
+        self._state = state
+        self._leases = leases
+
+    def watch(self, session: Session, now: float) -> None:
+        session.advanced_at = now
+        self._schedule(session)
+
+    def on_heartbeat(self, address: str) -> None:
+        """Count a verifier's latest step as progress of the sessions that wait for it."""
+        verifier = self._state.workers.verifiers.get(address)
+        if verifier is None:
+            return
+        for session_id in verifier.sessions:
+            session = self._state.sessions[session_id]
+            if session.phase in _AWAITING_STEP:
+                session.advanced_at = max(session.advanced_at, verifier.last_step_at)
+
+    def _schedule(self, session: Session) -> None:
+        at = session.expiry_check_at = _expires_at(session)
+        # The timer holds only the id, so that a finished session's tokens are freed before it is due.
+        is_current = partial(self._is_current, session.session_id, at)
+        self._state.schedule(at, partial(self._check, session.session_id), is_current)
+
+    def _is_current(self, session_id: str, at: float) -> bool:
+        session = self._state.sessions.get(session_id)
+        return session is not None and session.expiry_check_at == at
+
+    def _check(self, session_id: str, now: float) -> None:
+        session = self._state.sessions[session_id]
+        if now < _expires_at(session):
+            self._schedule(session)
+        else:
+            self._leases.fail(session, _deadline(session).error(now))
+
+
+def _deadline(session: Session) -> Deadline:
+    return Deadline(session.spec.deadline, session.spec.progress_timeout_s)
+
+
+def _expires_at(session: Session) -> float:
+    return _deadline(session).expiry(max(session.last_commit_at, session.advanced_at))
