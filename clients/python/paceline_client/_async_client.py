@@ -9,13 +9,13 @@ from random import SystemRandom
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 import grpc
-from paceline.v1.generation_pb2 import ListModelsRequest, ListModelsResponse
+from paceline.v1.generation_pb2 import GenerateResponse, ListModelsRequest, ListModelsResponse
 
 from paceline_client import _async_transport as transport
 from paceline_client._base_stream import BaseStream
 from paceline_client._chat import ChatResponse
 from paceline_client._chat_requests import MessageLike
-from paceline_client._config import BATCHED_ROUNDS, DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, Config, Metadata
+from paceline_client._config import BATCHED_ROUNDS, MODELS_TIMEOUT_S, Config, Metadata
 from paceline_client._errors import TRUNCATED, PacelineError, RpcFailure, StreamClosedError
 from paceline_client._failover import Connection, Failover
 from paceline_client._options import ChatOptions, GenerateOptions, build_chat_request, build_request, check_timeout
@@ -44,7 +44,7 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
         sleep: transport.Sleep,
         clock: Callable[[], float],
     ) -> None:
-        super().__init__(state, servers, metadata, clock)
+        super().__init__(state, servers, metadata, clock, transport.call_later)
         self._sleep = sleep
         self._closed = transport.Event()
         self._lock = transport.Lock()  # Keeps close() from missing a call that is being opened.
@@ -79,6 +79,7 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
     def close(self) -> None:
         """Cancel the request unless it is complete. Closing twice is safe."""
         self._closed.set()
+        self._watchdog.stop()
         with self._lock:
             if self._call is not None:
                 self._call.cancel()
@@ -95,11 +96,11 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
         return self._call
 
     async def _next_chunk(self) -> Chunk | None:
-        # The loop is bounded: the deadline ends every call, and the retry policy limits new ones.
+        # The loop is bounded: the deadline or the watchdog ends every call, and the retry policy limits new ones.
         while not self._state.done:
             failure = TRUNCATED
             try:
-                response = await transport.read(self._ensure_call(), self._is_closed)
+                response = await self._read(self._ensure_call())
             except grpc.RpcError as error:
                 response = None
                 failure = RpcFailure.from_error(error)
@@ -113,8 +114,19 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
         if call is not None:
             # Read the final status, so that the server does not see a cancelled call.
             with contextlib.suppress(grpc.RpcError):
-                await transport.read(call, self._is_closed)
+                await self._read(call)
+        self._watchdog.stop()
         return None
+
+    async def _read(self, call: Any) -> GenerateResponse | None:
+        self._watchdog.reading_since = self._clock()
+        try:
+            return await transport.read(call, self._was_cancelled)
+        finally:
+            self._watchdog.reading_since = None
+
+    def _was_cancelled(self) -> bool:
+        return self._is_closed() or self._watchdog.expired
 
 
 class AsyncChatStream(AsyncStream, Generic[T]):
@@ -137,7 +149,8 @@ class AsyncClient:
             Defaults to PACELINE_ADDRESS, or 127.0.0.1:9000 if that is unset.
         api_key: Defaults to PACELINE_API_KEY. No key is sent if that is unset.
         credentials: TLS credentials, or None for plaintext.
-        timeout: The default time limit of a request in seconds, including retries.
+        timeout: The default time limit of a request in seconds, including retries. With None, a request ends only
+            after ten minutes without progress, or at the router's ``request_timeout_s``.
         retry: How to retry when a server fails.
         sleep, random, clock: Test hooks that replace sleeping, ``random.random`` and ``time.monotonic``.
 
@@ -151,7 +164,7 @@ class AsyncClient:
         *,
         api_key: str | None = None,
         credentials: grpc.ChannelCredentials | None = None,
-        timeout: float = DEFAULT_TIMEOUT_S,
+        timeout: float | None = None,
         retry: RetryPolicy | None = None,
         sleep: transport.Sleep = transport.DEFAULT_SLEEP,
         random: Callable[[], float] = _SYSTEM_RANDOM.random,

@@ -29,6 +29,10 @@ async def backoff(delay_s: float, sleep: Sleep, closed: Event | None = None) -> 
             await closed.wait()
 
 
+def call_later(delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+    return asyncio.get_running_loop().call_later(delay_s, callback)
+
+
 async def read(call: Any, is_closed: Callable[[], bool]) -> GenerateResponse | None:
     """Return the next message of a call, or None if the call has ended."""
     try:

@@ -5,22 +5,33 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import grpc
+
 from paceline_client._config import Metadata
 from paceline_client._errors import PacelineError, RpcFailure
 from paceline_client._failover import Connection, Failover
 from paceline_client._resume import RequestState
 from paceline_client._types import Finish, Partial, SpeculationMetrics, Started, Usage
+from paceline_client._watchdog import MAX_SILENCE_S, CallLater, Watchdog
+
+_SILENT = RpcFailure(grpc.StatusCode.DEADLINE_EXCEEDED, f"the server sent nothing for {MAX_SILENCE_S:g} s")
 
 
 class BaseStream:
     def __init__(
-        self, state: RequestState, servers: Failover[Connection], metadata: Metadata, clock: Callable[[], float]
+        self,
+        state: RequestState,
+        servers: Failover[Connection],
+        metadata: Metadata,
+        clock: Callable[[], float],
+        call_later: CallLater,
     ) -> None:
         self._state = state
         self._servers = servers
         self._metadata = metadata
         self._clock = clock
         self._call: Any = None
+        self._watchdog = Watchdog(call_later, clock)
         self._server_index = 0
         self._error: PacelineError | None = None
 
@@ -76,15 +87,18 @@ class BaseStream:
 
     def _open_call(self) -> None:
         self._server_index, server = self._servers.current()
-        timeout_s = self._state.time_left_s(self._clock())
+        timeout_s = self._state.call_timeout_s(self._clock())
         try:
             self._call = server.generate(self._state.next_request(), timeout=timeout_s, metadata=self._metadata)
         except ValueError as error:  # Another thread has just closed the client.
             raise self._state.closed_error() from error
+        if timeout_s is None:
+            self._watchdog.watch(self._call)
 
     def _fail_over(self, failure: RpcFailure) -> float:
         """Drop the failed call and return the seconds to wait before the next one. Raises if there is no retry."""
-        delay_s = self._state.on_failure(failure, self._clock())
+        self._watchdog.stop()
+        delay_s = self._state.on_failure(_SILENT if self._watchdog.expired else failure, self._clock())
         self._servers.mark_failed(self._server_index)
         self._call = None
         return delay_s

@@ -18,7 +18,6 @@ from paceline_client._retry import RetryPolicy
 from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
-DEFAULT_TIMEOUT_S = 600.0
 MODELS_TIMEOUT_S = 10.0
 BATCHED_ROUNDS = ((ROUNDS_KEY, "16"), (MERGED_ROUNDS_KEY, "true"))  # For non-streaming requests.
 
@@ -61,7 +60,7 @@ class Config:
 
     addresses: tuple[str, ...]
     api_key: str
-    timeout_s: float
+    timeout_s: float | None
     retry: RetryPolicy
 
     @classmethod
@@ -69,7 +68,7 @@ class Config:
         cls,
         address: str | Sequence[str] | None,
         api_key: str | None,
-        timeout: float,
+        timeout: float | None,
         retry: RetryPolicy,
         environ: Mapping[str, str] = os.environ,
     ) -> Config:
@@ -88,7 +87,8 @@ class Config:
                 f"{key_field}: expected printable ASCII without spaces, got an invalid key of length {len(api_key)}; "
                 "leave it unset to send none"
             )
-        return cls(_parse_addresses(field, address), api_key or "", check_timeout(timeout), retry)
+        timeout_s = None if timeout is None else check_timeout(timeout)
+        return cls(_parse_addresses(field, address), api_key or "", timeout_s, retry)
 
     def metadata(self, traceparent: str = "") -> Metadata:
         pairs: Metadata = ()

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from paceline.v1 import generation_pb2
 
 from paceline_client._assembly import OutputAssembler
+from paceline_client._deadline import Deadline
 from paceline_client._errors import (
     ConnectionLostError,
     DeadlineExceededError,
@@ -36,7 +37,7 @@ class RequestState:
         request: generation_pb2.GenerateRequest,
         *,
         policy: RetryPolicy,
-        timeout_s: float,
+        timeout_s: float | None,
         now: float,
         random: Callable[[], float],
     ) -> None:
@@ -45,8 +46,7 @@ class RequestState:
         self.resumes = 0
         self._request = request
         self._policy = policy
-        self._timeout_s = timeout_s
-        self._deadline = now + timeout_s
+        self._deadline = Deadline(timeout_s, now)
         self._retry = RetryState(policy, random)
         self._resuming = False
 
@@ -75,8 +75,8 @@ class RequestState:
         self._resuming = started is not None
         return request
 
-    def time_left_s(self, now: float) -> float:
-        return max(0.0, self._deadline - now)
+    def call_timeout_s(self, now: float) -> float | None:
+        return self._deadline.call_timeout_s(now)
 
     def stall_s(self, now: float) -> float:
         return self._retry.stall_s(now)
@@ -92,12 +92,13 @@ class RequestState:
     def on_failure(self, failure: RpcFailure, now: float) -> float:
         """Return the seconds to wait before retrying, or raise the PacelineError that ends the request."""
         self.output.on_stream_lost()
+        self._deadline.on_failure(now)
         has_started = self.output.started is not None
         overload = failure.overload and (has_started or self._policy.retry_overloaded)
         if not (failure.transient or overload):
             raise self._permanent_error(failure)
         delay_s = self._retry.on_failure(failure, now, started=has_started)
-        if delay_s is None or delay_s >= self.time_left_s(now):
+        if delay_s is None or delay_s >= self._deadline.retry_time_left_s(now):
             raise self._exhausted_error(failure, now)
         return delay_s
 
@@ -132,6 +133,7 @@ class RequestState:
         event = response.WhichOneof("event")
         if event == "started":
             self.output.start(response.started)
+            self._deadline.on_started(now)
             self.resumes += self._resuming
             self._resuming = False  # A later Started on this stream is a session migration, not a resume.
         elif event == "tokens":
@@ -148,17 +150,21 @@ class RequestState:
     def _add_round(self, message: generation_pb2.Tokens, now: float) -> Chunk | None:
         chunk = self.output.add(message)
         if chunk is not None and chunk.tokens:
+            self._deadline.on_token()
             self._retry.on_progress(now)
         return chunk
 
     def _permanent_error(self, failure: RpcFailure) -> PacelineError:
-        if isinstance(error := failure.to_error(self.received), DeadlineExceededError):
-            return DeadlineExceededError(
-                f"timeout: the response was incomplete after {len(self.output.tokens)} tokens "
-                f"(timeout {self._timeout_s:g} s): {failure}; increase timeout or reduce max_tokens",
-                received=self.received,
-            )
-        return error
+        error = failure.to_error(self.received)
+        if not isinstance(error, DeadlineExceededError):
+            return error
+        summary = f"timeout: the response was incomplete after {len(self.output.tokens)} tokens"
+        if (timeout_s := self._deadline.timeout_s) is None:
+            return DeadlineExceededError(f"{summary}: {failure}", received=self.received)
+        return DeadlineExceededError(
+            f"{summary} (timeout {timeout_s:g} s): {failure}; increase timeout or reduce max_tokens",
+            received=self.received,
+        )
 
     def _exhausted_error(self, failure: RpcFailure, now: float) -> PacelineError:
         num_retries = self._retry.total_retries

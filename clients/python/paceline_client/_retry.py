@@ -18,8 +18,8 @@ _MIN_DELAY_S = 0.05  # Retries are normally limited by time alone, so a zero del
 class RetryPolicy:
     """How to retry when a server fails, before or during a response.
 
-    Retrying stops at the first limit reached, or at the request's timeout. A value out of range raises
-    ``InvalidRequestError``.
+    Retrying stops at the first limit reached, or at the request's timeout. Without a timeout, it stops after ten
+    minutes of outages without a new token. A value out of range raises ``InvalidRequestError``.
     """
 
     budget_s: float = math.inf

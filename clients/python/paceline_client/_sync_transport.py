@@ -23,6 +23,13 @@ def backoff(delay_s: float, sleep: Sleep, closed: Event | None = None) -> None:
     (sleep or (time.sleep if closed is None else closed.wait))(delay_s)
 
 
+def call_later(delay_s: float, callback: Callable[[], None]) -> threading.Timer:
+    timer = threading.Timer(delay_s, callback)
+    timer.daemon = True
+    timer.start()
+    return timer
+
+
 def read(call: Iterator[GenerateResponse], is_closed: Callable[[], bool]) -> GenerateResponse | None:
     """Return the next message of a call, or None if the call has ended. A cancelled call raises RpcError."""
     return next(call, None)
