@@ -51,7 +51,7 @@ class CacheConfig(StrictConfig):
     """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
-    from memory (`back`; blocks still in memory are lost at exit)."""
+    from memory (`back`). A verifier that drains also writes its latest prompts."""
 
 
 class VllmConfig(StrictConfig):

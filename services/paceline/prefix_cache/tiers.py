@@ -44,7 +44,7 @@ T = TypeVar("T")
 class WritePolicy(Enum):
     THROUGH = "through"  # as soon as they are computed
     SELECTIVE = "selective"  # on their second use
-    BACK = "back"  # on eviction from memory; blocks still in memory are lost at exit
+    BACK = "back"  # on eviction from memory
 
 
 @dataclass(slots=True)
@@ -274,6 +274,7 @@ class TieredCache:
         self.memory = memory
         self.tiers = [Tier(name, store, max_queued_bytes, clock) for name, store in stores.items()]
         self.write_policy = write
+        self.max_queued_bytes = max_queued_bytes
         self.unusable = ""  # why the engine cannot use any tier, for the status
         self._engine_hits = 0  # blocks found in the engine's own KV cache
         self._hits: Counter[str] = Counter()  # blocks, by tenant

@@ -43,6 +43,11 @@ class Executor(ABC, Generic[PlanT, OutcomeT]):
         if self._kv_connector is not None:
             await self._kv_connector.flush()
 
+    async def save_recent_prompts(self) -> None:
+        """Write the latest prompts to the cache tiers that outlive the process, in bounded time."""
+        if self._kv_connector is not None:
+            await self._kv_connector.save_recent_prompts()
+
     @abstractmethod
     def prepare(self, plan: PlanT) -> Callable[[], OutcomeT]:
         """Return the function that runs a step in the engine's thread."""

@@ -13,7 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache
@@ -23,6 +25,8 @@ log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT_S = 5.0  # part of the drain time; rounds continue meanwhile
 MAX_CONCURRENT_LOADS = 64  # further sessions compute their prefix
+MAX_RECENT_PROMPTS = 16  # written to the stores at shutdown
+SAVE_RECENT_TIMEOUT_S = 15.0  # part of the drain time
 
 
 class PausesSessions(Protocol):
@@ -44,6 +48,7 @@ class KvConnectorBase(ABC):
         self._wake = wake
         self._loads: dict[str, asyncio.Task[None]] = {}  # by session id
         self._loads_by_block: dict[bytes, asyncio.Task[None]] = {}  # by the key of the first missing block
+        self._recent: deque[SessionOpen] = deque(maxlen=MAX_RECENT_PROMPTS)  # newest first
 
     async def run(self) -> None:
         """Run the tiers' background writes until cancelled."""
@@ -55,6 +60,7 @@ class KvConnectorBase(ABC):
 
     def start_load(self, opening: SessionOpen) -> None:
         """Start loading a new session's prefix, unless prompt logprobs require computing all of it."""
+        self._recent.appendleft(opening)
         session_id = opening.session_id
         previous = self._loads.pop(session_id, None)
         if previous is not None:  # the load of an older lease
@@ -68,6 +74,20 @@ class KvConnectorBase(ABC):
     @abstractmethod
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
         """Write all sessions' blocks to the stores, so that verifiers taking them over need not recompute them."""
+
+    async def save_recent_prompts(self, timeout_s: float = SAVE_RECENT_TIMEOUT_S) -> None:
+        """Write the latest prompts to the stores whatever the write policy, so that conversations survive a restart."""
+        if not self._tiers.tiers:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._recent:
+                    await self._save_prompt(self._recent.popleft())
+                await self._tiers.wait_for_writes()
+
+    @abstractmethod
+    async def _save_prompt(self, opening: SessionOpen) -> None:
+        """Write those blocks of a prompt that have been computed and that a store lacks. It must not raise."""
 
     @abstractmethod
     async def _load_prefix(self, opening: SessionOpen) -> None:

@@ -123,6 +123,12 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         if self._tiers is not None:
             await self._tiers.close()
 
+    async def drain(self) -> AsyncIterator[int]:
+        async for num_sessions in super().drain():
+            if not num_sessions:  # the process may be stopped once this is reported
+                await self._executor.save_recent_prompts()
+            yield num_sessions
+
     def _start_draining(self) -> None:
         """Announce draining only after the sessions' KV blocks are stored where other verifiers can load them."""
         if self._tiers is None:

@@ -249,6 +249,19 @@ def test_a_prompt_is_prefilled_in_chunks_before_the_first_round():
     assert engine.rows == 104
 
 
+def test_a_retry_continues_an_abandoned_prefill():
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine, step_tokens=16)
+    first, retry = (session(name, [n % 60 for n in range(100)], sampling=SAMPLED) for name in ("first", "retry"))
+    drafter.open(first)
+    for _ in range(4):
+        drafter.prefill()
+    drafter.close("first")
+    drafter.open(retry)
+    prefill(drafter)
+    assert engine.rows == 100
+
+
 def test_a_priced_round_does_not_wait_for_an_unfinished_prefill():
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine, step_tokens=16)

@@ -301,3 +301,20 @@ async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
         await leaving.connector.flush(PATIENCE_S)
         assert await staying.first_round(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
     writing.cancel()
+
+
+@pytest.mark.parametrize("memory_bytes", [1 << 20, 1], ids=["from memory", "from the engine"])
+async def test_a_reused_prefix_is_written_in_full_although_it_exceeds_the_write_queue(memory_bytes: int) -> None:
+    shelf, prompt = DictStore(), 8 * PROMPT
+    with node(TieredCache(MemoryTier(1 << 20), {})) as sample:
+        block_bytes = sum(sample.engine.blocks.segments.values())
+    tiers = TieredCache(MemoryTier(memory_bytes), {"shelf": shelf}, max_queued_bytes=3 * block_bytes)
+    with node(tiers, 2048) as first:
+        saving = asyncio.create_task(first.connector.run())
+        _, tokens = await first.first_round(opening("s1", prompt, max_tokens=1))
+        assert not shelf.records
+        await first.first_round(opening("s2", prompt, max_tokens=1))
+        await until(lambda: len(shelf.records) == (len(prompt) - 1) // BLOCK, "all to be written")
+        saving.cancel()
+    with node(TieredCache(MemoryTier(1), {"shelf": shelf}), 2048, model=FakeOptions(row_ms=1e3)) as second:
+        assert await second.first_round(opening("s3", prompt)) == (len(shelf.records) * BLOCK, tokens)

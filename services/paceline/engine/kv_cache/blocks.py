@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix, SessionPages
+from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix
 from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 
@@ -89,7 +89,13 @@ class Blocks:
         session = self._table.session_pages(session_id)
         first = session.num_reported // self.pages
         session.num_reported = len(session.hashes)
-        return [self._full_block(session, index) for index in range(first, len(session.hashes) // self.pages)]
+        new = range(first, len(session.hashes) // self.pages)
+        return [self._full_block(self._block(session.hashes, i), self._block_pages(session.pages, i)) for i in new]
+
+    def find_resident(self, hashes: Sequence[bytes], index: int) -> FullBlock | None:
+        """Return block ``index`` of a prefix if the engine has all of it. It is valid until the next step starts."""
+        pages = self._table.resident_pages(hashes[index * self.pages : (index + 1) * self.pages])
+        return self._full_block(self._block(hashes, index), tuple(pages)) if len(pages) == self.pages else None
 
     def read(self, pages: Sequence[int], segment: str, into: memoryview) -> None:
         self._memory.read_pages(segment, pages, into)
@@ -131,11 +137,10 @@ class Blocks:
         """Publish the first ``num_blocks`` blocks of the prefix and free the other pages."""
         self._table.finish_load(pending, max(pending.num_resident, num_blocks * self.pages))
 
-    def _full_block(self, session: SessionPages, index: int) -> FullBlock:
-        pages = self._block_pages(session.pages, index)
+    def _full_block(self, block: Block, pages: tuple[int, ...]) -> FullBlock:
         missing = self._table.missing_features(pages)
         segments = tuple(segment for segment in self._memory.segments if segment not in missing)
-        return FullBlock(self._block(session.hashes, index), pages, segments)
+        return FullBlock(block, pages, segments)
 
     def _block_pages(self, pages: Sequence[int], index: int) -> tuple[int, ...]:
         return tuple(pages[index * self.pages : (index + 1) * self.pages])

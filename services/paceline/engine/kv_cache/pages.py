@@ -211,6 +211,10 @@ class BlockTable:
         """Count the leading pages of a prefix that are in the prefix cache."""
         return len(self._index.lookup(hashes))
 
+    def resident_pages(self, hashes: Sequence[bytes]) -> list[int]:
+        """Return the pages with these hashes, up to the first that is not in the prefix cache."""
+        return self._index.lookup(hashes)
+
     def begin_load(self, hashes: Sequence[bytes]) -> PendingPrefix | None:
         """Hold a prefix's resident pages and allocate the missing ones, until ``finish_load``.
 

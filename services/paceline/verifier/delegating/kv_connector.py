@@ -140,6 +140,11 @@ class DelegatingKvConnector(KvConnectorBase):
     def _prefill_s(self, num_blocks: int) -> float:
         return num_blocks * self._cache.block_tokens * self._token_s
 
+    async def _save_prompt(self, opening: SessionOpen) -> None:
+        chain = self._new_chain(opening, opening.tokens)
+        if chain.num_blocks:
+            await self._save(chain, chain.num_blocks)
+
     async def _load_prefix(self, opening: SessionOpen) -> None:
         chain = self._new_chain(opening, opening.tokens)
         if not chain.num_blocks:

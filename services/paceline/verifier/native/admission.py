@@ -47,6 +47,11 @@ class KvAdmission:
         self.num_preemptions = 0
         self.num_recomputed_tokens = 0
 
+    @property
+    def has_deferred_frees(self) -> bool:
+        """Whether a session of the running step has ended."""
+        return bool(self._deferred_frees)
+
     def publish(self, session: VerifierSession) -> None:
         """Add the session's computed tokens to the prefix cache."""
         self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)

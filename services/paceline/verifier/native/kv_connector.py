@@ -2,6 +2,7 @@
 
     load: session opened ─▶ paused ─▶ blocks that load faster than they compute are written to pages ─▶ resumed
     save: step finished ─▶ newly full blocks are copied in the engine's thread, before the next step ─▶ tiers
+    reuse: prefix hit ─▶ blocks that a store lacks are written at its pace, from memory or else from the engine
 
 A block may lack its context features, because a projector is new or a tier lost them. The session still uses the KV
 data, and is served by a drafter that needs no features.
@@ -14,7 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import lru_cache, partial
 
@@ -23,13 +25,17 @@ from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
-from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
+from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase
 from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.step_loop import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
+
+SAVE_BYTES = 32 << 20  # copied between two steps
+MAX_QUEUED_SAVES = 64  # prefixes; the oldest is dropped, and saved at its next use
 
 
 class KvConnector(KvConnectorBase):
@@ -50,15 +56,57 @@ class KvConnector(KvConnectorBase):
         self._thread = thread
         self._layout = make_layout_digest(*blocks.facts)
         self._prompt_keys = lru_cache(8)(lambda hashes: self._keys(blocks.split(hashes)))  # choices share a prompt
+        self._reused: deque[tuple[str, list[bytes]]] = deque(maxlen=MAX_QUEUED_SAVES)  # tenants and page hashes
+        self._has_reused = asyncio.Event()
+
+    async def run(self) -> None:
+        await asyncio.gather(super().run(), self._save_reused())
 
     async def _load_prefix(self, opening: SessionOpen) -> None:
         page_hashes = self._blocks.page_hashes(opening.cache_scope, opening.tokens)
-        await self._load_missing(
-            opening.tenant,
-            self._prompt_keys(tuple(page_hashes)),
-            partial(self._blocks.count_resident, page_hashes),
-            partial(self._load_blocks, opening.tenant, page_hashes),
-        )
+        keys = self._prompt_keys(tuple(page_hashes))
+        count_resident = partial(self._blocks.count_resident, page_hashes)
+        load = partial(self._load_blocks, opening.tenant, page_hashes)
+        await self._load_missing(opening.tenant, keys, count_resident, load)
+        if self._tiers.tiers and self._tiers.write_policy is not WritePolicy.BACK:
+            # The tiers have queued what they could, but a long prefix exceeds their queues, or even their memory.
+            num_reused = count_resident()
+            if any(map(self._tiers.stores_want, keys[:num_reused])):
+                self._reused.append((opening.tenant, page_hashes[: num_reused * self._blocks.pages]))
+                self._has_reused.set()
+
+    async def _save_reused(self) -> None:
+        while True:
+            await self._has_reused.wait()
+            self._has_reused.clear()
+            while self._reused:
+                await self._save_prefix(*self._reused.popleft())
+
+    async def _save_prompt(self, opening: SessionOpen) -> None:
+        await self._save_prefix(opening.tenant, self._blocks.page_hashes(opening.cache_scope, opening.tokens))
+
+    async def _save_prefix(self, tenant: str, page_hashes: Sequence[bytes]) -> None:
+        """Write the blocks that a store lacks, as far as the memory tier or the engine has them."""
+        keys = self._prompt_keys(tuple(page_hashes))
+        batch_bytes = min(SAVE_BYTES, self._tiers.max_queued_bytes // 2)  # or the stores' queues would overflow
+        batch_size = max(1, batch_bytes // self._block_bytes)
+        try:
+            await self._tiers.wait_for_writes()
+            await self._tiers.write_out(list(filter(self._tiers.stores_want, keys)))
+            for start in range(0, len(keys), batch_size):
+                batch = range(start, min(start + batch_size, len(keys)))
+                wanted = [index for index in batch if self._tiers.stores_want(keys[index])]
+                await self._save_from_engine(tenant, page_hashes, wanted)
+        except Exception:  # only a later cache hit is lost
+            log.exception("failed to save KV blocks")
+
+    async def _save_from_engine(self, tenant: str, page_hashes: Sequence[bytes], indices: Sequence[int]) -> None:
+        found = (self._blocks.find_resident(page_hashes, index) for index in indices)
+        if blocks := [block for block in found if block is not None]:
+            # The copy is queued without yielding, so that it runs before any step that reuses these pages.
+            for key, record in await self._thread.run(partial(self._copy_blocks, blocks), limit_s=STEP_TIMEOUT_S):
+                self._tiers.put(key, record, tenant, write_through=True)
+            await self._tiers.wait_for_writes()
 
     def _prefill_s(self, num_blocks: int) -> float:
         return self._verifier.estimate_prefill_s(num_blocks * self._blocks.tokens)

@@ -158,6 +158,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         self, plan: StepPlan, result: StepResult, now: float, following: StepPlan | None = None
     ) -> list[RoundOutput]:
         """``following`` is the follow-up step that the engine has started meanwhile."""
+        self._publish_abandoned_chunks(plan, result)
         entries = self._end_step(plan, following=following)
         assert len(result.samples) == len(entries), (len(result.samples), len(entries))
         prefills = (entry.allocation for entry in entries if entry is not None and not entry.allocation.is_decode)
@@ -280,6 +281,21 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result, now)
         self._admission.publish(session)
         return outcome
+
+    def _publish_abandoned_chunks(self, plan: StepPlan, result: StepResult) -> None:
+        """Cache the prefill chunks of sessions that ended during the step, before their pages are freed.
+
+        A client that gave up on a long prefill usually sends the prompt again.
+        """
+        if not self._admission.has_deferred_frees:
+            return
+        for piece, slice_result in zip(plan.slices, result.by_slice(), strict=True):
+            entry = self._batch.get(piece.session_id)
+            if entry is None or entry.allocation.is_decode or self._is_open(entry.session):
+                continue
+            if slice_result.error is None:
+                entry.session.num_computed_tokens += entry.allocation.num_scheduled_tokens
+                self._admission.publish(entry.session)
 
     def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
         """Record a follow-up step as running, for those sessions of the previous step that did continue."""
