@@ -70,6 +70,6 @@ def _draft(session: DraftSession, alignment: Alignment, max_tokens: int) -> Look
     position, match_len = alignment.position, alignment.match_len
     if not match_len and alignment.suffix:
         return _NO_MATCH
-    draft = session.prediction[position : position + max_tokens]
+    draft = session.prediction[alignment.next_span(max_tokens)]
     evidence = MATCH_WEIGHT * match_len + (START_CREDIT if match_len == position else 0)
     return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence)

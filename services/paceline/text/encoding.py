@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -11,8 +12,10 @@ from paceline.text.codec import TextCodec
 from paceline.text.infill import encode_infill
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
-from paceline.types.params import MAX_PREDICTION_TOKENS
+from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
 from paceline.types.requests import DEFAULT_PROMPT_OPTIONS, Content, MessageBody, PromptOptions, Toolbox, ToolResult
+
+_LINE_END = re.compile(r"\r\n?|\n")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,7 @@ NO_TEXTS = RequestTexts()
 class EncodedTexts:
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
-    prediction: tuple[int, ...] = ()
+    prediction: tuple[int, ...] = ()  # see PREDICTION_SEPARATOR
 
 
 def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
@@ -107,10 +110,22 @@ def truncate(tokens: tuple[int, ...], options: PromptOptions, context_length: in
 
 
 def _encode_prediction(codec: TextCodec, texts: RequestTexts, context_length: int) -> tuple[int, ...]:
-    limit, text = min(context_length, MAX_PREDICTION_TOKENS), texts.prediction
+    """Encode the prediction as given, with LF and with CRLF, since only the output shows which the model writes."""
+    text = texts.prediction
+    limit = min(context_length, MAX_PREDICTION_TOKENS)
     max_chars = limit * (codec.characters_per_token or len(text))
     if texts.truncate_prediction:
-        return tuple(codec.encode(text[:max_chars], special=False)[:limit])
+        text = text[:max_chars]
+        tokens = tuple(codec.encode(text, special=False)[:limit])
+    else:
+        tokens = _encode_whole_prediction(codec, text, limit, max_chars)
+    for line_end in ("\n", "\r\n"):
+        if (variant := _LINE_END.sub(line_end, text)) != text:
+            tokens += (PREDICTION_SEPARATOR, *codec.encode(variant, special=False)[:limit])
+    return tokens
+
+
+def _encode_whole_prediction(codec: TextCodec, text: str, limit: int, max_chars: int) -> tuple[int, ...]:
     expected, hint = f"at most {limit} tokens", "send only the text that the output should repeat"
     if len(text) > max_chars:
         raise InvalidRequest("prediction", expected=expected, got=f"a text of {len(text)} characters", hint=hint)

@@ -154,7 +154,7 @@ class SessionOpen:
     trace: Trace = NO_TRACE
     continuations: bool = True  # see SpeculationParams
     tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
-    prediction: tuple[int, ...] = ()  # the output that the client expects; for draft workers only
+    prediction: tuple[int, ...] = ()  # the expected output, for draft workers only; see PREDICTION_SEPARATOR
     defer_prefill: bool = False  # a draft model must not prefill before a task asks for drafts
     cache_salt: str = ""  # see ``digest_cache_salt``
 

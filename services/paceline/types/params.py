@@ -19,6 +19,10 @@ MAX_LOGPROBS = 20
 MAX_GRAMMAR_CHARS = 65536
 MAX_DRAFT_TOKENS = 64
 MAX_PREDICTION_TOKENS = 65_536  # bounds the time of a search in a predicted output
+# A tokenised prediction is its text as given, then the same with other line ends. This id, which is beyond every
+# vocabulary, separates these variants.
+PREDICTION_SEPARATOR = 0x10FFFF
+MAX_PREDICTION_VARIANTS = 3
 MIN_TEMPERATURE = 1e-5  # lower values mean greedy: only logit rounding could select another token
 # Lower penalties are raised to this. The distribution has long stopped changing, and logit / penalty / temperature
 # must stay finite in float32.

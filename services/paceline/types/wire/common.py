@@ -27,7 +27,15 @@ from paceline.types.messages import (
     TokenLogprobs,
     Trace,
 )
-from paceline.types.params import MAX_PREDICTION_TOKENS, Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.types.params import (
+    MAX_PREDICTION_TOKENS,
+    MAX_PREDICTION_VARIANTS,
+    PREDICTION_SEPARATOR,
+    Grammar,
+    GrammarKind,
+    SamplingParams,
+    VerificationMode,
+)
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2
@@ -68,6 +76,7 @@ def select(source: object, names: Iterable[str]) -> dict[str, Any]:
     return {name: getattr(source, name) for name in names}
 
 
+_MAX_VARIANT_TOKENS = (MAX_PREDICTION_VARIANTS - 1) * (1 + MAX_PREDICTION_TOKENS)
 _OPEN_FIELDS = scalar_fields(common_pb2.SessionOpen, excluding="without_continuations")
 
 
@@ -260,10 +269,14 @@ def from_fence(message: common_pb2.Fence) -> Fence:
 
 
 def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
+    # The variants have their own field, because older draft workers would propose the separator.
+    prediction = opening.prediction
+    num_given = prediction.index(PREDICTION_SEPARATOR) if PREDICTION_SEPARATOR in prediction else len(prediction)
     return common_pb2.SessionOpen(
         **select(opening, _OPEN_FIELDS),
         tokens=opening.tokens,
-        prediction=opening.prediction,
+        prediction=prediction[:num_given],
+        prediction_variants=prediction[num_given:],
         sampling=to_sampling(opening.sampling),
         trace=to_trace(opening.trace),
         without_continuations=not opening.continuations,
@@ -276,13 +289,15 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
     require(0 < message.prompt_len <= count, "prompt_len", f"1 to {count}, the number of tokens", message.prompt_len)
     predicted = len(message.prediction)
     require(predicted <= MAX_PREDICTION_TOKENS, "prediction", f"at most {MAX_PREDICTION_TOKENS} tokens", predicted)
+    varied = len(message.prediction_variants)
+    require(varied <= _MAX_VARIANT_TOKENS, "prediction_variants", f"at most {_MAX_VARIANT_TOKENS} tokens", varied)
     return SessionOpen(
         **select(message, _OPEN_FIELDS),
         tokens=tuple(message.tokens),
         sampling=from_sampling(message.sampling),
         trace=from_trace(message.trace),
         continuations=not message.without_continuations,
-        prediction=tuple(message.prediction),
+        prediction=(*message.prediction, *message.prediction_variants),
     )
 
 
