@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-from typing import Any, TextIO
+from pathlib import Path
+from typing import Any
 
 import click
 from paceline_client import Client, InvalidRequestError, Stream
@@ -21,6 +22,7 @@ from paceline.cli.streaming import (
     show,
     stdout_uses_color,
 )
+from paceline.files.schemas import read_schema
 from paceline.terminal.controls import escape_json_controls
 from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, reading
 
@@ -39,7 +41,10 @@ MAX_PROMPT_CHARS = 4_000_000
     "--logprobs", type=int, help="With --json, include token log probabilities and this many top alternatives."
 )
 @click.option(
-    "--json-schema", type=click.File(encoding="utf-8"), metavar="FILE", help="Constrain the output to this JSON schema."
+    "--json-schema",
+    type=click.Path(allow_dash=True),
+    metavar="FILE",
+    help="Constrain the output to this JSON schema.",
 )
 @click.option("--regex", metavar="PATTERN", help="Constrain the whole output to match this regular expression.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object when generation finishes.")
@@ -53,7 +58,7 @@ def command(
     no_color: bool,
     chat: bool,
     as_json: bool,
-    json_schema: TextIO | None,
+    json_schema: str | None,
     **options: Any,
 ) -> None:
     """Stream a completion for PROMPT, or for stdin if PROMPT is - or omitted.
@@ -65,8 +70,7 @@ def command(
     text = _prompt(prompt)
     request = build_request(**options)
     if json_schema is not None:
-        with reading(f"--json-schema {json_schema.name}"):
-            request["json_schema"] = json_schema.read(MAX_PROMPT_CHARS)
+        request["json_schema"] = _schema_text(json_schema)
     color = stdout_uses_color(not no_color) and not as_json
     with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
         if chat:
@@ -97,6 +101,11 @@ def _prompt(prompt: str) -> str:
             hint="give the prompt as an argument or pipe it in",
         )
     return text
+
+
+def _schema_text(name: str) -> str:
+    path = Path("/dev/stdin" if name == "-" else name)
+    return json.dumps(read_schema(path, "--json-schema"), ensure_ascii=False)
 
 
 def _discard(text: str) -> None:

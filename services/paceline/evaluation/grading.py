@@ -10,8 +10,8 @@ from typing import Any
 
 from paceline.evaluation.report import Evaluation, digest, format_number, format_table
 from paceline.files.answers import read_answers
-from paceline.files.json_document import read_json_object
 from paceline.files.prompts import Prompt, PromptFormat, load_prompts
+from paceline.files.schemas import read_schema
 from paceline.files.text import display_name
 from paceline.scoring.custom import load_scorer
 from paceline.scoring.numbers import final_number, is_ambiguous
@@ -104,7 +104,7 @@ class Grader:
             raise BadInput(f"--scorer {_SCHEMA} and --schema require each other")
         self.name = name
         self._evaluation = evaluation
-        schema = None if schema_file is None else read_json_object(schema_file, "--schema", "a JSON schema")
+        schema = None if schema_file is None else read_schema(schema_file, "--schema")
         # Variants usually give the same answer, and a user's scorer may be slow.
         self._scorer = functools.cache(_choose_scorer(name, schema, schema_file))
         self._references = [_references(case.prompt, evaluation.options.turns) for case in evaluation.prompts]

@@ -7,16 +7,21 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files.json_records import json_records
-from paceline.files.text import open_text
+from paceline.files.text import TextFile, open_text
 from paceline.types.errors import InvalidRequest
 
 
 def read_json_object(path: Path, option: str, expected: str) -> dict[str, Any]:
     """Return the file's object, which ``expected`` describes. Raises InvalidRequest if it holds anything else."""
     with open_text(path, option) as file:
-        if not file.head.lstrip().startswith("{"):
-            raise InvalidRequest(file.name, expected=expected, got=file.head.strip()[:40] or "an empty file")
-        records = list(islice(json_records(file), 2))
-        if len(records) > 1:
-            raise file.error(records[1][0], expected=expected, got="a second JSON record")
+        return json_object(file, expected)
+
+
+def json_object(file: TextFile, expected: str) -> dict[str, Any]:
+    """As ``read_json_object``, for an open file."""
+    if not file.head.lstrip().startswith("{"):
+        raise InvalidRequest(file.name, expected=expected, got=file.head.strip()[:40] or "an empty file")
+    records = list(islice(json_records(file), 2))
+    if len(records) > 1:
+        raise file.error(records[1][0], expected=expected, got="a second JSON record")
     return dict(records[0][1])

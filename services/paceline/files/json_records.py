@@ -76,7 +76,7 @@ class _Scanner:
                 if cut_off and len(self._buffer) - self._position > MAX_RECORD_CHARS:
                     raise self._file.too_long(self.line) from None
                 if not (cut_off and self._refill()):
-                    raise self.unexpected("valid JSON", error.msg.removesuffix(" at")) from None
+                    raise self.unexpected("valid JSON", self._describe(error)) from None
             except RecursionError:
                 raise self.unexpected("valid JSON", "it is nested too deeply") from None
             except ValueError as error:
@@ -92,6 +92,12 @@ class _Scanner:
         if invalid := invalid_unicode(excerpt):
             hint = f"it contains {invalid[1]}"
         return self._file.error(self.line, expected=expected, got=excerpt or "the end of the file", hint=hint)
+
+    def _describe(self, error: json.JSONDecodeError) -> str:
+        """Name the mistake, and its line if the record began on an earlier one."""
+        mistake = error.msg.removesuffix(" at")
+        line = self.line + self._buffer.count("\n", self._position, error.pos)
+        return mistake if line == self.line else f"line {line}: {mistake}"
 
     def _advance(self, position: int) -> None:
         self.line += self._buffer.count("\n", self._position, position)

@@ -214,8 +214,9 @@ def test_each_turn_is_scored_against_its_own_reference(cluster):
     assert read("out.json")["scores"]["variants"]["plain"]["score"] == 0.5
 
 
-def test_a_schema_scores_answers(cluster):
-    Path("schema.json").write_text('{"type": "integer", "minimum": 1}')
+@pytest.mark.parametrize("wrapper", ["%s", '{"name": "count", "strict": true, "schema": %s}'])
+def test_a_schema_scores_answers(cluster, wrapper):
+    Path("schema.json").write_text(wrapper % '{"type": "integer", "minimum": 1}', "utf-16")
     cluster.run("--scorer json-schema --schema schema.json --json out.json")
     assert read("out.json")["scores"]["variants"]["plain"]["by_prompt"] == [0, 1, 0]
 

@@ -59,6 +59,19 @@ def test_grammars_reach_the_server(server: Scripted, tmp_path: Path) -> None:
     assert "regex: expected at most one of json_schema, regex, grammar" in both.stderr
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_schema_file_is_decoded_and_unwrapped(server: Scripted, tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "schema.json"
+    path.write_text('{"name": "port", "strict": true, "schema": {"type": "string", "enum": ["Cork"]}}', encoding)
+    assert invoke(server, "p", "--json-schema", str(path)).exit_code == 0
+    assert server.requests[0].sampling.grammar.json_schema == '{"type": "string", "enum": ["Cork"]}'
+
+
+def test_a_missing_schema_file_is_a_usage_error(server: Scripted, tmp_path: Path) -> None:
+    result = invoke(server, "p", "--json-schema", str(tmp_path / "missing.json"))
+    assert (result.exit_code, "--json-schema: expected a readable file" in result.stderr) == (2, True)
+
+
 def test_every_option_reaches_the_server(server: Scripted) -> None:
     options = "--raw --top-k 5 --top-p 0.9 --min-p 0.1 --seed 3 --stop a --stop b --model m --drafter ngram"
     options += " --repetition-penalty 1.1 --presence-penalty 0.5 --frequency-penalty -1 --min-tokens 2 --logprobs 3"

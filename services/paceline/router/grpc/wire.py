@@ -13,9 +13,17 @@ from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count, validate_id
 from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.errors import InvalidRequest
+from paceline.types.json_schema import unwrap_schema_text
 from paceline.types.messages import TokenSource as Source
 from paceline.types.messages import Trace
-from paceline.types.params import MAX_BAD_WORD_TOKENS, SpeculationMode, SpeculationParams, VerificationMode
+from paceline.types.params import (
+    MAX_BAD_WORD_TOKENS,
+    Grammar,
+    GrammarKind,
+    SpeculationMode,
+    SpeculationParams,
+    VerificationMode,
+)
 from paceline.types.requests import (
     Committed,
     Completed,
@@ -131,7 +139,7 @@ def _sampling(message: common.SamplingOptions) -> SamplingRequest:
         stop_token_ids=tuple(message.stop_token_ids),
         logit_bias=sorted_biases(message.logit_bias),
         bad_words=tuple(tuple(word.ids) for word in message.bad_words),
-        grammar=from_grammar(message.grammar),
+        grammar=_unwrapped(from_grammar(message.grammar)),
         verification_mode=_verification(message.verification_mode),
     )
 
@@ -154,6 +162,12 @@ def _speculation(message: generation.SpeculationOptions) -> SpeculationParams:
         drafter=message.drafter,
         continuations=message.continuations if message.HasField("continuations") else True,
     )
+
+
+def _unwrapped(grammar: Grammar | None) -> Grammar | None:
+    if grammar is None or grammar.kind is not GrammarKind.JSON_SCHEMA:
+        return grammar
+    return Grammar(grammar.kind, unwrap_schema_text(grammar.source))
 
 
 def _resume(message: generation.Resume) -> Resume:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from paceline.router.validation import parse_text
 from paceline.text.lark import literal
 from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.json_schema import unwrap_schema, unwrap_schema_text
 from paceline.types.params import Grammar, GrammarKind
 
 MAX_CHOICE_STRINGS = 1024
@@ -76,11 +77,13 @@ def _parse_option(key: str, value: object, field: str) -> Grammar | None:
 def _schema_grammar(value: object, field: str) -> Grammar:
     """Accept a JSON schema either as a value or as JSON text."""
     if isinstance(value, str):
-        return _grammar(GrammarKind.JSON_SCHEMA, value, field)
+        source = _grammar(GrammarKind.JSON_SCHEMA, value, field).source  # its length is checked before it is parsed
+        return _grammar(GrammarKind.JSON_SCHEMA, unwrap_schema_text(source), field)
     if not isinstance(value, Mapping | bool):
         raise InvalidRequest(field, expected="a JSON schema", got=value)
+    schema = unwrap_schema(value)
     try:
-        text = json.dumps(value, ensure_ascii=False)  # unsorted, because the output follows the order of properties
+        text = json.dumps(schema, ensure_ascii=False)  # unsorted, because the output follows the order of properties
     except RecursionError:
         raise InvalidRequest(field, expected="a JSON schema", got="one that is nested too deeply") from None
     return _grammar(GrammarKind.JSON_SCHEMA, text, field)

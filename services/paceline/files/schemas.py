@@ -1,0 +1,31 @@
+"""The reader of files that hold a JSON schema."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from paceline.files.json_document import json_object
+from paceline.files.text import invalid_unicode, open_text
+from paceline.types.errors import InvalidRequest
+from paceline.types.json_schema import has_constraints, unwrap_schema
+
+_EXPECTED = "a JSON schema"
+_ANNOTATIONS = frozenset({"$comment", "$id", "$schema", "default", "description", "examples", "title", "x-guidance"})
+
+
+def read_schema(path: Path, option: str) -> dict[str, Any]:
+    """Return the file's schema without any API's wrapper. Raises InvalidRequest if the file holds anything else."""
+    with open_text(path, option) as file:
+        schema = True if file.head.strip() == "true" else unwrap_schema(json_object(file, _EXPECTED))
+    if schema is True:
+        return {}
+    if schema is False:
+        raise InvalidRequest(file.name, expected=_EXPECTED, got="false", hint="no output satisfies it")
+    if invalid := invalid_unicode(json.dumps(schema, ensure_ascii=False)):
+        raise InvalidRequest(file.name, expected="Unicode text", got=invalid[1], hint="save the file as UTF-8")
+    if not has_constraints(schema) and not schema.keys() <= _ANNOTATIONS:
+        hint = 'it would allow any JSON; describe the value with keywords such as "type" and "properties"'
+        raise InvalidRequest(file.name, expected=_EXPECTED, got=f"an object with the keys {list(schema)}", hint=hint)
+    return dict(schema)
