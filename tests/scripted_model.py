@@ -157,7 +157,7 @@ async def frontend(settings, *, keys=OPEN, spans=None):
     ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False, keep_alive_s=config.keep_alive_s)
     address = f"127.0.0.1:{await ingress.start()}"
     transport = httpx.ASGITransport(
-        http_app(router, keys, ignore_unknown_fields=config.unknown_fields == "warn", keep_alive_s=config.keep_alive_s)
+        http_app(router, keys, unknown_fields=config.unknown_fields, keep_alive_s=config.keep_alive_s)
     )
     try:
         async with (

@@ -25,10 +25,11 @@ from paceline.v1 import generation_pb2 as generation
 CONTEXT_LENGTH = 32768
 OUTPUT_TOKENS = 16
 PROMPT_TOKENS = CONTEXT_LENGTH - OUTPUT_TOKENS
+_NUM_TOOLS = 128  # with their schemas, these reach the limits on size
 BODY_CHARS = MAX_BODY_BYTES - 1024  # leaves room for the other fields
 GENERATE_RPC = "/paceline.v1.GenerationService/Generate"
 _MESSAGE_TOKENS = 12  # the mean for a message of one character, rounded up
-_TOOL_PROPERTIES = 4  # with more, the largest number of tools does not fit in the context
+_TOOL_PROPERTIES = 4  # with more, the tools do not fit in the context
 _LETTERS = (string.ascii_lowercase * 10)[:256].encode()  # one for each byte
 _rng = random.Random(0)  # noqa: S311
 
@@ -68,7 +69,7 @@ def _largest_schema() -> dict[str, Any]:
 
 
 def _functions(num_properties: int = _TOOL_PROPERTIES) -> list[dict[str, Any]]:
-    return [{"name": f"f{i}", "parameters": _schema(num_properties), "strict": True} for i in range(MAX_ITEMS["tools"])]
+    return [{"name": f"f{i}", "parameters": _schema(num_properties), "strict": True} for i in range(_NUM_TOOLS)]
 
 
 def _largest_functions() -> list[dict[str, Any]]:

@@ -68,11 +68,6 @@ BAD_MESSAGES: dict[str, tuple[bytes, Code, str]] = {
     ),
     "top_p 0": (request_with_sampling(top_p=0.0), Code.INVALID_ARGUMENT, "top_p: expected"),
     "max_tokens 0": (request_with_sampling(max_tokens=0), Code.INVALID_ARGUMENT, "max_tokens: expected"),
-    "max_tokens above the limit": (
-        request_with_sampling(max_tokens=1_000_000),
-        Code.INVALID_ARGUMENT,
-        "max_tokens: expected",
-    ),
     "relaxed rejection": (
         request_with_sampling(verification_mode=2, relaxed_acceptance=0.5),
         Code.INVALID_ARGUMENT,

@@ -105,6 +105,9 @@ class RouterMetrics:
         if isinstance(outcome, Completed):
             model.duration.observe(fact.lasted_s)
 
+    def count_warning(self, api: str, code: str) -> None:
+        self._registry.scalar(metrics.REQUEST_WARNINGS, api, code).inc()
+
     def round_ended(self, fact: RoundFact) -> None:
         """Record a round. This is a hot path, so token counts are only tallied by shape and expanded on refresh."""
         committed = fact.committed

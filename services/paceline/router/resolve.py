@@ -206,9 +206,6 @@ def _sampling(
 ) -> SamplingParams:
     requested = request.sampling
     limit = config.max_tokens_limit or max_output
-    if config.max_tokens_limit and requested.max_tokens is not None and requested.max_tokens > limit:
-        hint = "the server's limit"
-        raise InvalidRequest("max_tokens", expected=f"at most {limit}", got=requested.max_tokens, hint=hint)
     given = {field.name: value for field in fields(requested) if (value := getattr(requested, field.name)) is not None}
     del given["bad_texts"]
     max_tokens = limit if requested.max_tokens is None else requested.max_tokens
@@ -216,7 +213,7 @@ def _sampling(
     resolved = {
         "bad_words": (*requested.bad_words, *dict.fromkeys(words)),
         "seed": _seed(requested.seed, request.resume, rng),
-        "max_tokens": min(max_tokens, max_output, tenant_limit),  # SamplingParams rejects values below 1
+        "max_tokens": min(max_tokens, limit, max_output, tenant_limit),  # SamplingParams rejects values below 1
     }
     return SamplingParams(**(given | resolved))
 

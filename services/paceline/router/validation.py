@@ -12,7 +12,7 @@ from paceline.types.requests import Model
 MAX_ITEMS = {
     "messages": 4096,
     "input": 4096,
-    "tools": 128,
+    "tools": 4096,  # the limit on their size usually applies first
     "tool_calls": 128,
     "stop": MAX_STOP_STRINGS,
     "stop_token_ids": MAX_STOP_TOKEN_IDS,

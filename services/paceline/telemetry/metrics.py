@@ -68,6 +68,12 @@ FALLBACKS = _counter(
     "sum by (route, reason) (rate(paceline_route_fallbacks_total[5m]))",
     ("route", "reason"),
 )
+REQUEST_WARNINGS = _counter(
+    "paceline_request_warnings_total",
+    "HTTP requests that were served with a warning, such as for an unknown field or a tool that was left out.",
+    "sum by (api, code) (rate(paceline_request_warnings_total[5m]))",
+    ("api", "code"),
+)
 RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "paceline_requests_running")
 WAITING = _gauge("paceline_requests_waiting", "Requests waiting for admission.", "paceline_requests_waiting")
 QUEUE_TIME = _histogram(

@@ -29,6 +29,7 @@ class ChatFormat:
     template_reads_effort: bool = False  # the chat template has a ``reasoning_effort`` variable
     after_reasoning: str = ""  # what the chat template writes between reasoning and content
     unknown: tuple[str, ...] = ()  # which of the first two fields are fallbacks for a format that is in no table
+    undeclared_calls: bool = True  # the markers make a call even of a name that the request does not declare
 
     @property
     def reasoning(self) -> ReasoningMarkers | None:

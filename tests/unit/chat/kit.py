@@ -62,3 +62,8 @@ async def refusal(served, path="/v1/chat/completions", **fields):
     response = await served.http.post(path, json=body | fields)
     assert response.status_code == 400, response.text
     return response.json()["error"]
+
+
+def warnings_of(body):
+    assert not body.get("error"), body
+    return [(warning["code"], warning["param"]) for warning in body.get("paceline", {}).get("warnings", ())]

@@ -1,15 +1,10 @@
 """An agent's streams are never silent, and its turns share a prefix."""
 
 import asyncio
-import json
 
 import grpc
 import pytest
 from paceline.router.chat.messages import parse_messages
-from paceline.router.http.app import http_app
-from paceline.router.http.event_stream import COMMENT, EventStream
-from paceline.router.tenants.auth import OPEN
-from paceline.types.errors import Overloaded
 from paceline.v1 import generation_pb2 as pb
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
@@ -23,75 +18,9 @@ from tests.scripted_model import (
     tokenizer_files,
 )
 from tests.unit.chat.kit import ASK, CALL, THOUGHT, chat, tool
-from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import bounded, until
+from tests.waiting import bounded
 
-BODIES = {
-    "/v1/completions": {"prompt": "Hi", "n": 2},
-    "/v1/chat/completions": {"messages": ASK},
-    "/v1/responses": {"input": ASK},
-    "/v1/messages": {"messages": ASK, "max_tokens": 9},
-}
 BILLING = "x-anthropic-billing-header: cc_version=2.1; cch=4f2a;"
-
-
-class SlowRouter(ScriptedRouter):
-    """Waits in the queue and in the prefill, each time until the client has got three more keep-alives."""
-
-    sent = b""
-    refuses = False
-
-    def keep_alives(self):
-        return self.sent.count(COMMENT) + self.sent.count(b"event: ping")
-
-    async def wait(self):
-        wanted = self.keep_alives() + 3
-        await until(lambda: self.keep_alives() >= wanted)
-
-    async def generate(self, *args):
-        await self.wait()
-        if self.refuses:
-            raise Overloaded("the queue is full", retry_after_s=1)
-        events = super().generate(*args)
-        yield await anext(events)
-        await self.wait()
-        async for event in events:
-            yield event
-
-
-@pytest.mark.parametrize("refuses", [False, True])
-@pytest.mark.parametrize("path", BODIES)
-async def test_http_streams_get_keep_alives_in_the_queue_and_in_prefill(path, refuses):
-    router, inbox, statuses = SlowRouter(), asyncio.Queue(), []
-    router.refuses = refuses
-    inbox.put_nowait({"type": "http.request", "body": json.dumps(BODIES[path] | {"stream": True}).encode()})
-
-    async def send(message):
-        statuses.append(message.get("status"))
-        router.sent += message.get("body", b"")
-
-    scope = {"type": "http", "method": "POST", "path": path, "headers": [(b"content-type", b"application/json")]}
-    await bounded(http_app(router, OPEN, keep_alive_s=0.002)(scope, inbox.get, send))
-    assert list(filter(None, statuses)) == [200]
-    last = json.loads([line for line in router.sent.splitlines() if line.startswith(b"data: {")][-1][6:])
-    if refuses:
-        assert "the queue is full" in last["error"]["message"]
-    else:
-        assert "error" not in last
-        assert router.keep_alives() >= 6
-
-
-async def test_no_keep_alive_splits_an_event():
-    sent = []
-
-    async def send(message):
-        sent.append(message.get("body", b""))
-
-    stream = EventStream(send, dict, COMMENT)
-    for piece in (b"data: [1,", b"2]\n\n"):
-        await stream.write(piece)
-        await stream.keep_alive()
-    assert b"".join(sent) == b"data: [1,2]\n\n" + COMMENT
 
 
 async def test_only_grpc_clients_that_ask_get_keep_alives():
@@ -134,7 +63,8 @@ async def test_a_changing_billing_line_leaves_the_prompt_unchanged():
     async with scripted_cluster(script) as served:
         for line in (BILLING, BILLING.replace("4f2a", "77")):
             system = [{"type": "text", "text": text} for text in (line, "Be brief.")]
-            assert (await served.http.post("/v1/messages", json=BODIES["/v1/messages"] | {"system": system})).is_success
+            body = {"messages": ASK, "max_tokens": 9, "system": system}
+            assert (await served.http.post("/v1/messages", json=body)).is_success
     assert len(script.prompts) == 1
 
 

@@ -25,6 +25,7 @@ from paceline_client._options import build_request
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.provenance.kit import ended, run, watched
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
+from tests.unit.router.router_workers import DraftScript, ScriptedDraft
 
 FIXED = Speculation("fixed", 3)
 
@@ -128,11 +129,11 @@ async def test_failed_requests_are_recorded_up_to_a_size_limit_and_can_be_replay
         await env.client.generate("fine", request_id="fine")
         for name, prompt in (("small", "abc"), ("huge", "x" * 100_000)):
             with pytest.raises(InvalidRequestError):
-                await env.client.generate(prompt, max_tokens=6, request_id=name)
+                await env.client.generate(prompt, speculation=Speculation(drafter="new"), request_id=name)
     listed, details = [(await run(f"failures --folder {tmp_path} {argument}")).stdout for argument in ("", "small")]
     assert [line.split()[2] for line in listed.splitlines()] == ["small", "huge"]
-    assert all(text in details for text in ("max_tokens: expected at most 5", "max_tokens_limit: 5", "trace id"))
-    async with watched(tmp_path) as env:
+    assert all(text in details for text in ("drafter: expected one of", "max_tokens_limit: 5", "trace id"))
+    async with watched(tmp_path, [ScriptedDraft(DraftScript(drafters=("new",)))]) as env:
         small, huge = [
             await run(f"replay {name} --folder {tmp_path} --address {env.address}") for name in ("small", "huge")
         ]

@@ -136,7 +136,7 @@ async def test_unknown_fields_can_be_ignored(caplog: pytest.LogCaptureFixture) -
     body = {"prompt": "x", "bogus": 1, "suffix": ""}
     async with client_of() as client:
         assert (await client.post("/v1/completions", json=body)).json()["error"]["param"] == "bogus"
-    async with client_of(ignore_unknown_fields=True) as client:
+    async with client_of(unknown_fields="warn") as client:
         assert (await client.post("/v1/completions", json=body)).status_code == 200
         refused = await client.post("/v1/completions", json=body | {"use_beam_search": True})
         assert refused.json()["error"]["param"] == "use_beam_search", "a known field that would change the output"

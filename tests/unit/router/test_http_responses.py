@@ -117,7 +117,7 @@ def test_chat_tool_calls_become_output_items() -> None:
         call(0, arguments='{"a"'), call(0, arguments=": 1}"), call(1, name="g", arguments="{}"), chunk("tool_calls"),
         last,
     ]  # fmt: skip
-    response = ResponseBuilder(ReplayedChat(chunks), {"input": "x"})
+    response = ResponseBuilder(ReplayedChat(chunks), parse_response({"input": "x"}), {"input": "x"})
     event: Any = None
     response.add_event(0, event)
     for entry in response.chunks(0, event):
@@ -143,7 +143,7 @@ def test_chat_tool_calls_become_output_items() -> None:
         ({"input": [{"type": "item_reference", "id": "x"}]}, "input.0.type"),
         ({"input": "x", "bogus": 1}, "bogus"),
         ({"input": "x", "max_output_tokens": "5"}, "max_output_tokens"),
-        ({"input": "x", "tools": [{"type": "file_search"}]}, "tools.0.type"),
+        ({"input": "x", "tools": [{"type": "file_search"}], "tool_choice": "required"}, "tools.0.type"),
         ({"input": "x", "text": {"format": {"type": "grammar"}}}, "text.format.type"),
     ],
 )

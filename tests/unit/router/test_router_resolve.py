@@ -57,5 +57,4 @@ def test_max_tokens_defaults_to_the_remaining_context(tmp_path: Path) -> None:
     assert resolved(known, SamplingRequest()).max_tokens == 998
     assert resolved(known, SamplingRequest(max_tokens=10**6)).max_tokens == 998
     assert resolved(known, SamplingRequest(), max_tokens_limit=50).max_tokens == 50
-    with pytest.raises(InvalidRequest, match="max_tokens: expected at most 50"):
-        resolved(known, SamplingRequest(max_tokens=51), max_tokens_limit=50)
+    assert resolved(known, SamplingRequest(max_tokens=51), max_tokens_limit=50).max_tokens == 50

@@ -25,6 +25,8 @@ def chat_format_of(model_id: str, codec: TextCodec | None, config: RouterConfig)
         "reasoning_parser": config.model_reasoning_parser.get(model_id, config.reasoning_parser),
     }
     given: dict[str, Any] = {name: value for name, value in overrides.items() if value}
+    if config.undeclared_tool_calls == "text":
+        given["undeclared_calls"] = False
     unknown = tuple(name for name in detected.unknown if name not in given)
     return replace(detected, unknown=unknown, **given) if given else detected
 

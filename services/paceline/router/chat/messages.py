@@ -11,7 +11,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paceline.router.chat.custom_tools import arguments_of
+from paceline.router.chat.tool_results import TEXT_PARTS, result_texts
 from paceline.router.chat.tools import parse_name
+from paceline.router.request_warnings import Warnings
 from paceline.router.validation import (
     MAX_ITEMS,
     UNKNOWN_PARAMETER,
@@ -36,8 +39,7 @@ _IGNORED_FIELDS = frozenset({
 _KNOWN_FIELDS = {"role", "content", "name", "tool_calls", "tool_call_id"} | _UNSUPPORTED_FIELDS | _IGNORED_FIELDS
 _RETURNED_ROLES = ("assistant", "tool")
 _REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking", "thinking_blocks", "reasoning_details")
-# Not sets, because the value looked up may be unhashable.
-_TEXT_PARTS = ("text", "input_text", "output_text")
+# Not a set, because the value looked up may be unhashable.
 _REASONING_PARTS = ("thinking", "redacted_thinking", "reasoning", "reasoning_text")
 # Claude Code starts its system prompt with this line. Some gateways append the next block without a line break.
 _BILLING_LINE = re.compile(r"^x-anthropic-billing-header:(?:(?: ?[\w-]++=[^;\s]*+;?)++ ?|.*)[\r\n]*", re.MULTILINE)
@@ -45,22 +47,25 @@ _BILLING_LINE = re.compile(r"^x-anthropic-billing-header:(?:(?: ?[\w-]++=[^;\s]*
 Messages = tuple[tuple[str, Content], ...]
 
 
-def parse_messages(messages: Sequence[Mapping[str, Any]], field: str = "messages") -> Messages:
-    return tuple(_parse_message(message, f"{field}.{index}") for index, message in enumerate(messages))
+def parse_messages(
+    messages: Sequence[Mapping[str, Any]], field: str = "messages", warnings: Warnings | None = None
+) -> Messages:
+    warnings = Warnings() if warnings is None else warnings
+    return tuple(_parse_message(message, f"{field}.{index}", warnings) for index, message in enumerate(messages))
 
 
 def drop_unknown_message_fields(messages: object) -> list[str]:
-    """Remove the fields that ``parse_messages`` would reject as unknown, and return their names."""
+    """Remove the fields that ``parse_messages`` would reject as unknown, and return their paths."""
     dropped: list[str] = []
-    for message in messages if isinstance(messages, list) else ():
+    for index, message in enumerate(messages if isinstance(messages, list) else ()):
         if isinstance(message, dict) and message.get("role") not in _RETURNED_ROLES:
             for name in message.keys() - _KNOWN_FIELDS:
                 del message[name]
-                dropped.append(f"messages.{name}")
+                dropped.append(f"messages.{index}.{name}")
     return dropped
 
 
-def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]:
+def _parse_message(message: Mapping[str, Any], path: str, warnings: Warnings) -> tuple[str, Content]:
     check_count(path, len(message))
     if "role" not in message:
         raise missing(f"{path}.role")
@@ -72,13 +77,19 @@ def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]
         return role, body if body.calls or body.reasoning or name else body.text
     if "content" not in message:
         raise missing(f"{path}.content")
-    returned_nothing = role == "tool" and message["content"] is None
-    text = "" if returned_nothing else parse_content(message["content"], f"{path}.content")
     if role == "tool":
-        return role, ToolResult(text, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
+        result = _parse_result(message["content"], f"{path}.content", warnings)
+        return role, ToolResult(result, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
+    text = parse_content(message["content"], f"{path}.content")
     if role == "system":
         text = _without_billing_line(text)
     return role, MessageBody(text, name=name) if name else text
+
+
+def _parse_result(content: object, field: str, warnings: Warnings) -> Text:
+    if isinstance(content, list):
+        return result_texts(content, field, warnings)
+    return "" if content is None else parse_text(content, field)
 
 
 def _without_billing_line(text: Text) -> Text:
@@ -145,7 +156,7 @@ def _parse_part(part: object, field: str) -> str:
         raise InvalidRequest(field, expected="a content part", got=part)
     kind = part.get("type")
     key = "refusal" if kind == "refusal" else "text"
-    if isinstance(kind, str) and kind not in (*_TEXT_PARTS, "refusal"):
+    if isinstance(kind, str) and kind not in (*TEXT_PARTS, "refusal"):
         raise Unsupported(f"{field}.type", got=kind, hint="only text content is supported")
     if not isinstance(kind, str) or key not in part:
         raise InvalidRequest(field, expected='{"type": "text", "text": …}', got=list(part))
@@ -160,6 +171,12 @@ def _parse_calls(calls: object, field: str) -> tuple[ToolCall, ...]:
 
 
 def _parse_call(call: object, path: str) -> ToolCall:
+    if isinstance(call, dict) and call.get("type") == "custom" and isinstance(custom := call.get("custom"), dict):
+        return ToolCall(
+            _parse_call_id(call.get("id"), f"{path}.id"),
+            parse_name(custom.get("name"), f"{path}.custom.name"),
+            arguments_of(custom.get("input"), f"{path}.custom.input"),
+        )
     if isinstance(call, dict) and call.get("type") not in (None, "function"):
         raise Unsupported(f"{path}.type", got=call["type"])
     function = call.get("function") if isinstance(call, dict) else None

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from paceline.router.validation import MAX_ITEMS
 from paceline.text.chat_format import ChatFormat
 from paceline.text.tools.argument_grammar import Inexpressible
 from paceline.text.tools.formats import JSON
@@ -50,7 +51,8 @@ def plan_tools(functions: str, options: ToolOptions, chat_format: ChatFormat, gr
     if not schemas:
         return ToolPlan(native, native, grammar)
     max_calls = MAX_CALLS if options.parallel else 1
-    plan = partial(ToolPlan, tools={name: tool.schema for name, tool in schemas.items()}, max_calls=max_calls)
+    max_delivered = MAX_ITEMS["tool_calls"] if options.parallel else 1  # the client must be able to send them back
+    plan = partial(ToolPlan, tools={name: tool.schema for name, tool in schemas.items()}, max_calls=max_delivered)
 
     def constrain(form: str, build: Callable[[CallGrammar], str], tools: _Schemas = schemas) -> Grammar:
         return _fitting(tools, lambda shortened: build(CallGrammar(form, shortened, max_calls, chat_format.token_ids)))

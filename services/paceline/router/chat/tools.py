@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +16,7 @@ from paceline.types.requests import Toolbox
 MAX_TOOLS_CHARS = 2**20  # over all tool definitions, including their schemas
 _FUNCTION_FIELDS = {"name", "description", "parameters", "strict"}
 # These cannot change the output.
-_IGNORED_FIELDS = {"allowed_callers", "cache_control", "defer_loading", "eager_input_streaming", "output_schema"}
+IGNORED_TOOL_FIELDS = {"allowed_callers", "cache_control", "defer_loading", "eager_input_streaming", "output_schema"}
 
 
 def parse_tools(tools: Any, choice: object, parallel: bool | None) -> tuple[Toolbox | None, ToolOptions]:
@@ -45,8 +46,8 @@ def _parse_functions(tools: object) -> tuple[Mapping[str, Any], ...]:
         raise InvalidRequest("tools", expected="a list of tools", got=tools)
     check_count("tools", len(tools))
     functions = tuple(_parse_function(tool, f"tools.{index}") for index, tool in enumerate(tools))
-    names = [tool["function"]["name"] for tool in functions]
-    duplicate = next((name for index, name in enumerate(names) if name in names[:index]), None)
+    counts = Counter(tool["function"]["name"] for tool in functions)
+    duplicate = next((name for name, count in counts.items() if count > 1), None)
     if duplicate is not None:
         raise InvalidRequest("tools", expected="unique function names", got=duplicate)
     num_chars = len(json.dumps(functions, ensure_ascii=False))
@@ -58,15 +59,13 @@ def _parse_functions(tools: object) -> tuple[Mapping[str, Any], ...]:
 
 def _parse_function(tool: object, path: str) -> Mapping[str, Any]:
     """Validate a tool definition, and normalise it to the form that transformers passes to chat templates."""
-    if not isinstance(tool, dict) or not isinstance(tool.get("type"), str):
+    if not isinstance(tool, dict) or tool.get("type") != "function":
         raise InvalidRequest(path, expected='{"type": "function", "function": …}', got=tool)
-    if tool["type"] != "function":
-        raise Unsupported(f"{path}.type", got=tool["type"], hint="only function tools are supported")
     definition = tool.get("function")
     if (
-        tool.keys() - _IGNORED_FIELDS != {"type", "function"}
+        tool.keys() - IGNORED_TOOL_FIELDS != {"type", "function"}
         or not isinstance(definition, dict)
-        or not definition.keys() <= _FUNCTION_FIELDS | _IGNORED_FIELDS
+        or not definition.keys() <= _FUNCTION_FIELDS | IGNORED_TOOL_FIELDS
     ):
         expected = f'{{"type": "function", "function": …}} with {", ".join(sorted(_FUNCTION_FIELDS))}'
         raise InvalidRequest(path, expected=expected, got=tool)

@@ -17,7 +17,7 @@ from paceline.text.output_processor import TokenReader
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
 from paceline.types.chat import ChatOptions, ParsedText, ReasoningEffort, ReasoningFormat
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest
 from paceline.types.params import GrammarKind, SamplingParams
 from paceline.types.requests import Committed, Completed, Event, MessageBody, Request, Toolbox, ToolResult
 
@@ -37,7 +37,7 @@ class ChatTurn:
     from ``for_choice`` to ``parse`` its events. The output of a request without ``ChatOptions`` is left alone.
 
     Raises:
-        InvalidRequest: The model cannot follow the tool or reasoning options.
+        InvalidRequest: The model cannot follow the tool options.
     """
 
     def __init__(self, request: Request, chat_format: ChatFormat, default_format: ReasoningFormat = "separate") -> None:
@@ -55,6 +55,7 @@ class ChatTurn:
             stop=request.sampling.stop,
             skip_special_tokens=request.sampling.skip_special_tokens is not False,
             include_stop=bool(request.sampling.include_stop_str_in_output),
+            undeclared_calls=chat_format.undeclared_calls,
         )
         self.request = replace(request, template_kwargs=template_kwargs)
         self._grammar_field = request.grammar_field or _default_grammar_field(request) or budget_field
@@ -140,15 +141,18 @@ class ChatTurn:
         return event
 
 
+def ineffective_options(options: ChatOptions, chat_format: ChatFormat) -> list[str]:
+    """Return the reasoning options that a model ignores because it does not reason. It then meets any budget."""
+    if chat_format.reasoning is not None:
+        return []
+    has_effort = options.reasoning_effort not in (None, "none") and not chat_format.template_reads_effort
+    given = {"reasoning_effort": has_effort, "thinking_token_budget": options.thinking_token_budget}
+    return [name for name, value in given.items() if value]
+
+
 def _thinking_budget(options: ChatOptions, chat_format: ChatFormat) -> tuple[int | None, str]:
     """Return the limit on reasoning tokens, if any, and the field that set it."""
     effort, budget, field = options.reasoning_effort, options.thinking_token_budget, "thinking_token_budget"
-    if chat_format.reasoning is None:
-        hint = "this model does not reason; if it does, set router.reasoning_parser"
-        if budget:
-            raise Unsupported(field, got=budget, hint=hint)
-        if effort not in (None, "none") and not chat_format.template_reads_effort:
-            raise Unsupported("reasoning_effort", got=effort, hint=hint)
     if effort == "none":
         return 0, "reasoning_effort"
     if budget is not None or chat_format.template_reads_effort:

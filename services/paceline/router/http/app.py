@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Sequence, Set
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
@@ -20,24 +19,24 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
+from paceline.config.router import UnknownFields
 from paceline.router.backend import Backend
-from paceline.router.chat.messages import drop_unknown_message_fields
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
 from paceline.router.http.choices import expand_choices
 from paceline.router.http.completions import CompletionBuilder
-from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, RESPONSES, Endpoint
+from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, COUNT_TOKENS, RESPONSES, Endpoint
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse
 from paceline.router.http.tokenizer import TokenizerEndpoints
+from paceline.router.http.warning_reporter import CountWarning, WarningReporter
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
-    check_count,
     check_logprob_count,
     longest_context,
     max_tokens_with_logprobs,
@@ -47,16 +46,15 @@ from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, applicat
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
 from paceline.runtime.offload import offload
-from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, quoted
 from paceline.types.requests import Model, Request
 
-log = logging.getLogger(__name__)
-
 T = TypeVar("T")
-TokenizerRoute = Callable[[TokenizerEndpoints, dict[str, Any]], Awaitable[dict[str, Any]]]
+ParsedBody = tuple[dict[str, Any], ParsedRequest]
+TokenizerRoute = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
+ReadBody = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
@@ -76,7 +74,8 @@ def http_app(
     text_pool: TextPool | None = None,
     *,
     max_tokens: int | None = None,
-    ignore_unknown_fields: bool = False,
+    unknown_fields: UnknownFields = "auto",
+    count_warning: CountWarning | None = None,
     origins: tuple[str, ...] = (),
     pages: Pages = NO_PAGES,
     metrics_token: str = "",
@@ -88,7 +87,8 @@ def http_app(
         names: checks the ``Host`` header. None accepts any host.
         text_pool: checks large bodies and tokenizes long texts off the event loop. None does all work inline.
         max_tokens: the router's limit on output tokens, if it has one in addition to the context length.
-        ignore_unknown_fields: log unknown request fields instead of rejecting the request.
+        unknown_fields: as in the router's configuration.
+        count_warning: called once for each kind of warning that a response has.
         origins: the origins that CORS allows.
         pages: the metrics endpoints, which need an admin key.
         metrics_token: a bearer token that also grants access to ``pages``.
@@ -100,7 +100,8 @@ def http_app(
         names,
         text_pool,
         max_tokens,
-        ignore_unknown_fields=ignore_unknown_fields,
+        unknown_fields=unknown_fields,
+        count_warning=count_warning,
         keep_alive_s=keep_alive_s,
     )
     page = Page(names)
@@ -109,12 +110,12 @@ def http_app(
         ("POST", "/v1/chat/completions", partial(api.generate, CHAT_COMPLETIONS)),
         ("POST", "/v1/responses", partial(api.generate, RESPONSES)),
         ("POST", "/v1/messages", partial(api.generate, ANTHROPIC)),
-        ("POST", "/v1/messages/count_tokens", partial(api.use_tokenizer, ANTHROPIC, api.count_tokens)),
+        ("POST", "/v1/messages/count_tokens", api.count_tokens),
         ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
         ("GET", "/v1/models/{model:path}", api.model),
-        ("POST", "/tokenize", partial(api.use_tokenizer, COMPLETIONS, TokenizerEndpoints.tokenize)),
-        ("POST", "/detokenize", partial(api.use_tokenizer, COMPLETIONS, TokenizerEndpoints.detokenize)),
+        ("POST", "/tokenize", api.tokenize),
+        ("POST", "/detokenize", api.detokenize),
         ("GET", "/tokenizer_info", api.tokenizer_info),
         ("GET", "/healthz", api.healthz),
         ("GET", "/readyz", api.readyz),
@@ -151,7 +152,8 @@ class _Api:
         text_pool: TextPool | None,
         max_tokens: int | None,
         *,
-        ignore_unknown_fields: bool,
+        unknown_fields: UnknownFields,
+        count_warning: CountWarning | None,
         keep_alive_s: float,
     ) -> None:
         self._keep_alive_s = keep_alive_s
@@ -161,7 +163,8 @@ class _Api:
         self._max_tokens = max_tokens
         self._body_reader = BodyReader(text_pool)
         self._text_pool = text_pool
-        self._warn_unknown = RateLimitedLogger(log) if ignore_unknown_fields else None
+        self._unknown_fields = unknown_fields
+        self._warning_reporter = WarningReporter(backend, count_warning)
         self._created = int(time.time())
 
     async def generate(self, endpoint: Endpoint, request: HttpRequest) -> ASGIApp:
@@ -174,7 +177,7 @@ class _Api:
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
             meter = await Meter.admit(caller)
-            async with self._read_body(request, caller, partial(self._parse, endpoint)) as (body, requested):
+            async with self._read_request(endpoint, request, caller) as (body, requested):
                 parsed = self._limit_logprobs(requested)
         except ClientDisconnect:
             raise
@@ -197,16 +200,29 @@ class _Api:
         return GenerationResponse(
             self._backend,
             expand_choices(base, parsed),
-            endpoint.builder(CompletionBuilder(parsed, self._backend.token_reader), body),
+            endpoint.builder(CompletionBuilder(parsed, self._backend.token_reader), parsed, body),
             parsed,
             meter,
             endpoint.error_response,
             endpoint.request_id_headers,
             echoes_request=endpoint is RESPONSES or parsed.echo or parsed.return_token_ids,
             keep_alive_s=self._keep_alive_s,
+            on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
         )
 
-    async def use_tokenizer(self, api: Endpoint, route: TokenizerRoute, request: HttpRequest) -> ASGIApp:
+    async def tokenize(self, request: HttpRequest) -> ASGIApp:
+        return await self._use_tokenizer(COMPLETIONS, request, self._read_object, TokenizerEndpoints.tokenize)
+
+    async def detokenize(self, request: HttpRequest) -> ASGIApp:
+        return await self._use_tokenizer(COMPLETIONS, request, self._read_object, TokenizerEndpoints.detokenize)
+
+    async def count_tokens(self, request: HttpRequest) -> ASGIApp:
+        read = partial(self._read_request, COUNT_TOKENS)
+        return await self._use_tokenizer(ANTHROPIC, request, read, _count_tokens)
+
+    async def _use_tokenizer(
+        self, api: Endpoint, request: HttpRequest, read: ReadBody[T], route: TokenizerRoute[T]
+    ) -> ASGIApp:
         """Serve a route that counts as a request but is charged no tokens. Errors have the format of ``api``."""
         try:
             caller = self._authenticate(request)
@@ -216,7 +232,7 @@ class _Api:
             await Meter.admit(caller)
             baggage = parse_baggage(merge_headers(request.headers.items()))
             tokenizer = TokenizerEndpoints(self._backend, self._text_pool, caller, baggage)
-            async with self._read_body(request, caller, dict) as body:
+            async with read(request, caller) as body:
                 pieces = await offload(caller.tenant, partial(dump_pieces, await route(tokenizer, body)))
             return LargeJson(pieces, caller.rate.headers())
         except PacelineError as error:
@@ -224,29 +240,19 @@ class _Api:
                 self._backend.record_rejection(Request(request_id=uuid.uuid4().hex, tenant=caller.tenant), error)
             return api.error_response(error, caller.rate.headers())
 
-    async def count_tokens(self, tokenizer: TokenizerEndpoints, body: dict[str, Any]) -> dict[str, Any]:
-        return await tokenizer.count_tokens(self._drop_unknown_fields(body, ANTHROPIC.fields))
+    def _read_object(self, request: HttpRequest, caller: Caller) -> AbstractAsyncContextManager[dict[str, Any]]:
+        return self._body_reader.read(request, caller.tenant, longest_context(self._backend.models()), dict)
 
-    def _read_body(
-        self, request: HttpRequest, caller: Caller, parse: Callable[[dict[str, Any]], T]
-    ) -> AbstractAsyncContextManager[T]:
-        return self._body_reader.read(request, caller.tenant, longest_context(self._backend.models()), parse)
-
-    def _parse(self, endpoint: Endpoint, body: dict[str, Any]) -> tuple[dict[str, Any], ParsedRequest]:
-        known = self._drop_unknown_fields(body, endpoint.fields)
-        return known, endpoint.parse(known)
-
-    def _drop_unknown_fields(self, body: dict[str, Any], known_fields: Set[str]) -> dict[str, Any]:
-        """Remove and log unknown fields if the router is configured to. Otherwise the parser rejects them."""
-        if self._warn_unknown is None:
-            return body
-        check_count("body", len(body))
-        unknown = [name for name in body if name not in known_fields] + drop_unknown_message_fields(
-            body.get("messages")
+    def _read_request(
+        self, endpoint: Endpoint, request: HttpRequest, caller: Caller
+    ) -> AbstractAsyncContextManager[ParsedBody]:
+        return self._body_reader.read(
+            request,
+            caller.tenant,
+            longest_context(self._backend.models()),
+            lambda body: (body, endpoint.parse(body, self._unknown_fields)),
+            _count_media if endpoint.has_tool_results else None,
         )
-        if unknown:
-            self._warn_unknown("ignoring unknown request fields: %s", quoted(unknown))
-        return {name: value for name, value in body.items() if name in known_fields}
 
     def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
         """Bound the log probabilities of a non-streaming response, which are serialised in one piece.
@@ -357,3 +363,13 @@ class _Api:
             "owned_by": "paceline",
             "paceline": with_aliases(details, MODEL_KEYS),
         }
+
+
+async def _count_tokens(tokenizer: TokenizerEndpoints, body: ParsedBody) -> dict[str, Any]:
+    _, parsed = body
+    return await tokenizer.count_tokens(parsed)
+
+
+def _count_media(body: ParsedBody) -> int:
+    _, parsed = body
+    return parsed.warnings.num_media_chars

@@ -21,6 +21,7 @@ from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded
 T = TypeVar("T")
 
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
+MAX_BODY_BYTES_WITH_MEDIA = 32 << 20  # agents send every image that a tool returned again with each request
 BODY_TIMEOUT_S = 30.0
 MAX_BUFFERED_BYTES = 256 << 20  # over all bodies being read or parsed, divided by ``Shares``
 SMALL_BODY_BYTES = 64 << 10  # bodies up to this size are always accepted
@@ -42,11 +43,19 @@ class BodyReader:
 
     @asynccontextmanager
     async def read(
-        self, request: HttpRequest, tenant: str, max_token_ids: int, parse: Callable[[dict[str, Any]], T]
+        self,
+        request: HttpRequest,
+        tenant: str,
+        max_token_ids: int,
+        parse: Callable[[dict[str, Any]], T],
+        count_media: Callable[[T], int] | None = None,
     ) -> AsyncIterator[T]:
         """Yield ``parse`` of the request's JSON object, which may have ``MAX_JSON_VALUES + max_token_ids`` values.
 
         For a large body, ``parse`` runs in another thread. The body counts against the budget until the block ends.
+
+        Args:
+            count_media: returns the bytes of media that ``parse`` left out, by which the body may exceed its limit.
 
         Raises:
             InvalidRequest: the body is not a JSON object, or is too large (BodyTooLarge).
@@ -58,22 +67,27 @@ class BodyReader:
         if content_type.partition(";")[0].strip().lower() != "application/json":
             raise InvalidRequest("content-type", expected="application/json", got=content_type)
         content = bytearray()
+        max_bytes = MAX_BODY_BYTES if count_media is None else MAX_BODY_BYTES_WITH_MEDIA
         try:
-            async with asyncio.timeout(BODY_TIMEOUT_S), aclosing(_chunks(request)) as chunks:
+            async with asyncio.timeout(BODY_TIMEOUT_S), aclosing(_chunks(request, max_bytes)) as chunks:
                 async for chunk in chunks:
-                    self._append(tenant, content, chunk)
+                    self._append(tenant, content, chunk, max_bytes)
         except TimeoutError:
             raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from None
         else:
             await self._check_values(tenant, content, MAX_JSON_VALUES + max_token_ids)
-            yield await offload(tenant, lambda: parse(_json_object(content)), num_bytes=len(content))
+            parsed = await offload(tenant, lambda: parse(_json_object(content)), num_bytes=len(content))
+            if count_media is not None and len(content) - count_media(parsed) > MAX_BODY_BYTES:
+                expected = f"at most {MAX_BODY_BYTES} bytes besides the media in tool results"
+                raise BodyTooLarge("body", expected=expected, got="more")
+            yield parsed
         finally:
             self._memory.release(tenant, _charged_bytes(len(content)))
 
-    def _append(self, tenant: str, content: bytearray, chunk: bytes) -> None:
+    def _append(self, tenant: str, content: bytearray, chunk: bytes, max_bytes: int) -> None:
         size = len(content) + len(chunk)
-        if size > MAX_BODY_BYTES:
-            raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got="more")
+        if size > max_bytes:
+            raise BodyTooLarge("body", expected=f"at most {max_bytes} bytes", got="more")
         added = _charged_bytes(size) - _charged_bytes(len(content))
         if added and not self._memory.take(tenant, added):
             raise Overloaded("too many large request bodies are being read", retry_after_s=RETRY_AFTER_S)
@@ -89,11 +103,11 @@ def _charged_bytes(size: int) -> int:
     return size if size > SMALL_BODY_BYTES else 0
 
 
-async def _chunks(request: HttpRequest) -> AsyncGenerator[bytes, None]:
+async def _chunks(request: HttpRequest, max_bytes: int) -> AsyncGenerator[bytes, None]:
     """Yield the decoded body. gzip can expand a thousandfold, so it is decompressed in bounded steps."""
     length = request.headers.get("content-length", "0")
-    if length.isdecimal() and int(length) > MAX_BODY_BYTES:
-        raise BodyTooLarge("body", expected=f"at most {MAX_BODY_BYTES} bytes", got=f"{length[:20]} bytes")
+    if length.isdecimal() and int(length) > max_bytes:
+        raise BodyTooLarge("body", expected=f"at most {max_bytes} bytes", got=f"{length[:20]} bytes")
     encoding = request.headers.get("content-encoding", "").strip().lower()
     if encoding not in ("", "identity", "gzip", "x-gzip"):
         raise InvalidRequest("content-encoding", expected="gzip or no encoding", got=encoding)

@@ -7,15 +7,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.router.http.chat_message import delta_json, message_json
-from paceline.router.http.event_stream import COMMENT
+from paceline.router.http.chat_message import ChatMessage
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.validation import check_logprob_count
 from paceline.runtime.http.errors import error_body
 from paceline.text.output_processor import TokenReader
-from paceline.types.chat import Delta
 from paceline.types.messages import FinishReason, TokenLogprobs
 from paceline.types.requests import Committed, Completed, Event, Started
 
@@ -32,9 +30,9 @@ class _Choice:
 
     index: int
     started: Started
+    message: ChatMessage  # of a chat completion
     models: ContributingModels = field(default_factory=ContributingModels)
     text: list[str] = field(default_factory=list)  # of a text completion; one entry per round
-    deltas: list[Delta] = field(default_factory=list)  # of a chat completion
     num_output_tokens: int = 0
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
     pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
@@ -47,11 +45,15 @@ class _Choice:
     opened: bool = False  # whether its first chunk was sent
     completed: Completed | None = None
 
+    @property
+    def complete_call_ids(self) -> set[str]:
+        return {call.call_id for call in self.completed.calls} if self.completed else set()
+
     def add_round(self, event: Committed, *, is_chat: bool) -> None:
         self.models.add(event)
         verdict = event.verdict
         if is_chat:
-            self.deltas += event.deltas
+            self.message.add(event.deltas)
         else:
             self.text.append(verdict.text)
         self.num_output_tokens += len(verdict.tokens)
@@ -78,7 +80,6 @@ class CompletionBuilder:
     """
 
     named_events = False
-    keep_alive = COMMENT
 
     def __init__(self, request: ParsedRequest, make_reader: ReaderFactory) -> None:
         self._request = request
@@ -129,11 +130,26 @@ class CompletionBuilder:
         if isinstance(event, Committed):
             return [self._chunk(choice, content) for content in self._round_contents(choice, event)]
         empty: dict[str, Any] = {"delta": {}} if self._is_chat else {"text": ""}
-        chunks = [self._chunk(choice, empty, self._finish_reason(choice))]
+        chunks = [self._chunk(choice, {"delta": held}) for held in choice.message.held_deltas(choice.complete_call_ids)]
+        chunks.append(self._chunk(choice, empty, self._finish_reason(choice)))
         if self.finished and self._request.include_usage:
             choices = self._sorted_choices()
             chunks.append(self._envelope(choices[0].started, [], streaming=True) | self._totals(choices))
+        elif self.finished:
+            chunks[-1] |= self._request.warnings.as_extension()
         return chunks
+
+    def keep_alive_chunks(self, request_id: str, model: str) -> list[dict[str, Any]]:
+        """A text completion has none, because benchmark clients would take an empty text for its first token."""
+        if not self._is_chat:
+            return []
+        finished = {index for index, choice in self._choices.items() if choice.completed is not None}
+        index = min(set(range(self._request.num_choices)) - finished)
+        entries = [{"index": index, "delta": {}, "logprobs": None, "finish_reason": None}]
+        usage = {"usage": None} if self._request.include_usage else {}
+        if index in self._choices:
+            return [self._envelope(self._choices[index].started, entries, streaming=True) | usage]
+        return [self._header(request_id, model, streaming=True) | {"choices": entries} | usage]
 
     def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         return [error_body(error)]
@@ -147,7 +163,7 @@ class CompletionBuilder:
             self._num_prompt_tokens += len(started.prompt_tokens)
         check_logprob_count("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
         check_logprob_count("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
-        choice = self._choices[index] = _Choice(index, started)
+        choice = self._choices[index] = _Choice(index, started, ChatMessage(request.custom_tools))
         # Making a reader consults the router, so it must be done now, on the event loop.
         if request.sampling.logprobs is not None:
             choice.logprob_cursor = self._cursor(choice, () if request.echo else started.prompt_tokens)
@@ -159,14 +175,16 @@ class CompletionBuilder:
             choice.provenance_reader = self._make_reader(started.model, started.prompt_tokens)
 
     def _full_content(self, choice: _Choice) -> dict[str, Any]:
-        return {"message": message_json(choice.deltas)} if self._is_chat else {"text": "".join(choice.text)}
+        if self._is_chat:
+            return {"message": choice.message.to_json(choice.complete_call_ids)}
+        return {"text": "".join(choice.text)}
 
     def _round_contents(self, choice: _Choice, event: Committed) -> list[dict[str, Any]]:
         """Return the content of each chunk of a round. Per-token data is sent even if the text is being held back."""
         request = self._request
         contents: list[dict[str, Any]]
         if self._is_chat:
-            contents = [{"delta": delta_json(delta)} for delta in event.deltas]
+            contents = [{"delta": delta} for delta in map(choice.message.delta_json, event.deltas) if delta]
         else:
             contents = [{"text": choice.text[-1]}] if choice.text[-1] else []
         if not contents and (choice.pending_logprobs or request.include_provenance or request.return_token_ids):
@@ -225,15 +243,19 @@ class CompletionBuilder:
         return TokenCursor(self._make_reader(choice.started.model, context), as_ids=self._request.tokens_as_ids)
 
     def _envelope(self, started: Started, entries: list[dict[str, Any]], *, streaming: bool) -> dict[str, Any]:
+        envelope = self._header(started.request_id, started.model, streaming=streaming)
+        # The numerics class serves the purpose of OpenAI's fingerprint: the same class and seed give the same text.
+        envelope["system_fingerprint"] = f"fp_{started.numerics_class[:_FINGERPRINT_CHARS]}"
+        envelope["choices"] = entries
+        return envelope
+
+    def _header(self, request_id: str, model: str, *, streaming: bool) -> dict[str, Any]:
         chat_object = "chat.completion.chunk" if streaming else "chat.completion"
         return {
-            "id": ("chatcmpl-" if self._is_chat else "cmpl-") + started.request_id,
+            "id": ("chatcmpl-" if self._is_chat else "cmpl-") + request_id,
             "object": chat_object if self._is_chat else "text_completion",
             "created": self._created,
-            "model": started.model,
-            # The numerics class serves the purpose of OpenAI's fingerprint: the same class and seed give the same text.
-            "system_fingerprint": f"fp_{started.numerics_class[:_FINGERPRINT_CHARS]}",
-            "choices": entries,
+            "model": model,
         }
 
     def _totals(self, choices: Sequence[_Choice]) -> dict[str, Any]:
@@ -252,10 +274,11 @@ class CompletionBuilder:
                 rejected_prediction_tokens=sum(r.rejected_prediction_tokens for r in results),
             )
         records = [record(c.started, result, c.models) for c, result in zip(choices, results, strict=True)]
+        details = records[0] if len(records) == 1 else {"choices": records}
         return {
             "usage": usage | {"prompt_tokens_details": {"cached_tokens": sum(r.stats.cached for r in per_prompt)}},
             "metrics": {"speculative_decoding": speculative_decoding(total([result.stats for result in results]))},
-            "paceline": records[0] if len(records) == 1 else {"choices": records},
+            "paceline": details | self._request.warnings.to_json(),
         }
 
     def _usage(self, num_prompt: int, num_generated: int) -> dict[str, Any]:

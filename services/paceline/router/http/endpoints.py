@@ -2,37 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
+from paceline.config.router import UnknownFields
 from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.anthropic.builder import MessageBuilder, anthropic_error_response
 from paceline.router.http.completions import CompletionBuilder
-from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, ParsedRequest, parse_chat, parse_completion
+from paceline.router.http.requests import ParsedRequest, parse_chat, parse_completion
 from paceline.router.http.responses import request as responses
 from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.stream import ErrorResponse, OutputBuilder
+from paceline.router.http.unknown_fields import FieldFilter
 from paceline.runtime.http.errors import error_response
+
+MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], OutputBuilder]  # takes the body last
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    parse: Callable[[Mapping[str, Any]], ParsedRequest]
-    fields: Set[str]  # the known ones
-    builder: Callable[[CompletionBuilder, Mapping[str, Any]], OutputBuilder] = lambda completion, _body: completion
+    name: str  # in metrics
+    parser: Callable[[Mapping[str, Any], FieldFilter], ParsedRequest]
+    builder: MakeBuilder = lambda completion, _parsed, _body: completion
     error_response: ErrorResponse = error_response
     request_id_headers: tuple[str, ...] = (REQUEST_ID_HEADER,)
+    has_tool_results: bool = True
+    changes_often: bool = False  # its vendor's agent adds fields with most releases
+
+    def parse(self, body: Mapping[str, Any], unknown_fields: UnknownFields) -> ParsedRequest:
+        is_strict = unknown_fields == "auto" and not self.changes_often
+        return self.parser(body, FieldFilter("refuse" if is_strict else unknown_fields))
 
 
-COMPLETIONS = Endpoint(parse_completion, COMPLETION_FIELDS)
-CHAT_COMPLETIONS = Endpoint(parse_chat, CHAT_FIELDS)
-RESPONSES = Endpoint(responses.parse_response, responses.FIELDS, ResponseBuilder)
+COMPLETIONS = Endpoint("completions", parse_completion, has_tool_results=False)
+CHAT_COMPLETIONS = Endpoint("chat", parse_chat)
+RESPONSES = Endpoint("responses", responses.parse_response, ResponseBuilder, changes_often=True)
 ANTHROPIC = Endpoint(
+    "messages",
     anthropic.parse_message_request,
-    anthropic.FIELDS,
-    lambda _completion, body: MessageBuilder(body),
+    lambda _completion, parsed, body: MessageBuilder(parsed, body),
     anthropic_error_response,
     (REQUEST_ID_HEADER, "request-id"),
+    changes_often=True,
 )
+COUNT_TOKENS = replace(ANTHROPIC, parser=anthropic.parse_count_request)

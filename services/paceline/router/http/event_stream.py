@@ -17,11 +17,10 @@ _HEADERS = {
 class EventStream:
     """The status and ``headers`` are sent with the first bytes. Until then, another response can take its place."""
 
-    def __init__(self, send: Send, headers: Callable[[], Mapping[str, str]], keep_alive: bytes) -> None:
+    def __init__(self, send: Send, headers: Callable[[], Mapping[str, str]]) -> None:
         self.started = False
         self._send = send
         self._headers = headers
-        self._keep_alive = keep_alive
         self._within_event = False
 
     async def write(self, piece: bytes) -> None:
@@ -35,9 +34,10 @@ class EventStream:
             self._within_event = not piece.endswith(b"\n\n")
             await self._send({"type": "http.response.body", "body": piece, "more_body": True})
 
-    async def keep_alive(self) -> None:
+    async def comment(self) -> None:
+        """Send bytes that only proxies notice, unless they would split an event."""
         if not self._within_event:
-            await self.write(self._keep_alive)
+            await self.write(COMMENT)
 
     async def end(self) -> None:
         await self._send({"type": "http.response.body", "body": b""})

@@ -8,21 +8,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
-from paceline.router.chat.messages import Messages, parse_content, parse_messages
+from paceline.router.chat.messages import Messages, drop_unknown_message_fields, parse_content, parse_messages
 from paceline.router.chat.options import dump_template_kwargs
-from paceline.router.chat.tools import parse_tools
+from paceline.router.http.chat_tools import parse_chat_tools
 from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, drop_neutral_fields
 from paceline.router.http.grammar import parse_grammar
+from paceline.router.http.reasoning_options import ReasoningFields, parse_reasoning
+from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
+from paceline.router.request_warnings import Warnings
 from paceline.router.validation import parse_text, validate_id
+from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.cache_salt import digest_cache_salt
-from paceline.types.chat import ChatOptions, ReasoningEffort
+from paceline.types.chat import ChatOptions
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import (
     MAX_BAD_WORDS,
@@ -59,6 +63,7 @@ class ParsedRequest:
     include_provenance: bool = False
     continuous_usage: bool = False  # report usage in every chunk
     n: int = 1  # choices per prompt
+    requested_max_tokens: int | None = None  # None if ``sampling`` has a default
     tokens_as_ids: bool = False  # show tokens as "token_id:N" in log probabilities
     return_token_ids: bool = False
     return_prompt_logprobs: bool = False
@@ -67,6 +72,8 @@ class ParsedRequest:
     prompts: tuple[Prompt, ...] = ()
     messages: Messages | None = None
     tools: Toolbox | None = None
+    custom_tools: frozenset[str] = frozenset()  # the names of those that take free text
+    namespaced_tools: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # namespace and name, by flat name
     chat: ChatOptions | None = None
     template_kwargs: str = ""  # a JSON object
     request_id: str = ""
@@ -74,6 +81,7 @@ class ParsedRequest:
     prediction: str | None = None
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
     cache_salt: str = ""
+    warnings: Warnings = field(default_factory=Warnings, compare=False)  # more follow once the model is known
     client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
 
     def to_request(self) -> Request:
@@ -202,7 +210,7 @@ class CompletionBody(_Body):
     logprobs: int | None = None
 
 
-class ChatBody(_Body):
+class ChatBody(ReasoningFields, _Body):
     messages: list[dict[str, Any]] = Field(min_length=1)
     max_completion_tokens: int | None = None
     logprobs: bool | None = None
@@ -211,17 +219,15 @@ class ChatBody(_Body):
     tool_choice: Any = None
     parallel_tool_calls: bool | None = None
     chat_template_kwargs: dict[str, Any] | None = None
-    reasoning_effort: ReasoningEffort | None = None
-    thinking_token_budget: int | None = Field(default=None, ge=-1)  # -1 is no limit
-    reasoning_format: Literal["separate", "raw"] | None = None
-    include_reasoning: bool | None = None
 
 
 COMPLETION_FIELDS = CompletionBody.model_fields.keys() | COMPLETION_NEUTRAL
 CHAT_FIELDS = ChatBody.model_fields.keys() | CHAT_NEUTRAL
 
 
-def parse_completion(body: Mapping[str, Any]) -> ParsedRequest:
+def parse_completion(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
+    field_filter = field_filter or FieldFilter()
+    body = field_filter.known(body, COMPLETION_FIELDS)
     fields = validate(CompletionBody, drop_neutral_fields(body, COMPLETION_NEUTRAL))
     prompts = _parse_prompts(fields.prompt)
     max_tokens = COMPLETION_MAX_TOKENS if fields.max_tokens is None else fields.max_tokens
@@ -231,32 +237,47 @@ def parse_completion(body: Mapping[str, Any]) -> ParsedRequest:
     if fields.suffix and fields.echo:
         raise InvalidRequest("suffix", expected="it without echo", got="both", hint="join the texts on the client")
     parsed = _parse_common(fields, max_tokens, fields.logprobs)
-    parsed = replace(parsed, prompts=prompts, prompt_options=replace(parsed.prompt_options, suffix=fields.suffix))
+    parsed = replace(
+        parsed,
+        requested_max_tokens=fields.max_tokens,
+        prompts=prompts,
+        prompt_options=replace(parsed.prompt_options, suffix=fields.suffix),
+        warnings=field_filter.warnings,
+    )
     if parsed.num_choices > MAX_TOTAL_CHOICES:
         expected = f"at most {MAX_TOTAL_CHOICES} choices in total (prompts times n)"
         raise InvalidRequest("prompt", expected=expected, got=parsed.num_choices)
     return _with_echo(parsed) if fields.echo else parsed
 
 
-def parse_chat(body: Mapping[str, Any]) -> ParsedRequest:
+def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
+    field_filter = field_filter or FieldFilter()
+    body = field_filter.known(body, CHAT_FIELDS)
+    if field_filter.policy == "warn":
+        for path in drop_unknown_message_fields(body.get("messages")):
+            field_filter.ignore(path)
     fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL))
-    messages = parse_messages(fields.messages)
+    messages = parse_messages(fields.messages, warnings=field_filter.warnings)
     max_tokens = fields.max_tokens if fields.max_completion_tokens is None else fields.max_completion_tokens
     if fields.max_tokens not in (None, max_tokens):
         raise InvalidRequest("max_tokens", expected="the same value as max_completion_tokens", got=fields.max_tokens)
     if fields.top_logprobs and not fields.logprobs:
         raise InvalidRequest("top_logprobs", expected="it only with logprobs=true", got=fields.top_logprobs)
     logprobs = (fields.top_logprobs or 0) if fields.logprobs else None
-    tools, tool_options = parse_tools(fields.tools, fields.tool_choice, fields.parallel_tool_calls)
-    chat = ChatOptions(
-        tools=tool_options,
-        reasoning_effort=fields.reasoning_effort,
-        thinking_token_budget=None if fields.thinking_token_budget == -1 else fields.thinking_token_budget,
-        reasoning_format="hidden" if fields.include_reasoning is False else fields.reasoning_format,
+    tools = parse_chat_tools(fields.tools, fields.tool_choice, fields.parallel_tool_calls, field_filter.warnings)
+    options, is_switched_on = parse_reasoning(fields)
+    switches = dict.fromkeys(THINKING_SWITCHES, True) if is_switched_on else {}
+    return replace(
+        _parse_common(fields, max_tokens, logprobs),
+        requested_max_tokens=max_tokens,
+        messages=messages,
+        tools=tools.toolbox,
+        custom_tools=tools.custom_names,
+        chat=replace(options, tools=tools.options),
+        template_kwargs=dump_template_kwargs(switches | (fields.chat_template_kwargs or {})),
+        warnings=field_filter.warnings,
+        client_field=tools.client_field,
     )
-    parsed = _parse_common(fields, max_tokens, logprobs)
-    template_kwargs = dump_template_kwargs(fields.chat_template_kwargs)
-    return replace(parsed, messages=messages, tools=tools, chat=chat, template_kwargs=template_kwargs)
 
 
 def _with_echo(parsed: ParsedRequest) -> ParsedRequest:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +17,7 @@ from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.http.event_stream import EventStream
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.keep_alive import keeping_alive
+from paceline.router.keep_alive import Write, keeping_alive
 from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.errors import Json, dump
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
@@ -30,6 +30,7 @@ ROUTE_HEADER = "x-paceline-route"
 FALLBACK_HEADER = "x-paceline-fallback"  # why the selected model did not answer
 
 ErrorResponse = Callable[[Exception, Mapping[str, str]], Response]  # takes the headers to include
+_MakeChunks = Callable[[], Sequence[Mapping[str, Any]]]
 
 
 class OutputBuilder(Protocol):
@@ -40,8 +41,6 @@ class OutputBuilder(Protocol):
 
     named_events: bool
     """If true, each server-sent event is named after its ``type``. Otherwise the stream ends with ``[DONE]``."""
-    keep_alive: bytes
-    """A whole server-sent event that clients ignore."""
 
     @property
     def finished(self) -> bool:
@@ -55,6 +54,12 @@ class OutputBuilder(Protocol):
 
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         """Return the stream chunks for the event that was just added."""
+
+    def keep_alive_chunks(self, request_id: str, model: str) -> Sequence[Mapping[str, Any]]:
+        """Return chunks that add no output. Agents' idle timers count only what they parse, which a comment is not.
+
+        They may precede ``Started``, so ``model`` is the one that is expected to answer.
+        """
 
     def error_chunks(self, error: Exception) -> Sequence[Mapping[str, Any]]:
         """Return the last chunks of a failed stream, which make the vendor's SDK raise."""
@@ -76,6 +81,9 @@ class GenerationResponse:
     request_id_headers: Sequence[str]
     echoes_request: bool  # the response repeats parts of the request, which may be large
     keep_alive_s: float
+    on_start: Callable[[Started], None]  # called with the first one, before the builder sees it
+    _has_started: bool = field(default=False, init=False)
+    _awaits_event: bool = field(default=True, init=False)  # all chunks so far are sent, so the builder is free
     _unaudited: bool = field(default=False, init=False)
     _route_headers: dict[str, str] = field(default_factory=dict, init=False)
 
@@ -106,7 +114,7 @@ class GenerationResponse:
         return self._headers()
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        stream = EventStream(send, self._stream_headers, self.builder.keep_alive)
+        stream = EventStream(send, self._stream_headers)
         response = None
         try:
             async with aclosing(generate_choices(self.backend, self.meter)) as events:
@@ -123,11 +131,17 @@ class GenerationResponse:
         await (stream.end() if response is None else response(scope, receive, send))
 
     def _add_event(self, index: int, event: Event) -> None:
-        self.builder.add_event(index, event)
-        if not isinstance(event, Started):
-            self._unaudited |= event.unaudited
+        if isinstance(event, Started):
+            self._start(event)
         else:
-            self._add_route(event.route)
+            self._unaudited |= event.unaudited
+        self.builder.add_event(index, event)
+
+    def _start(self, started: Started) -> None:
+        self._add_route(started.route)
+        if not self._has_started:
+            self._has_started = True
+            self.on_start(started)
 
     def _add_route(self, route: RouteChoice | None) -> None:
         if route is not None:
@@ -153,38 +167,46 @@ class GenerationResponse:
 
     async def _send_stream(self, events: AsyncIterator[ChoiceEvent], stream: EventStream) -> None:
         """A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
-        async with keeping_alive(stream.write, stream.keep_alive, self.keep_alive_s) as write:
+        async with keeping_alive(stream.write, partial(self._keep_alive, stream), self.keep_alive_s) as write:
             async for index, event in events:
+                self._awaits_event = False
                 if isinstance(event, Committed) and event.index:
                     self._add_event(index, event)
                     for chunk in self.builder.chunks(index, event):
                         await write(self._frame(chunk))
-                    continue
-                await self._add_echoing_event(index, event)
-                await write(b"")
-                async with aclosing(self._edge_frames(index, event)) as pieces:
-                    async for piece in pieces:
-                        await write(piece)
+                else:
+                    await self._add_echoing_event(index, event)
+                    await write(b"")
+                    await self._send_edge(partial(self.builder.chunks, index, event), write)
+                self._awaits_event = True
         assert self.builder.finished, "the router's events ended without Completed"
         if not self.builder.named_events:
             await stream.write(b"data: [DONE]\n\n")
 
+    async def _keep_alive(self, stream: EventStream) -> None:
+        is_between_events = self._awaits_event and not self.builder.finished
+        model = next((choice.fact.model for choice in self.meter.choices), "") or self.parsed.model
+        if is_between_events and (chunks := self.builder.keep_alive_chunks(self.requests[0].request_id, model)):
+            await self._send_edge(lambda: chunks, stream.write)
+        else:
+            await stream.comment()
+
     def _error_frames(self, error: Exception) -> bytes:
         return b"".join(map(self._frame, self.builder.error_chunks(self.parsed.client_error(error))))
 
-    async def _edge_frames(self, index: int, event: Event) -> AsyncGenerator[bytes, None]:
-        """Yield the frames of a choice's start, first round or end, which are those that may echo the request."""
+    async def _send_edge(self, make_chunks: _MakeChunks, write: Write[bytes]) -> None:
+        """Send chunks that may echo the request: a keep-alive, or those of a choice's start, first round or end."""
         if not self.echoes_request:
-            for chunk in self.builder.chunks(index, event):
-                yield self._frame(chunk)
+            for chunk in make_chunks():
+                await write(self._frame(chunk))
             return
-        for piece in await offload(self.requests[0].tenant, partial(self._frame_pieces, index, event)):
-            yield piece
+        for piece in await offload(self.requests[0].tenant, partial(self._frame_pieces, make_chunks)):
+            await write(piece)
             await asyncio.sleep(0)
 
-    def _frame_pieces(self, index: int, event: Event) -> list[bytes]:
+    def _frame_pieces(self, make_chunks: _MakeChunks) -> list[bytes]:
         pieces = []
-        for chunk in self.builder.chunks(index, event):
+        for chunk in make_chunks():
             first, *rest = dump_pieces(self._marked(chunk))
             pieces += [self._frame_start(chunk) + first, *rest]
             pieces[-1] += b"\n\n"

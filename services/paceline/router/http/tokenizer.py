@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 from paceline.router.backend import Backend
 from paceline.router.chat.turn import ChatTurn
-from paceline.router.http.anthropic.request import parse_count_request
 from paceline.router.http.requests import ParsedRequest, parse_chat
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
 from paceline.router.resolve import texts_to_encode, unknown_model
@@ -77,9 +76,9 @@ class TokenizerEndpoints:
             )
         return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
 
-    async def count_tokens(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        parsed = await offload(self._caller.tenant, partial(parse_count_request, body))
-        return {"input_tokens": len(await self._chat_prompt(parsed, await self._model(parsed.to_request())))}
+    async def count_tokens(self, parsed: ParsedRequest) -> dict[str, Any]:
+        prompt = await self._chat_prompt(parsed, await self._model(parsed.to_request()))
+        return {"input_tokens": len(prompt)} | parsed.warnings.as_extension()
 
     async def _chat_prompt(self, parsed: ParsedRequest, model: str) -> Sequence[int]:
         """Return the prompt that a chat request would have."""

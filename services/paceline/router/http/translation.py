@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import replace
 from typing import Any
 
-from paceline.router.http.requests import ParsedRequest, parse_chat
+from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest, parse_chat
+from paceline.router.http.tool_list import ToolList
+from paceline.router.request_warnings import Warnings
 from paceline.types.errors import InvalidRequest
+
+_INERT_FIELDS = {
+    "client_metadata", "prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "safety_identifier",
+    "session_id", "store", "stream_options", "user",
+}  # fmt: skip
+OUTPUT_FIELDS = CHAT_FIELDS - _INERT_FIELDS | {
+    "input", "instructions", "max_output_tokens", "previous_response_id", "text",  # Responses
+    "output_config", "output_format", "stop_sequences", "system",  # Messages
+}  # fmt: skip
+"""The fields that can change the output in some API. In one that lacks them, they are a mistake rather than new."""
 
 
 class Translation:
-    """The messages of a translated request, and the origin of each chat completion field.
+    """The messages and tools of a translated request, and the origin of each chat completion field.
 
     Args:
         renamed: The client's name for each field that has another. A path within a tool omits ``tools.N.``.
+        tool_types: Those that the API supports.
     """
 
-    def __init__(self, renamed: Mapping[str, str]) -> None:
+    def __init__(self, renamed: Mapping[str, str], warnings: Warnings, tool_types: Set[str]) -> None:
         self.messages: list[dict[str, Any]] = []
+        self.tools = ToolList(warnings, tool_types)
+        self.warnings = warnings
         self._origins: list[str] = []
         self._renamed = renamed
 
@@ -28,12 +43,18 @@ class Translation:
         return message
 
     def parse(self, fields: Mapping[str, Any]) -> ParsedRequest:
-        """Parse the messages with the other fields of a chat completion."""
+        """Parse the messages and tools with the other fields of a chat completion."""
         try:
-            parsed = parse_chat({**fields, "messages": self.messages})
+            parsed = parse_chat({**fields, "messages": self.messages, "tools": self.tools.tools})
         except InvalidRequest as error:
             raise error.renamed(self._client_field(error.field)) from None
-        return replace(parsed, include_usage=True, client_field=self._client_field)
+        self.warnings.extend(parsed.warnings, self._client_field)
+        return replace(
+            parsed,
+            include_usage=True,
+            warnings=self.warnings,
+            client_field=lambda field: self._client_field(parsed.client_field(field)),
+        )
 
     def _client_field(self, field: str) -> str:
         head, _, rest = field.partition(".")
@@ -41,6 +62,7 @@ class Translation:
         if head == "messages" and index.isdecimal():
             origin = self._origins[int(index)]
             return f"{origin}.role" if inner == "role" else origin
-        if head == "tools" and inner:
-            return f"tools.{index}.{self._renamed.get(inner, inner.removeprefix('function.'))}"
+        if head == "tools" and index.isdecimal():
+            inner = self._renamed.get(inner) or inner.partition(".")[2]  # without the `function` or `custom` level
+            return self.tools.client_field(f"tools.{index}.{inner}")
         return self._renamed.get(field) or ".".join(filter(None, (self._renamed.get(head, head), rest)))

@@ -9,6 +9,8 @@ from starlette.responses import Response
 
 from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.anthropic.signatures import sign
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.validation import UNKNOWN_PARAMETER
 from paceline.runtime.http.errors import Json, dump, error_body, error_headers, http_status
 from paceline.runtime.strict_json import parse_json
 from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
@@ -29,7 +31,11 @@ _ERROR_TYPES = {
 
 def anthropic_error_body(error: Exception) -> dict[str, Any]:
     kind = _ERROR_TYPES.get(http_status(error), "api_error")
-    return {"type": "error", "error": {"type": kind, "message": error_body(error)["error"]["message"]}}
+    message = error_body(error)["error"]["message"]
+    if isinstance(error, InvalidRequest) and error.code == UNKNOWN_PARAMETER:
+        # Clients recognise Anthropic's wording, and then retry without the field.
+        message = "; ".join(filter(None, (f"{error.field}: Extra inputs are not permitted", error.hint)))
+    return {"type": "error", "error": {"type": kind, "message": message}}
 
 
 def anthropic_error_response(error: Exception, headers: Mapping[str, str]) -> Response:
@@ -45,12 +51,12 @@ class MessageBuilder:
     """
 
     named_events = True
-    keep_alive = b'event: ping\ndata: {"type":"ping"}\n\n'
 
-    def __init__(self, body: Mapping[str, Any]) -> None:
+    def __init__(self, request: ParsedRequest, body: Mapping[str, Any]) -> None:
+        self._warnings = request.warnings
         self._omits_thinking = (body.get("thinking") or {}).get("display") == "omitted"
         streamed_tools = (body.get("stream") and body.get("tools")) or ()
-        self._eager_tools = {tool["name"] for tool in streamed_tools if tool.get("eager_input_streaming")}
+        self._eager_tools = {str(tool.get("name")) for tool in streamed_tools if tool.get("eager_input_streaming")}
         self._num_eager_calls = 0  # always the first ones, which keeps the order
         self.finished = False
         self._message: dict[str, Any] = {}
@@ -74,6 +80,9 @@ class MessageBuilder:
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         return self._events
 
+    def keep_alive_chunks(self, request_id: str, model: str) -> list[dict[str, Any]]:
+        return [{"type": "ping"}]
+
     def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         return [anthropic_error_body(error)]
 
@@ -87,6 +96,7 @@ class MessageBuilder:
             "stop_reason": None,
             "stop_sequence": None,
             "usage": {"input_tokens": len(started.prompt_tokens), "output_tokens": 0},
+            **self._warnings.as_extension(),
         }
         self._emit("message_start", message=self._message)
 

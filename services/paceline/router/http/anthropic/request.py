@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any, Literal
 
 from pydantic import Field
 
+from paceline.router.chat.tool_results import result_texts
 from paceline.router.http.anthropic.signatures import omitted_thinking
+from paceline.router.http.anthropic.tools import SUPPORTED_TYPES, TOOL_CHANGES, Located, add_tools
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.http.translation import Translation
+from paceline.router.http.tool_list import ToolList
+from paceline.router.http.translation import OUTPUT_FIELDS, Translation
+from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, validate
-from paceline.router.validation import check_count, missing, parse_text, require_shallow
+from paceline.router.validation import check_count, missing, parse_text
 from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.errors import InvalidRequest, Unsupported
 
@@ -42,6 +45,7 @@ _RENAMED = {
 }
 _TOOL_CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 _DEFAULT_EFFORT = "high"
+_BUILT_IN_ENDINGS = ("_tool_use", "_tool_result", "_tool_listing")  # of the types of blocks
 
 
 class _Thinking(StrictBody):
@@ -79,6 +83,7 @@ class AnthropicBody(StrictBody):
     thinking: _Thinking | None = None
     output_config: _OutputConfig | None = None
     output_format: _Format | None = None  # the older name of output_config.format
+    safeguards: Any = None  # a response without their results tells the client to run its own checks
     # The remaining fields cannot change the output, and are ignored.
     service_tier: str | None = None
     speed: str | None = None
@@ -92,27 +97,43 @@ class AnthropicBody(StrictBody):
 FIELDS = AnthropicBody.model_fields.keys() | NEUTRAL.keys() | CHAT_PASSTHROUGH
 
 
-def parse_message_request(body: Mapping[str, Any]) -> ParsedRequest:
+def parse_message_request(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
     if body.get("max_tokens") is None:
         raise missing("max_tokens")
-    return parse_count_request(body)
+    return parse_count_request(body, field_filter)
 
 
-def parse_count_request(body: Mapping[str, Any]) -> ParsedRequest:
+def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
     """Parse the body as a chat completion request. Errors name the fields that the client sent."""
-    rest = drop_neutral_fields(body, NEUTRAL)
-    parsed = validate(AnthropicBody, {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH})
+    field_filter = field_filter or FieldFilter()
+    rest = drop_neutral_fields(field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL)
+    own = {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH}
+    parsed = validate(AnthropicBody, field_filter.known_within(AnthropicBody, own))
+    if parsed.safeguards:
+        field_filter.warnings.add("ignored_option", "safeguards", "No safeguard was run, so there is no verdict.")
+    translation = Translation(_RENAMED, field_filter.warnings, SUPPORTED_TYPES)
+    tool_changes = _add_messages(translation, parsed)
+    add_tools(translation.tools, parsed.tools or (), tool_changes, field_filter)
     chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
     chat |= {"stop": parsed.stop_sequences, "reasoning_format": "separate"}
-    chat["tools"] = [_to_chat_tool(tool, f"tools.{index}") for index, tool in enumerate(parsed.tools or ())]
-    if (choice := parsed.tool_choice) is not None:
-        chat["tool_choice"] = _TOOL_CHOICES.get(choice.type) or {"type": "function", "function": {"name": choice.name}}
-        chat["parallel_tool_calls"] = not choice.disable_parallel_tool_use
+    if parsed.tool_choice is not None:
+        chat |= _choice_fields(parsed.tool_choice, translation.tools)
     config = parsed.output_config or _OutputConfig()
     if (output_format := config.format or parsed.output_format) is not None:
         chat["response_format"] = {"type": "json_schema", "json_schema": {"schema": output_format.schema_}}
     chat |= _thinking_fields(parsed.thinking, config.effort, chat.get("chat_template_kwargs") or {})
-    return _translate_messages(parsed).parse(chat)
+    return translation.parse(chat)
+
+
+def _choice_fields(choice: _ToolChoice, tools: ToolList) -> dict[str, Any]:
+    if choice.type == "any":
+        tools.require_any()
+    elif choice.type == "tool":
+        tools.refuse_omitted(lambda tool: tool.get("name") == choice.name)
+    return {
+        "tool_choice": _TOOL_CHOICES.get(choice.type) or {"type": "function", "function": {"name": choice.name}},
+        "parallel_tool_calls": not choice.disable_parallel_tool_use,
+    }
 
 
 def _thinking_fields(thinking: _Thinking | None, effort: str | None, template_kwargs: object) -> dict[str, Any]:
@@ -131,19 +152,9 @@ def _thinking_fields(thinking: _Thinking | None, effort: str | None, template_kw
     return fields
 
 
-def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
-    if tool.get("type") not in (None, "custom"):
-        raise Unsupported(f"{field}.type", got=tool["type"], hint="only tools with an input_schema are supported")
-    function = {name: value for name, value in tool.items() if name not in ("type", "input_schema", "input_examples")}
-    if examples := tool.get("input_examples"):  # chat templates have no place for them
-        require_shallow(examples, f"{field}.input_examples")
-        description = parse_text(tool.get("description") or "", f"{field}.description")
-        function["description"] = f"{description}\nExample inputs: {json.dumps(examples, ensure_ascii=False)}".lstrip()
-    return {"type": "function", "function": function | {"parameters": tool.get("input_schema")}}
-
-
-def _translate_messages(body: AnthropicBody) -> Translation:
-    translation = Translation(_RENAMED)
+def _add_messages(translation: Translation, body: AnthropicBody) -> list[Located]:
+    """Add the conversation, and return its blocks that add or remove tools."""
+    tool_changes = []
     if body.system:
         translation.add_message("system", role="system", content=_text_parts(body.system, "system"))
     for index, message in enumerate(body.messages):
@@ -151,14 +162,17 @@ def _translate_messages(body: AnthropicBody) -> Translation:
         if role not in ("user", "assistant", "system"):
             raise InvalidRequest(f"{path}.role", expected="user or assistant", got=role)
         for field, block in _blocks(message.get("content"), f"{path}.content"):
-            _add_block(translation, role, block, field)
+            if block.get("type") in TOOL_CHANGES:
+                tool_changes.append((field, block))
+            else:
+                _add_block(translation, role, block, field)
     if body.messages[-1]["role"] == "assistant":
         hint = "prefilling the response is not supported; end with a user message"
         raise Unsupported(f"messages.{len(body.messages) - 1}.role", got="assistant", hint=hint)
-    return translation
+    return tool_changes
 
 
-def _blocks(content: object, field: str) -> list[tuple[str, Mapping[str, Any]]]:
+def _blocks(content: object, field: str) -> list[Located]:
     """Return each content block after its path."""
     if isinstance(content, str):
         return [(field, {"type": "text", "text": content})]
@@ -183,8 +197,14 @@ def _text(block: Mapping[str, Any], field: str) -> str:
 def _add_block(translation: Translation, role: str, block: Mapping[str, Any], field: str) -> None:
     """Add a block to the conversation. As in Anthropic's API, consecutive messages of one role are a single turn."""
     kind = block.get("type")
+    if isinstance(kind, str) and kind.endswith(_BUILT_IN_ENDINGS):  # the conversation began with another server
+        translation.warnings.add(
+            "omitted_content", field, "This block was left out, because its tool is not supported."
+        )
+        return
     if role == "user" and kind == "tool_result":
-        parts = _text_parts(block.get("content") or "", f"{field}.content")
+        blocks = [inner for _, inner in _blocks(block.get("content") or "", f"{field}.content")]
+        parts = result_texts(blocks, f"{field}.content", translation.warnings)
         text = ("Error: " if block.get("is_error") else "") + "\n".join(parts)
         translation.add_message(field, role="tool", tool_call_id=block.get("tool_use_id"), content=text)
         return

@@ -6,25 +6,29 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from paceline.router.http.completions import CompletionBuilder
-from paceline.router.http.event_stream import COMMENT
+from paceline.router.http.requests import ParsedRequest
 from paceline.runtime.http.errors import error_body
-from paceline.types.errors import Overloaded
+from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
 from paceline.types.requests import Completed, Event
+
+# Clients decide by these codes whether to retry, wait or shorten the history.
+_FAILURE_CODES = (CONTEXT_LENGTH_EXCEEDED, "insufficient_quota", "rate_limit_exceeded")
+_CALL_PAYLOADS = {"function_call": "arguments", "custom_tool_call": "input"}  # the field of each type of item
 
 
 class ResponseBuilder:
     """The ``OutputBuilder`` for ``/v1/responses``. It converts the chunks of ``chat`` to output items and events."""
 
     named_events = True
-    keep_alive = COMMENT
 
-    def __init__(self, chat: CompletionBuilder, request_body: Mapping[str, Any]) -> None:
+    def __init__(self, chat: CompletionBuilder, request: ParsedRequest, request_body: Mapping[str, Any]) -> None:
         self._chat = chat
+        self._namespaced_tools = request.namespaced_tools
         self._echoed_fields = _echoed_fields(request_body)
         self._events: list[dict[str, Any]] = []  # produced by the latest router event
         self._sequence_number = 0
         self._output: list[dict[str, Any]] = []
-        self._calls: dict[int, dict[str, Any]] = {}  # function call items, by the chat's tool call index
+        self._calls: dict[int, dict[str, Any]] = {}  # call items, by the chat's tool call index
         self._text: list[str] = []
         self._logprobs: list[Mapping[str, Any]] = []
         self._unsent_logprobs: list[Mapping[str, Any]] = []  # of the tokens before the first text
@@ -49,11 +53,29 @@ class ResponseBuilder:
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
         return self._events
 
+    def keep_alive_chunks(self, request_id: str, model: str) -> list[dict[str, Any]]:
+        self._events = []
+        if self._response:
+            # Some SDKs replace the response that they have accumulated with this one.
+            output = list(map(self._snapshot, self._output))
+            self._emit("response.in_progress", response=self._response | {"output": output})
+        else:
+            self._start_response(self._chat.keep_alive_chunks(request_id, model)[0])
+        return self._events
+
+    def _snapshot(self, item: Mapping[str, Any]) -> dict[str, Any]:
+        if item["type"] == "message":
+            return {**item, "content": [_text_part("".join(self._text), self._logprobs)]}
+        if item["type"] == "reasoning" and self._reasoning:
+            return {**item, "content": [_reasoning_part(self._reasoning)]}
+        return dict(item)
+
     def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         details = error_body(error)["error"]
         self._events = []
         if self._response:
-            code = "rate_limit_exceeded" if isinstance(error, Overloaded) else "server_error"
+            general_code = "invalid_prompt" if isinstance(error, InvalidRequest) else "server_error"
+            code = details["code"] if details["code"] in _FAILURE_CODES else general_code
             failure = {"status": "failed", "error": {"code": code, "message": details["message"]}}
             self._emit("response.failed", response=self._response | failure)
         # The API's schema is flat, but OpenAI's SDK raises only for the nested form.
@@ -63,6 +85,7 @@ class ResponseBuilder:
     def _handle_chunk(self, chunk: Mapping[str, Any]) -> None:
         if not self._response:
             self._start_response(chunk)
+        self._response["model"] = chunk["model"]  # a fallback may answer after a keep-alive
         for choice in chunk["choices"]:
             delta = choice["delta"]
             self._unsent_logprobs += (choice.get("logprobs") or {}).get("content") or ()
@@ -97,13 +120,13 @@ class ResponseBuilder:
     def _add_reasoning(self, text: str) -> None:
         if not self._reasoning:
             self._add_item("rs", {"type": "reasoning", "status": "in_progress", "summary": [], "content": []})
-            self._emit("response.content_part.added", **self._location(0), part={"type": "reasoning_text", "text": ""})
+            self._emit("response.content_part.added", **self._location(0), part=_reasoning_part(()))
         self._reasoning.append(text)
         self._emit("response.reasoning_text.delta", **self._location(0), delta=text)
 
     def _close_reasoning(self, status: str) -> None:
         if self._reasoning:
-            part = {"type": "reasoning_text", "text": "".join(self._reasoning)}
+            part = _reasoning_part(self._reasoning)
             self._reasoning = []
             self._emit("response.reasoning_text.done", **self._location(0), text=part["text"])
             self._emit("response.content_part.done", **self._location(0), part=part)
@@ -133,15 +156,20 @@ class ResponseBuilder:
 
     def _add_call_delta(self, delta: Mapping[str, Any]) -> None:
         """A chat stream sends a call's id and name first, then its arguments in fragments."""
-        function = delta.get("function") or {}
+        is_custom = "custom" in delta
+        call = delta["custom" if is_custom else "function"]
+        kind = "custom_tool_call" if is_custom else "function_call"
+        payload = _CALL_PAYLOADS[kind]
         item = self._calls.get(delta["index"])
         if item is None:
-            item = {"type": "function_call", "status": "in_progress", "call_id": delta.get("id"), "arguments": ""}
-            item = self._calls[delta["index"]] = self._add_item("fc", item | {"name": function.get("name")})
-        if function.get("arguments"):
-            item["arguments"] += function["arguments"]
+            item = {"type": kind, "status": "in_progress", "call_id": delta["id"], payload: "", "name": call["name"]}
+            if call["name"] in self._namespaced_tools:
+                item["namespace"], item["name"] = self._namespaced_tools[call["name"]]
+            self._calls[delta["index"]] = self._add_item("ctc" if is_custom else "fc", item)
+        if call[payload]:
+            item[payload] += call[payload]
             location = {"item_id": item["id"], "output_index": self._output.index(item)}
-            self._emit("response.function_call_arguments.delta", **location, delta=function["arguments"])
+            self._emit(f"response.{kind}_{payload}.delta", **location, delta=call[payload])
 
     def _add_item(self, prefix: str, item: dict[str, Any]) -> dict[str, Any]:
         item["id"] = f"{prefix}_{self._response['id'].removeprefix('resp_')}_{len(self._output)}"
@@ -167,7 +195,8 @@ class ResponseBuilder:
                 item["status"] = "incomplete"
             else:
                 location = {"item_id": item["id"], "output_index": index, "name": item["name"]}
-                self._emit("response.function_call_arguments.done", **location, arguments=item["arguments"])
+                payload = _CALL_PAYLOADS[item["type"]]
+                self._emit(f"response.{item['type']}_{payload}.done", **location, **{payload: item[payload]})
                 item["status"] = "completed"
             self._emit("response.output_item.done", output_index=index, item=item)
         details = {"reason": "max_output_tokens"} if finish_reason == "length" else None
@@ -205,6 +234,10 @@ def _echoed_fields(body: Mapping[str, Any]) -> dict[str, Any]:
         "tools": body.get("tools") or [],
         "truncation": "disabled",
     }
+
+
+def _reasoning_part(fragments: Iterable[str]) -> dict[str, Any]:
+    return {"type": "reasoning_text", "text": "".join(fragments)}
 
 
 def _text_part(text: str, logprobs: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Literal
 
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest
-from paceline.router.http.translation import Translation
+from paceline.router.http.responses.items import add_input, tool_lists
+from paceline.router.http.responses.tools import SUPPORTED_TYPES, ResponseTools
+from paceline.router.http.translation import OUTPUT_FIELDS, Translation
+from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, validate
-from paceline.router.validation import check_count
 from paceline.types.chat import ReasoningEffort
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import Unsupported
 
 NEUTRAL: NeutralValues = {
     "access_programs": (None,),
@@ -39,9 +42,9 @@ _RENAMED = {
     "reasoning_effort": "reasoning.effort",
 }
 _CHAT_ONLY = {"logprobs", "n", "prompt_logprobs", "return_token_ids"}  # a response has no place for their results
+_FORMAT_FIELDS = {"type", "name", "description", "schema", "strict"}
 _INCLUDE_LOGPROBS = "message.output_text.logprobs"
 _INCLUDABLE = {_INCLUDE_LOGPROBS, "reasoning.encrypted_content"}  # the latter is a no-op: reasoning is sent as text
-_TEXT_PARTS = ("input_text", "output_text", "text")  # not a set, because the value looked up may be unhashable
 
 
 class _StreamOptions(StrictBody):
@@ -57,7 +60,7 @@ class _Reasoning(StrictBody):
     effort: ReasoningEffort | None = None
     summary: str | None = None  # ignored: the whole reasoning is returned instead
     generate_summary: str | None = None
-    context: Literal["auto"] | None = None  # the chat template decides which earlier reasoning the model sees
+    context: Literal["auto", "current_turn", "all_turns"] | None = None
     mode: Literal["standard"] | None = None
 
 
@@ -84,107 +87,45 @@ CHAT_PASSTHROUGH = CHAT_FIELDS - _OWN_FIELDS - _RENAMED.keys() - _CHAT_ONLY
 FIELDS = _OWN_FIELDS | CHAT_PASSTHROUGH
 
 
-def parse_response(body: Mapping[str, Any]) -> ParsedRequest:
+def parse_response(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
     """Parse the body as a chat completion request. Errors name the fields that the client sent."""
-    rest = drop_neutral_fields(body, NEUTRAL)
-    parsed = validate(ResponseBody, {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH})
+    field_filter = field_filter or FieldFilter()
+    rest = drop_neutral_fields(field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL)
+    own = {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH}
+    parsed = validate(ResponseBody, field_filter.known_within(ResponseBody, own))
     chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
-    translation = Translation(_RENAMED)
+    translation = Translation(_RENAMED, field_filter.warnings, SUPPORTED_TYPES)
+    tools = ResponseTools({"tools": parsed.tools or []} | tool_lists(parsed.input), translation.tools, field_filter)
     if parsed.instructions is not None:
         translation.add_message("instructions", role="system", content=parsed.instructions)
-    _add_input(translation, parsed.input)
+    add_input(translation, parsed.input, tools)
+    chat["tool_choice"] = tools.to_chat_choice(parsed.tool_choice)
     chat["max_completion_tokens"] = parsed.max_output_tokens
-    chat["response_format"] = _to_response_format(parsed.text.format if parsed.text else None)
-    chat["reasoning_effort"] = parsed.reasoning.effort if parsed.reasoning else None
-    if set(parsed.include or ()) - _INCLUDABLE:
-        raise Unsupported("include", got=parsed.include)
+    chat["response_format"] = _to_response_format(parsed.text.format if parsed.text else None, field_filter)
+    reasoning = parsed.reasoning or _Reasoning()
+    chat["reasoning_effort"] = reasoning.effort
+    if reasoning.context not in (None, "auto"):
+        message = "The chat template decides which earlier reasoning the model sees."
+        field_filter.warnings.add("ignored_option", "reasoning.context", message)
+    _check_include(parsed.include or [], omits_tools=bool(translation.tools.omitted))
     if _INCLUDE_LOGPROBS in (parsed.include or ()):
         chat |= {"logprobs": True, "top_logprobs": parsed.top_logprobs}
-    if parsed.tools:
-        chat["tools"] = [_to_chat_tool(tool, f"tools.{index}") for index, tool in enumerate(parsed.tools)]
-    if parsed.tool_choice is not None:
-        chat["tool_choice"] = _to_chat_tool_choice(parsed.tool_choice)
-    return translation.parse(chat)
+    return replace(translation.parse(chat), namespaced_tools=tools.namespaced)
 
 
-def _add_input(translation: Translation, value: object) -> None:
-    if isinstance(value, str):
-        translation.add_message("input", role="user", content=value)
-        return
-    if not isinstance(value, list) or not value:
-        raise InvalidRequest("input", expected="a string or a list of items", got=value)
-    for index, item in enumerate(value):
-        _add_item(translation, item, f"input.{index}")
+def _check_include(include: list[str], *, omits_tools: bool) -> None:
+    """Clients that offer a hosted tool also ask for the details of its calls, of which there are then none."""
+    for name in include:
+        if name not in _INCLUDABLE and not (omits_tools and "_call" in name):
+            raise Unsupported("include", got=include)
 
 
-def _add_item(translation: Translation, item: object, field: str) -> None:
-    """Add an input item. The reasoning, message and calls of an earlier response become one assistant message."""
-    if not isinstance(item, dict):
-        raise InvalidRequest(field, expected="an input item", got=item)
-    kind = item.get("type") or "message"
-    last = translation.messages[-1] if translation.messages else {}
-    assistant = last if last.get("role") == "assistant" else None
-    if kind == "message":
-        content = _to_chat_content(item.get("content"), f"{field}.content")
-        if item.get("role") == "assistant" and assistant is not None and assistant["content"] is None:
-            assistant["content"] = content
-        else:
-            translation.add_message(field, role=item.get("role"), content=content)
-    elif kind == "reasoning":
-        if reasoning := item.get("content") or item.get("summary"):  # an encrypted item has neither
-            translation.add_message(field, role="assistant", content=None, reasoning=reasoning)
-    elif kind == "function_call":
-        function = {"name": item.get("name"), "arguments": item.get("arguments")}
-        assistant = assistant or translation.add_message(field, role="assistant", content=None)
-        assistant.setdefault("tool_calls", []).append({"id": item.get("call_id"), "function": function})
-    elif kind == "function_call_output":
-        output = _to_chat_content(item.get("output"), f"{field}.output")
-        translation.add_message(field, role="tool", tool_call_id=item.get("call_id"), content=output)
-    else:
-        hint = "use message, reasoning, function_call or function_call_output"
-        raise Unsupported(f"{field}.type", got=kind, hint=hint)
-
-
-def _to_chat_content(value: object, field: str) -> object:
-    if not isinstance(value, list):
-        return value
-    check_count(field, len(value))
-    return [_to_chat_part(part, f"{field}.{index}") for index, part in enumerate(value)]
-
-
-def _to_chat_part(part: object, field: str) -> dict[str, Any]:
-    if not isinstance(part, dict):
-        raise InvalidRequest(field, expected="a content part", got=part)
-    if part.get("type") == "refusal":
-        return part
-    if part.get("type") not in _TEXT_PARTS:
-        raise Unsupported(f"{field}.type", got=part.get("type"), hint="only text content is supported")
-    return {"type": "text", "text": part.get("text")}
-
-
-def _to_response_format(value: Mapping[str, Any] | None) -> dict[str, Any] | None:
+def _to_response_format(value: Mapping[str, Any] | None, field_filter: FieldFilter) -> dict[str, Any] | None:
     """Convert ``text.format`` to ``response_format``, which nests the schema's fields one level deeper."""
-    if value is None or value.get("type") != "json_schema":
-        return None if value is None else dict(value)
-    spec = {name: item for name, item in value.items() if name != "type" and item is not None}
+    if value is None:
+        return None
+    known = field_filter.known(value, _FORMAT_FIELDS, "text.format.", misplaced={"json_schema"})
+    if known.get("type") != "json_schema":
+        return known
+    spec = {name: item for name, item in known.items() if name != "type" and item is not None}
     return {"type": "json_schema", "json_schema": spec}
-
-
-def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
-    if tool.get("type") != "function":
-        raise Unsupported(f"{field}.type", got=tool.get("type"), hint="only function tools are supported")
-    if "function" in tool or "name" not in tool:
-        expected = '{"type": "function", "name": …, "parameters": …}'
-        raise InvalidRequest(field, expected=expected, got=tool, hint="this API's tools have no `function` level")
-    if tool.get("async") not in (None, False):
-        raise Unsupported(f"{field}.async", got=tool["async"], hint="the model always waits for a tool's result")
-    return {
-        "type": "function",
-        "function": {name: value for name, value in tool.items() if name not in ("type", "async")},
-    }
-
-
-def _to_chat_tool_choice(choice: object) -> object:
-    if isinstance(choice, dict) and choice.get("type") == "function":
-        return {"type": "function", "function": {"name": choice.get("name")}}
-    return choice

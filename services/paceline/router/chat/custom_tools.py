@@ -1,0 +1,56 @@
+"""OpenAI's custom tools, which take free text. The model sees each as a function with one string argument."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from paceline.router.request_warnings import Warnings
+from paceline.router.validation import parse_text
+from paceline.runtime.strict_json import parse_json
+from paceline.types.errors import InvalidRequest
+
+_ARGUMENT = "input"
+_PARAMETERS = {
+    "type": "object",
+    "properties": {_ARGUMENT: {"type": "string", "description": "The tool's whole input, as plain text."}},
+    "required": [_ARGUMENT],
+    "additionalProperties": False,
+}
+
+
+def as_function(custom: object, field: str, warnings: Warnings) -> dict[str, Any]:
+    """Return the function that stands for a custom tool. Its name and other fields are checked with all functions."""
+    if not isinstance(custom, dict) or "parameters" in custom:
+        raise InvalidRequest(field, expected='{"name": …, "description": …, "format": …}', got=custom)
+    function = {name: value for name, value in custom.items() if name != "format"}
+    if grammar := _describe_grammar(custom.get("format"), f"{field}.format"):
+        warnings.add("ignored_option", f"{field}.format", "The grammar is shown to the model, but not enforced.")
+        description = parse_text(custom.get("description") or "", f"{field}.description")
+        function["description"] = f"{description}\n{grammar}".lstrip()
+    return function | {"parameters": _PARAMETERS}
+
+
+def _describe_grammar(form: object, field: str) -> str:
+    if form is None or form == {"type": "text"}:
+        return ""
+    grammar = form.get("grammar", form) if isinstance(form, dict) else None  # only chat completions nest it
+    if not isinstance(grammar, Mapping) or grammar.get("syntax") not in ("lark", "regex"):
+        raise InvalidRequest(field, expected="the type text, or a grammar with the syntax lark or regex", got=form)
+    definition = parse_text(grammar.get("definition"), f"{field}.definition")
+    return f"The input must match this {grammar['syntax']} grammar:\n{definition}"
+
+
+def arguments_of(text: object, field: str) -> str:
+    return json.dumps({_ARGUMENT: parse_text(text, field)}, ensure_ascii=False)
+
+
+def input_of(arguments: str) -> str:
+    """Return a call's input. Arguments of any other shape are passed on as written, for the tool to report."""
+    with suppress(InvalidRequest):
+        value = parse_json(arguments.encode(), "arguments")
+        if isinstance(value, dict) and value.keys() == {_ARGUMENT}:
+            return parse_text(value[_ARGUMENT], "arguments")
+    return arguments

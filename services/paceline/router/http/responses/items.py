@@ -1,0 +1,92 @@
+"""Converts the input items of the Responses API to chat messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from paceline.router.chat.custom_tools import arguments_of
+from paceline.router.chat.tool_results import TEXT_PARTS, result_texts
+from paceline.router.http.responses.tools import ResponseTools
+from paceline.router.http.translation import Translation
+from paceline.router.validation import check_count
+from paceline.types.errors import InvalidRequest, Unsupported
+
+_CALLS = ("function_call", "custom_tool_call")
+_OUTPUTS = ("function_call_output", "custom_tool_call_output")
+_TOOL_LISTS = ("additional_tools", "tool_search_output")
+_BUILT_IN_ENDINGS = ("_call", "_call_output", "_list_tools", "_approval_request", "_approval_response")
+
+
+def tool_lists(value: object) -> dict[str, object]:
+    """Return the lists of tools that items add, by their paths."""
+    items = value if isinstance(value, list) else ()
+    return {
+        f"input.{index}.tools": item.get("tools")
+        for index, item in enumerate(items)
+        if isinstance(item, dict) and item.get("type") in _TOOL_LISTS
+    }
+
+
+def add_input(translation: Translation, value: object, tools: ResponseTools) -> None:
+    if isinstance(value, str):
+        translation.add_message("input", role="user", content=value)
+        return
+    if not isinstance(value, list) or not value:
+        raise InvalidRequest("input", expected="a string or a list of items", got=value)
+    for index, item in enumerate(value):
+        if not isinstance(item, dict):
+            raise InvalidRequest(f"input.{index}", expected="an input item", got=item)
+        _add_item(translation, item, f"input.{index}", tools)
+
+
+def _add_item(translation: Translation, item: Mapping[str, Any], field: str, tools: ResponseTools) -> None:
+    """Add an input item. The reasoning, message and calls of an earlier response become one assistant message."""
+    kind = item.get("type") or "message"
+    last = translation.messages[-1] if translation.messages else {}
+    assistant = last if last.get("role") == "assistant" else None
+    if kind == "message":
+        content = _to_chat_content(item.get("content"), f"{field}.content")
+        if item.get("role") == "assistant" and assistant is not None and assistant["content"] is None:
+            assistant["content"] = content
+        else:
+            translation.add_message(field, role=item.get("role"), content=content)
+    elif kind == "reasoning":
+        if reasoning := item.get("content") or item.get("summary"):  # an encrypted item has neither
+            translation.add_message(field, role="assistant", content=None, reasoning=reasoning)
+    elif kind in _CALLS:
+        assistant = assistant or translation.add_message(field, role="assistant", content=None)
+        assistant.setdefault("tool_calls", []).append(_to_chat_call(item, field, tools))
+    elif kind in _OUTPUTS:
+        output = item.get("output")
+        if isinstance(output, list):
+            output = list(result_texts(output, f"{field}.output", translation.warnings))
+        translation.add_message(field, role="tool", tool_call_id=item.get("call_id"), content=output)
+    elif isinstance(kind, str) and kind.endswith(_BUILT_IN_ENDINGS):  # the conversation began with another server
+        translation.warnings.add("omitted_content", field, "This item was left out, because its tool is not supported.")
+    elif kind not in _TOOL_LISTS:
+        hint = "use messages, reasoning, and the calls and outputs of function and custom tools"
+        raise Unsupported(f"{field}.type", got=kind, hint=hint)
+
+
+def _to_chat_call(item: Mapping[str, Any], field: str, tools: ResponseTools) -> dict[str, Any]:
+    is_custom = item["type"] == "custom_tool_call"
+    arguments = arguments_of(item.get("input"), f"{field}.input") if is_custom else item.get("arguments")
+    return {"id": item.get("call_id"), "function": {"name": tools.flat_name(item, field), "arguments": arguments}}
+
+
+def _to_chat_content(value: object, field: str) -> object:
+    if not isinstance(value, list):
+        return value
+    check_count(field, len(value))
+    return [_to_chat_part(part, f"{field}.{index}") for index, part in enumerate(value)]
+
+
+def _to_chat_part(part: object, field: str) -> dict[str, Any]:
+    if not isinstance(part, dict):
+        raise InvalidRequest(field, expected="a content part", got=part)
+    if part.get("type") == "refusal":
+        return part
+    if part.get("type") not in TEXT_PARTS:
+        raise Unsupported(f"{field}.type", got=part.get("type"), hint="only text content is supported")
+    return {"type": "text", "text": part.get("text")}
