@@ -42,7 +42,11 @@ class ReasoningFields(StrictBody):
 def parse_reasoning(fields: ReasoningFields) -> tuple[ChatOptions, bool]:
     """Return the options, and whether reasoning was switched on. Fields that contradict each other are an error."""
     reasoning, thinking = _as_object(fields.reasoning), fields.thinking
-    effort = _agreed({"reasoning_effort": fields.reasoning_effort, "reasoning.effort": reasoning.effort})
+    efforts: dict[str, ReasoningEffort | None] = {
+        "reasoning_effort": fields.reasoning_effort,
+        "reasoning.effort": reasoning.effort,
+    }
+    effort = _agreed(efforts)
     budget = _agreed(
         {
             "thinking_token_budget": fields.thinking_token_budget,
