@@ -28,6 +28,7 @@ from paceline.text.codec import TextCodec
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient
+from starlette.applications import Starlette
 from tokenizers import AddedToken, Tokenizer
 
 from bench.lib.small_cluster import connected, serving
@@ -119,6 +120,7 @@ class Frontend:
     address: str  # of the gRPC API
     http: httpx.AsyncClient
     sdk: AsyncClient
+    app: Starlette  # that ``http`` calls
 
 
 @asynccontextmanager
@@ -156,15 +158,14 @@ async def frontend(settings, *, keys=OPEN, spans=None):
     )
     ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False, keep_alive_s=config.keep_alive_s)
     address = f"127.0.0.1:{await ingress.start()}"
-    transport = httpx.ASGITransport(
-        http_app(router, keys, unknown_fields=config.unknown_fields, keep_alive_s=config.keep_alive_s)
-    )
+    app = http_app(router, keys, unknown_fields=config.unknown_fields, keep_alive_s=config.keep_alive_s)
+    transport = httpx.ASGITransport(app)
     try:
         async with (
             httpx.AsyncClient(transport=transport, base_url="http://router", timeout=PATIENCE_S) as http,
             AsyncClient(address, timeout=PATIENCE_S) as sdk,
         ):
-            yield Frontend(router, address, http, sdk)
+            yield Frontend(router, address, http, sdk, app)
     finally:
         await ingress.stop(0)
         await router.close()

@@ -145,7 +145,7 @@ async def _trial(agent: Agent, check: Check, folder: Path) -> AsyncIterator[Tria
     script = Script(say, pause_after=_HOLD)
     async with (
         scripted_cluster(script, subword_tokenizer_files(), max_sessions=1, keep_alive_s=check.keep_alive_s) as served,
-        listening(served.http._transport.app) as url,
+        listening(served.app) as url,
         recording(url, guide.PORT) as proxy,
     ):
         yield Trial(workspace, scenario, script, served, proxy.exchanges)

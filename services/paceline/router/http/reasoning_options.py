@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Literal, TypeVar
 
 from pydantic import Field
@@ -42,11 +43,7 @@ class ReasoningFields(StrictBody):
 def parse_reasoning(fields: ReasoningFields) -> tuple[ChatOptions, bool]:
     """Return the options, and whether reasoning was switched on. Fields that contradict each other are an error."""
     reasoning, thinking = _as_object(fields.reasoning), fields.thinking
-    efforts: dict[str, ReasoningEffort | None] = {
-        "reasoning_effort": fields.reasoning_effort,
-        "reasoning.effort": reasoning.effort,
-    }
-    effort = _agreed(efforts)
+    effort = _agreed({"reasoning_effort": fields.reasoning_effort, "reasoning.effort": reasoning.effort})
     budget = _agreed(
         {
             "thinking_token_budget": fields.thinking_token_budget,
@@ -80,7 +77,8 @@ def _as_object(reasoning: object) -> _Reasoning:
     return validate(_Reasoning, reasoning, "reasoning.")
 
 
-def _agreed(values: dict[str, T | None]) -> T | None:
+def _agreed(values: Mapping[str, T]) -> T | None:
+    """Return the value that all fields have, apart from those that are None."""
     given = [(field, value) for field, value in values.items() if value is not None]
     if not given:
         return None
