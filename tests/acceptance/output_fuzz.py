@@ -1,7 +1,7 @@
 """Fuzzes the parser of chat output with mutated outputs of every tool-call format, with and without reasoning.
 
 The bar: no input raises or takes a second, and every grouping of an input's tokens into rounds gives the same result.
-Arguments that are converted to JSON are valid.
+The arguments of a complete call are a JSON object, or else what the model wrote.
 """
 
 import json
@@ -17,7 +17,6 @@ from paceline.text.codec import TextCodec
 from paceline.text.reasoning import MARKERS as REASONING
 from paceline.text.reasoning import Block
 from paceline.text.tools.formats import FORMATS
-from paceline.text.tools.syntax import CallObject, Json
 from paceline.types.chat import ParsedCall
 
 from bench.lib.arguments import base_parser
@@ -76,6 +75,7 @@ def make_case(rng):
         reasoning_format=rng.choice(("separate", "separate", "raw", "hidden")),
         tools=rng.choice((SCHEMAS, SCHEMAS, SCHEMAS, {})),
         tool_format=family,
+        undeclared_calls=rng.random() < 0.5,
         max_calls=rng.choice((1, 16)),
         stop=rng.choice(((), (), ("key1",), ("\n\n!", ">>"))),
     )
@@ -104,8 +104,13 @@ def check(seed):
     cuts = [0, *sorted(rng.sample(range(len(tokens) + 1), rng.randrange(min(len(tokens), 40) + 1))), len(tokens)]
     whole = parse(codec, spec, opened, [tokens])
     assert parse(codec, spec, opened, [tokens[start:end] for start, end in pairwise(cuts)]) == whole
-    if not any(isinstance(layout.arguments, Json | CallObject) for layout in FORMATS[spec.tool_format].layouts):
-        assert all(isinstance(json.loads(call.arguments, parse_int=str), dict) for call in whole[1])
+    for call in whole[1]:
+        try:
+            assert isinstance(json.loads(call.arguments, parse_int=str), dict)
+        except ValueError:
+            written = iter("".join(map(codec.detokenizer(special=True).feed, tokens)))
+            unconverted = call.arguments.rpartition("\n…")[2]
+            assert all(char in written for char in unconverted), "in order, though special tokens may be skipped"
     return whole
 
 

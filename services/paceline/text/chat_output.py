@@ -7,7 +7,7 @@ therefore restores its state after a failover, even within a call's arguments.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -34,6 +34,7 @@ class OutputSpec:
     tools: Mapping[str, Any] = field(default_factory=dict)  # the schema of each, by name
     tool_format: str = JSON
     undeclared_calls: bool = False  # a call between markers may name a tool that is not in ``tools``
+    enforced_tools: Collection[str] = ()  # a grammar constrains their calls, so no tag can be missing from them
     max_calls: int | None = None  # further calls are dropped
     stop: Sequence[str] = ()
     budget: Budget | None = None
@@ -63,7 +64,13 @@ class ChatOutputParser:
         self._tags = {token: tag for tag, token in spec.reasoning.token_ids.items()} if spec.reasoning else {}
         self._budget_used = 0
         self._closing = False  # the budget is ending the reasoning
-        make_tool_parser = partial(ToolCallParser, spec.tool_format, spec.tools)
+        make_tool_parser = partial(
+            ToolCallParser,
+            spec.tool_format,
+            spec.tools,
+            undeclared_calls=spec.undeclared_calls,
+            enforced=spec.enforced_tools,
+        )
         self._tools = make_tool_parser() if spec.tools else None
         self._tool_markers = FORMATS[spec.tool_format].markers if self._tools else ()
         self._unclosed = UnclosedCalls(FORMATS[spec.tool_format].openers if self._tools else (), make_tool_parser)
@@ -109,7 +116,7 @@ class ChatOutputParser:
                 add = self._add_content if ended_turn and self._unclosed.ends_with_calls() else self._add_reasoning
                 add(self._unclosed.release())
             if self._tools is not None:
-                self._add_tool_deltas(self._tools.finish())
+                self._add_tool_deltas(self._tools.finish(ended_turn=ended_turn))
         return self._take_deltas()
 
     def _decode(self, token: int, is_marker: bool) -> str:
@@ -121,7 +128,7 @@ class ChatOutputParser:
         if matcher.stopped_by is not None or not text:
             return ""
         # Arguments keep special tokens, because the text of a file may contain any of them.
-        in_arguments = self._tools is not None and self._tools.in_arguments
+        in_arguments = self._tools is not None and (self._tools.may_be_in_arguments or self._unclosed.in_arguments)
         is_marker = is_marker or in_arguments or any(text in marker for marker in self._tool_markers)
         if not self._spec.skip_special_tokens:
             return self._before_stop(text, flush=is_marker)

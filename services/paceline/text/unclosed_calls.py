@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from paceline.text.tools.parser import ToolCallParser
@@ -23,13 +24,23 @@ class UnclosedCalls:
         self._make_parser = make_parser
         self._parser: ToolCallParser | None = None
         self._held: list[str] = []
+        self._unread: deque[str] = deque()
         self._has_call = False
+
+    @property
+    def in_arguments(self) -> bool:
+        """Whether the next text may become part of a call's arguments."""
+        return self._parser is not None and self._parser.may_be_in_arguments
 
     def feed(self, text: str) -> str:
         """Append reasoning, and return the text that is certain to be reasoning."""
         if not self._held and self._initials.isdisjoint(text):
             return text
-        return "".join(map(self._feed_character, text))
+        self._unread.extend(text)
+        reasoning = []
+        while self._unread:
+            reasoning.append(self._feed_character(self._unread.popleft()))
+        return "".join(reasoning)
 
     def ends_with_calls(self) -> bool:
         """Signal the end of the output, and return whether the held text is complete calls."""
@@ -43,11 +54,18 @@ class UnclosedCalls:
         return held
 
     def _feed_character(self, character: str) -> str:
-        if self._parser is not None:
-            if self._only_calls(self._parser.feed(character)):
-                self._held.append(character)
-                return ""
-            return self.release() + self._feed_character(character)
+        if self._parser is None:
+            return self._find_opener(character)
+        self._held.append(character)
+        if self._only_calls(self._parser.feed(character)):
+            return ""
+        # The parser may have looked ahead into another call before it knew that there is text.
+        text_end = self._parser.text_end or len(self._held) - 1
+        held = self.release()
+        self._unread.extendleft(reversed(held[text_end:]))
+        return held[:text_end]
+
+    def _find_opener(self, character: str) -> str:
         text = tail = self.release() + character
         while not any(opener.startswith(tail) for opener in self._openers):
             tail = tail[1:]

@@ -1,12 +1,17 @@
 """The parser of chat output, without a cluster."""
 
+import json
 import random
 
 import pytest
+from paceline.text.chat_output import ChatOutputParser, OutputSpec
+from paceline.text.codec import TextCodec
 from paceline.text.reasoning import MARKERS, Block
 from paceline.text.reasoning_splitter import Kind, ReasoningSplitter
+from paceline.text.tools.formats import FORMATS
 
 from tests.acceptance.output_fuzz import check
+from tests.scripted_model import tokenizer_files
 
 
 def split(pieces, opened, name="think"):
@@ -48,3 +53,45 @@ def test_any_chunking_splits_like_the_whole(name):
 def test_any_grouping_of_tokens_parses_like_the_whole():
     results = [check(seed) for seed in range(1500)]
     assert all(any(result[column] for result in results) for column in range(4)), "every kind of result occurs"
+
+
+def calls_in(text, family="hermes", *, ended_turn=True, **options):
+    """Return the complete calls in an output that may have reasoning, with their parsed arguments."""
+    codec = TextCodec(tokenizer_files("", ()))
+    spec = OutputSpec(MARKERS["think"], tools={"ls": {}}, tool_format=family, **options)
+    parser = ChatOutputParser(spec, codec.detokenizer(special=True), block=Block.ABSENT, session_id="s")
+    parser.feed(codec.encode(text))
+    parser.finish(ended_turn=ended_turn)
+    return [(call.name, json.loads(call.arguments)) for call in parser.complete_calls]
+
+
+@pytest.mark.parametrize("before", ["", "<think>Hm.</think>", "<think>Hm. "])
+def test_a_call_to_an_undeclared_tool_is_delivered_if_that_is_asked_for(before):
+    text = before + FORMATS["hermes"].write([("nope", "{}"), ("ls", "{}")])
+    assert calls_in(text) == calls_in(text, max_calls=1) == [("ls", {})]
+    assert calls_in(text, undeclared_calls=True) == [("nope", {}), ("ls", {})]
+    assert calls_in(text, undeclared_calls=True, max_calls=1) == [("nope", {})]
+
+
+@pytest.mark.parametrize("family", ["hermes", "qwen3_coder", "glm", "kimi_k2"])
+def test_only_the_last_call_in_unclosed_reasoning_is_meant(family):
+    considered, meant = (FORMATS[family].write([(name, '{"a": "b"}')]) for name in ("nope", "ls"))
+    assert calls_in(f"<think>{considered} No. {meant}", family, undeclared_calls=True) == [("ls", {"a": "b"})]
+
+
+@pytest.mark.parametrize(
+    ("family", "text"),
+    [
+        ("hermes", '<tool_call>{"arguments": {"a": "<|im_start|>"}, "name": "ls"}</tool_call>'),
+        ("hermes", '<think><tool_call>{"name": "ls", "arguments": {"a": "<|im_start|>"}}</tool_call>'),
+        ("llama", '[ls(a="<|im_start|>")]'),
+    ],
+)
+def test_special_tokens_stay_in_arguments_that_are_held_back(family, text):
+    assert calls_in(text, family) == [("ls", {"a": "<|im_start|>"})]
+
+
+def test_a_missing_tag_is_not_assumed_in_an_output_that_was_cut_off():
+    text = "<tool_call>\n<function=ls>\n<parameter=a>\nb\n</function>\n</tool_call>"
+    assert calls_in(text, "qwen3_coder") == [("ls", {"a": "b"})]
+    assert calls_in(text, "qwen3_coder", ended_turn=False) == []

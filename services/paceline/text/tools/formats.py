@@ -159,7 +159,9 @@ FORMATS: Mapping[str, Format] = {  # detection takes the first that matches
         framing=Framing(_K3_RESPONSE, _K3_RESPONSE, "<|close|>message<|sep|>", prompt_may_open=True),
     ),
     "lfm2": Format(
-        replace(_PYTHON_LIST, begin="<|tool_call_start|>~[", end="]~<|tool_call_end|>"),
+        replace(
+            _PYTHON_LIST, arguments=Keywords(bare_quotes=True), begin="<|tool_call_start|>~[", end="]~<|tool_call_end|>"
+        ),
         replace(_array("<|tool_call_start|>", "~<|tool_call_end|>"), parse_only=True),
         signatures=[("<|tool_call_start|>",), ("<|tool_list_start|>",)],
     ),

@@ -12,12 +12,20 @@ from paceline.text.lark import ANYTHING, FIXED_SPACING, embed, escape, literal
 from paceline.text.tools.argument_grammar import ArgumentGrammar
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.rules import GAP, Rules, not_starting_with, repeated, through
-from paceline.text.tools.schemas import ToolSchema
+from paceline.text.tools.scanner import NAME
+from paceline.text.tools.schemas import UNCONSTRAINED, ToolSchema
 from paceline.text.tools.syntax import CallObject, Framing, Json, Layout, Tags
 from paceline.types.params import Grammar
 
 MAX_CALLS = 16  # per constrained output; a small model might otherwise never stop
+# Beyond this size of the list of unconstrained tools, any name is allowed. A grammar with text repeats the list.
+_MAX_LIST_CHARS = 24_576
+_MAX_LIST_CHARS_WITH_TEXT = 10_240
+_MAX_LISTED_TOOLS = 256  # the compiler limits the number of alternatives at one position
+_CHARS_PER_ENTRY = 16  # besides the name
+_NOTHING = r"[^\s\S]"
 _TYPE_MEMBER = '("type": "function", )?'
+_OTHER_PYTHON_CALL = rf"[A-Za-z0-9_.-]+\({ANYTHING}"  # the parser continues after an element that is not a call
 _PROSE = rf"\s*[^\s\[{{]{ANYTHING}"
 _BEFORE_NAME, _AFTER_NAME = r'\[\s*\{\s*"name"\s*:\s*"', r'"\s*,\s*"arguments"\s*:'  # in a generic call
 
@@ -36,27 +44,52 @@ class CallGrammar:
         self._format = FORMATS[tool_format]
         self._layouts = [layout for layout in self._format.layouts if not layout.parse_only]
         self._schemas = schemas
-        self._names = f"({'|'.join(map(escape, schemas))})"
+        self._allows_any_name = False
         self._max_calls = max_calls
         self._rules = Rules(self._format.markers, token_ids)
 
     def calls(self) -> str:
         """Return a grammar for one or more calls."""
+        self._limit_list(_MAX_LIST_CHARS)
         if self._format.framing:
             return self._rules.source(self._framed(self._format.framing, with_text=False))
         gap = "" if self._layouts[0].leading else GAP
         return self._rules.source(f"{gap} {self._any_calls()} {gap}")
 
     def calls_or_value(self, value: Grammar) -> str:
+        self._limit_list(_MAX_LIST_CHARS)
         return self._rules.source(f"{self._rules.rule(embed(value, FIXED_SPACING))} | {self._any_calls()}")
 
     def calls_or_text(self) -> str:
         """Return a grammar for text, calls, or text and then calls."""
+        self._limit_list(_MAX_LIST_CHARS_WITH_TEXT)
         if self._format.framing:
             return self._rules.source(self._framed(self._format.framing, with_text=True))
         text = self._text()
         alternatives = [f"{text}?", *(self._text_and_calls(text, layout) for layout in self._layouts)]
         return self._rules.source(self._rules.either(alternatives))
+
+    def _limit_list(self, max_chars: int) -> None:
+        """Stop listing the tools that need no constraint, if they would not fit in a grammar."""
+        unconstrained = {name for name, tool in self._schemas.items() if tool == UNCONSTRAINED}
+        if len(self._schemas) > _MAX_LISTED_TOOLS:
+            unconstrained = {name for name, tool in self._schemas.items() if not tool.strict}
+            max_chars = 0
+        if sum(len(name) + _CHARS_PER_ENTRY for name in unconstrained) > max_chars:
+            self._schemas = {name: tool for name, tool in self._schemas.items() if name not in unconstrained}
+            self._allows_any_name = True
+
+    @property
+    def _names(self) -> str:
+        """A regex for the names of the listed tools."""
+        return f"({'|'.join(map(escape, self._schemas)) or _NOTHING})"
+
+    def _tools(self) -> Iterator[tuple[str, ToolSchema]]:
+        """Yield an expression for each name, and its schema."""
+        for name, tool in self._schemas.items():
+            yield literal(name), tool
+        if self._allows_any_name:
+            yield self._rules.terminal(f"/{NAME.pattern}/ & ~/{self._names}/"), UNCONSTRAINED
 
     def _framed(self, framing: Framing, *, with_text: bool) -> str:
         rules = self._rules
@@ -92,7 +125,7 @@ class CallGrammar:
             elif isinstance(layout.arguments, CallObject):
                 yield rf'{begin}\{{(\s*{_TYPE_MEMBER}"name"|{ANYTHING}"name"\s*:\s*"{self._names}")'
             else:
-                yield rf"{begin}{self._names}(\.call)?\("
+                yield rf"{begin}({_OTHER_PYTHON_CALL})?{self._names}(\.call)?\("
 
     def _text_and_calls(self, text: str, layout: Layout) -> str:
         rules = self._rules
@@ -114,8 +147,11 @@ class CallGrammar:
         """Only a tool's name tells a generic call from other JSON, so a lexeme ends wherever a name may follow."""
         rules = self._rules
         prose = rules.terminal(f"({text} & /{_PROSE}/) /{_BEFORE_NAME}/")
-        other = self._text_except(self._names + _AFTER_NAME, ANYTHING + _BEFORE_NAME)
+        later_element = rf'{ANYTHING}\{{\s*"name"\s*:\s*"'
+        other = self._text_except(f"({later_element})?{self._names}{_AFTER_NAME}", ANYTHING + _BEFORE_NAME)
         more = rules.terminal(f"{other}? /{_BEFORE_NAME}/")
+        if not self._schemas:
+            return f"{prose} {more}* {other}?"
         after = rules.terminal(f"/{_AFTER_NAME}/")
         call = rules.either(
             f'{rules.terminal(f"{literal(name)} {after}")} " " {self._arguments(layout, tool)}'
@@ -148,7 +184,7 @@ class CallGrammar:
             for other in self._layouts
             if _before_name(other) == _before_name(layout)
         )
-        calls = (f"{literal(name)} {middle} {self._arguments(layout, tool)}" for name, tool in self._schemas.items())
+        calls = (f"{name} {middle} {self._arguments(layout, tool)}" for name, tool in self._tools())
         named = rules.recursive(f"{middle} {layout.arguments}", lambda: " | ".join(calls))
         return f"{named} {rules.pattern(layout.around_arguments[1])}"
 

@@ -11,19 +11,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import lru_cache
 from typing import TypeVar
 
+from paceline.text.tools.deltas import Deltas
 from paceline.text.tools.syntax import is_gap, split_pattern
-from paceline.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
 
 MAX_NAME_CHARS = 256
 NAME = re.compile(rf"[A-Za-z0-9_.-]{{1,{MAX_NAME_CHARS}}}")
 MAX_KEY_CHARS = 256
 MAX_TEXT_CHARS = 2**14  # limit on text that is buffered until its meaning is known
-PROBATION_CHARS = 256  # a value that is well formed for this long is streamed
+PROBATION_CHARS = 512  # input that must be converted to JSON is streamed once it has been well formed for this long
 SPACE = " \t\r\n"
 _MAX_SPACE_CHARS = 1024
+_MAX_WORD_CHARS = 2 * MAX_NAME_CHARS  # a name may have a suffix
+_MAX_REREADS = 4  # of each character, on average
+_UNCONVERTED = "\n…"  # valid nowhere in JSON, not even in a string
 _SPACES = re.compile(f"[{SPACE}]*")
 _WORD = re.compile(r"[A-Za-z0-9_.-]*")
 _KEY = re.compile(r'[^<>"\n]*')
@@ -36,26 +41,40 @@ class Mismatch(Exception):
     """The input is not what the parser expects."""
 
 
-class Scanner:
-    """The text that parsers consume, and the deltas they produce."""
+class Mode(Enum):
+    """What ``Scanner.write`` emits."""
 
-    def __init__(self) -> None:
+    CONVERTED = auto()  # its argument, as a call's arguments
+    AS_WRITTEN = auto()  # the input, as a call's arguments
+    TEXT = auto()  # the input, as text
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """Output that is held back, so that its input can still be read in another way."""
+
+    until: int  # it is released once the input has been read beyond this position
+    call: str  # the name of the call that starts with it, if any
+    may_stream: bool  # otherwise the input is a mismatch if it is too long
+    pieces: list[str] = field(default_factory=list)
+
+
+class Scanner:
+    """The text that parsers consume, and what they write in its place."""
+
+    def __init__(self, deltas: Deltas) -> None:
         self.position = 0  # in the whole output; assign to it to rewind
         self.pending_from = 0
+        self.text_end = 0  # the position up to which text was last emitted
         self.ended = False
+        self.ended_turn = False  # the model ended the output itself, so what is missing was not cut off
         self.hit_end = False  # a primitive has tried to read past the end of the output
-        self.num_calls = 0
-        self.in_arguments = False  # the latest call's arguments have begun and not ended
+        self.mode = Mode.CONVERTED
+        self._deltas = deltas
         self._buffer = ""
         self._offset = 0  # the position of the buffer's start
-        self._held: list[str] | None = None
-        self._held_room = 0
-        self._held_call = ""
-        self._may_stream = True
-        self._has_text = False
-        self._deltas: list[ToolDelta] = []
-        self._current_call: int | None = None  # the call that the pieces belong to, or None for text
-        self._pieces: list[str] = []
+        self._holds: list[Hold] = []  # the innermost is last
+        self._num_reread_chars = 0
 
     def append(self, text: str) -> None:
         self._buffer = self._buffer[self.pending_from - self._offset :] + text
@@ -110,6 +129,14 @@ class Scanner:
     def space(self) -> Parse[str]:
         return self.span(_SPACES, _MAX_SPACE_CHARS)
 
+    def skip(self, text: str) -> Parse[bool]:
+        """Consume whitespace and ``text``, if they are next."""
+        start = self.position
+        yield from self.space()
+        if not (found := (yield from self.accept(text))):
+            self.position = start
+        return found
+
     def match(self, pattern: str) -> Parse[dict[str, str] | None]:
         """Consume whitespace and a pattern, if they are next, and return the values of the placeholders."""
         start = self.position
@@ -119,7 +146,8 @@ class Scanner:
                 yield from self.space()
                 continue
             if part[0] == "$":
-                word = values[part[1:]] = yield from self.span(_KEY if part == "$key" else _WORD, MAX_KEY_CHARS)
+                run, limit = (_KEY, MAX_KEY_CHARS) if part == "$key" else (_WORD, _MAX_WORD_CHARS)
+                word = values[part[1:]] = yield from self.span(run, limit)
                 found = bool(word)
             else:
                 found = yield from self.accept(part)
@@ -134,71 +162,115 @@ class Scanner:
             raise Mismatch
         return values
 
+    # Looking ahead
+
+    def sees(self, pattern: str) -> Parse[dict[str, str] | None]:
+        """Like ``match``, but consume nothing."""
+        start = self.position
+        values = yield from self.match(pattern)
+        self.position = start
+        return values
+
+    def sees_text(self, text: str) -> Parse[bool]:
+        """Like ``accept``, but consume nothing."""
+        start = self.position
+        found = yield from self.accept(text)
+        self.position = start
+        return found
+
+    def peek_past_space(self) -> Parse[str]:
+        start = self.position
+        yield from self.space()
+        char = yield from self.peek()
+        self.position = start
+        return char
+
+    @property
+    def may_search(self) -> bool:
+        """Whether a parser may look far ahead. Searches that fail again and again would take quadratic time."""
+        return self._num_reread_chars < _MAX_REREADS * (self.position + MAX_TEXT_CHARS)
+
+    def abandon_search(self, start: int) -> None:
+        self._num_reread_chars += min(self.position - start, MAX_TEXT_CHARS)
+        self.position = start
+
     # Output
 
     def drop_pending(self) -> None:
         self.pending_from = self.position
 
+    def take_pending(self) -> str:
+        text = self.since(self.pending_from)
+        self.pending_from = self.position
+        return text
+
     def emit_pending(self) -> None:
         """Emit the pending input as text."""
         if text := self.since(self.pending_from):
-            if self._current_call is not None:
-                self._switch_to(None)
-                if self._has_text and text[0] not in SPACE:
-                    self._pieces.append("\n")  # the whitespace on both sides of the calls was dropped
-            self._has_text = True
-            self._pieces.append(text)
-            self.drop_pending()
+            self._deltas.add_text(text)
+            self.pending_from = self.text_end = self.position
 
     def start_call(self, name: str) -> None:
-        self._switch_to(self.num_calls)
-        self._deltas.append(ParsedCall(self.num_calls, name))
-        self.num_calls += 1
-        self.in_arguments = True
+        self._deltas.start_call(name)
+        self.mode = Mode.CONVERTED
         self.drop_pending()
 
     def write(self, text: str) -> None:
         """Append to the arguments of the latest call, in place of the pending input."""
-        if self._held is None:
-            self._pieces.append(text)
-            self.pending_from = self.position
-            return
-        self._held.append(text)
-        self._held_room -= len(text)
-        if self._held_room < 0:
-            if not self._may_stream:
-                raise Mismatch
-            self.release()
+        if self._holds:
+            hold = self._holds[-1]
+            hold.pieces.append(text)
+            if self.position > hold.until:
+                if not hold.may_stream:
+                    raise Mismatch
+                self.release(hold)
+        elif self.mode is Mode.CONVERTED:
+            self._deltas.add_arguments(text)
+            self.drop_pending()
+        elif self.mode is Mode.AS_WRITTEN:
+            self._deltas.add_arguments(self.take_pending())
+        else:
+            self.emit_pending()
 
-    def hold(self, limit: int, *, call: str = "", may_stream: bool = True) -> None:
-        """Hold back what is written, and the start of ``call``, so that the input can still be read in another way.
+    def hold(self, limit: int, *, call: str = "", may_stream: bool = True) -> Hold:
+        """Hold back what is written for the next ``limit`` characters of input, and the start of ``call``."""
+        self._holds.append(Hold(self.position + limit, call, may_stream))
+        return self._holds[-1]
 
-        Beyond ``limit`` characters it is released, or ``write`` raises Mismatch if it may not be streamed.
+    def is_held(self, hold: Hold | None) -> bool:
+        return hold in self._holds
+
+    def withdraw(self, hold: Hold) -> str | None:
+        """End a hold and those within it. Return what was written, or None if it has been released."""
+        if hold not in self._holds:
+            return None
+        index = self._holds.index(hold)
+        text = "".join(piece for ended in self._holds[index:] for piece in ended.pieces)
+        del self._holds[index:]
+        return text
+
+    def release(self, hold: Hold) -> None:
+        if (text := self.withdraw(hold)) is not None:
+            if hold.call:
+                self.start_call(hold.call)
+            self.write(text)
+
+    def release_all(self) -> None:
+        if self._holds:
+            self.release(self._holds[0])
+
+    def stop_converting(self, mode: Mode, *, after_json: bool = False) -> None:
+        """Discard what is held, and emit the input itself from now on, starting with what is pending.
+
+        Args:
+            after_json: Some arguments have been emitted in another notation than the model's. What follows must not
+                complete them.
         """
-        self._held, self._held_room, self._held_call, self._may_stream = [], limit, call, may_stream
-
-    def withdraw(self) -> str | None:
-        """Stop holding. Return what was written, or None if it has been released."""
-        held, self._held = self._held, None
-        return None if held is None else "".join(held)
-
-    def release(self) -> None:
-        if (held := self.withdraw()) is not None:
-            if self._held_call:
-                self.start_call(self._held_call)
-            self.write(held)
-
-    def drain(self) -> list[ToolDelta]:
-        self._switch_to(self._current_call)
-        deltas, self._deltas = self._deltas, []
-        return deltas
-
-    def _switch_to(self, call: int | None) -> None:
-        if text := "".join(self._pieces):
-            current = self._current_call
-            self._deltas.append(ParsedText(text) if current is None else ParsedArguments(current, text))
-        self._pieces = []
-        self._current_call = call
+        self._holds.clear()
+        if self.mode is Mode.CONVERTED:
+            self.mode = mode
+            if after_json:
+                self._deltas.add_arguments(_UNCONVERTED)
 
 
 @lru_cache(maxsize=256)

@@ -75,7 +75,11 @@ class ToolSchema:
         return replace(self, schema=_keep_keywords(self.schema, lambda keyword: keyword not in _DOCUMENTATION))
 
     def unconstrained_unless_strict(self) -> ToolSchema:
-        return self if self.strict else replace(self, schema={})
+        return self if self.strict else replace(UNCONSTRAINED, is_value=self.is_value)
+
+
+UNCONSTRAINED = ToolSchema({}, "tools", strict=False)
+"""Any arguments. Tools that have this schema share one rule."""
 
 
 def relaxations(source: str, compile_error: CompileError) -> Iterator[str]:
@@ -114,7 +118,7 @@ def _closest_that_compiles(tool: ToolSchema, compile_error: CompileError) -> Too
         lenient = replace(tool, schema={**schema, "x-guidance": {**FIXED_SPACING, **_LENIENT}})
         if not compile_error(f"start: {lenient.rule()}"):
             return lenient
-    return tool.unconstrained_unless_strict()
+    return replace(tool, schema={})
 
 
 def _keep_keywords(schema: Any, keep: Callable[[str], bool]) -> Any:

@@ -59,6 +59,11 @@ class CallObject:
     first: str = ""  # a pattern for the members before the name
 
     @property
+    def argument_keys(self) -> tuple[str, ...]:
+        """The keys under which models put the arguments."""
+        return self.arguments_key, "arguments", "parameters"
+
+    @property
     def head(self) -> str:
         return f'{{{self.first}"{self.name_key}": "$name", "{self.arguments_key}": '
 
@@ -66,6 +71,8 @@ class CallObject:
 @dataclass(frozen=True)
 class Keywords:
     """Arguments are Python's ``(key=literal, …)``."""
+
+    bare_quotes: bool = False  # the family's chat template does not escape quotes within strings
 
     def write(self, arguments: Mapping[str, Any]) -> str:
         return f"({', '.join(f'{key}={to_json(value)}' for key, value in arguments.items())})"
@@ -134,6 +141,21 @@ class Layout:
         return "" if self.leading else split_pattern((self.begin or self.call).lstrip())[0]
 
     @property
+    def is_marked(self) -> bool:
+        """Whether a marker says that calls follow, so that they cannot be an ordinary answer."""
+        return not (self.leading or self.after_prose)
+
+    @property
+    def marks_each_call(self) -> bool:
+        """Whether each call begins with a marker. Otherwise the calls are the elements of a list."""
+        return bool(self.call.strip()) and not self.call.startswith(("{", "$"))
+
+    @property
+    def is_wrapped(self) -> bool:
+        """Whether the arguments are a member of a JSON object."""
+        return self.around_arguments[1].startswith("}")
+
+    @property
     def around_arguments(self) -> tuple[str, str]:
         """The patterns of a call before and after its arguments."""
         if isinstance(self.arguments, CallObject):
@@ -192,8 +214,7 @@ class Format:
         self.layouts = layouts
         self.stops = stops
         self.framing = framing
-        marked = (layout for layout in layouts if not (layout.leading or layout.after_prose))
-        self.openers = tuple(dict.fromkeys(layout.trigger for layout in marked))
+        self.openers = tuple(dict.fromkeys(layout.trigger for layout in layouts if layout.is_marked))
         """The markers with which calls begin."""
         self._signatures = signatures
         self._unless = unless
@@ -201,6 +222,10 @@ class Format:
         patterns = " ".join(value for value in fields if isinstance(value, str))
         self.markers = tuple(dict.fromkeys([*_MARKER.findall(patterns), *tokens]))
         """The delimiters, and parts of them, that may be special tokens."""
+
+    def alternatives(self, first: Layout) -> list[Layout]:
+        """Return the layouts of the calls that may follow the ``begin`` of a layout, starting with itself."""
+        return [first, *(layout for layout in self.layouts if layout.begin == first.begin and layout is not first)]
 
     def write(self, calls: Sequence[RawCall]) -> str:
         """Serialise calls as the model would."""
