@@ -21,6 +21,7 @@ DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
 MODEL_SPECIFIC = ("engine/", "sampling/", "drafters/")  # not traced
 # Only speed decides whether a timer fires during the traced rounds, or a follow-up step is planned in time.
 TIMING_DEPENDENT = (
+    "router/rounds/expiry.py",
     "router/rounds/verifier_placement.py",
     "router/tenants/budgets/ledger.py",
     "router/tenants/metering.py",

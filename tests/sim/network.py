@@ -36,6 +36,11 @@ class SimStream(RouterStream):
         raise AssertionError("the simulation never read this stream")
 
 
+class SimStreams(Streams):
+    def report_progress(self, stream: RouterStream) -> None:
+        """Simulated sessions have total deadlines, which progress does not extend."""
+
+
 class Connection:
     """The link between a router and a worker. Every connect gets a new router id."""
 
@@ -56,7 +61,7 @@ class Connection:
         self.up = True
         self._connects += 1
         # The stream stays anonymous until its first batch, the worst case for a worker: older routers behave this way.
-        self.streams = Streams(SimStream, drain_notice=None)
+        self.streams = SimStreams(SimStream, drain_notice=None)
         self.stream = self.streams.add()
         return self.router_id
 
