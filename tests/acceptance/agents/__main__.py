@@ -5,7 +5,7 @@ gives each agent a new home folder and none of the caller's environment variable
 
 By default, each agent keeps its default tools and edits a file through a scripted model behind the real services:
 directly, after a queue of three times its lowered idle limit, and after calls that are unusual or mistaken. A control
-shows that it does hang up in that queue without keep-alives. The bar: every check succeeds.
+shows that it does hang up in that queue if keep-alives are too rare. The bar: every check succeeds.
 
 With --model, one agent takes three turns of a conversation against `paceline up`, and a fourth after a restart. The
 model must already be on disk. The bar: every turn finishes, and from the second on, at least 95 % of the prompt that

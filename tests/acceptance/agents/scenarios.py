@@ -18,7 +18,8 @@ FIXED_SOURCE = f"def total(times):\n{RIGHT_LINE}\n"
 ANSWER = "The total is right now."
 IMAGE_FILE = "chart.png"
 _TOOLS = re.compile(r"<\|im_start\|>tools\n(.*?)<\|im_end\|>", re.DOTALL)
-_TOOL_RESULT = re.compile(r"<\|im_start\|>tool\n(.*?)<\|im_end\|>", re.DOTALL)
+# Codex's tools also send reports, which answer no call.
+_TOOL_RESULT = re.compile(r"<\|im_start\|>tool\n(?!\w+ reported:)(.*?)<\|im_end\|>", re.DOTALL)
 _THOUGHT = "<think>\nOne step at a time.\n</think>\n\n"
 
 

@@ -27,6 +27,7 @@ from tests.waiting import until
 IDLE_LIMIT_S = 4
 QUEUE_S = 3 * IDLE_LIMIT_S
 KEEP_ALIVE_S = 0.25
+RARE_KEEP_ALIVE_S = 1.5 * IDLE_LIMIT_S  # not none at all: Codex starts its timer only once it has the headers
 DEADLINE_S = 120.0
 """Of one check."""
 _HOLD = "Hold the only session"
@@ -100,9 +101,9 @@ async def _hangs_up(trial: Trial) -> str:
     async with trial.only_session_held():
         editing = asyncio.create_task(trial.edit())
         await until(lambda: trial.has_sent_task() or editing.done(), "the agent's request")
-        deadline_s = time.monotonic() + QUEUE_S
+        deadline_s = time.monotonic() + RARE_KEEP_ALIVE_S + QUEUE_S
         await until(lambda: has_hung_up() or time.monotonic() > deadline_s, "the agent to hang up")
-        error = "" if has_hung_up() else f"did not hang up within {QUEUE_S} s"
+        error = "" if has_hung_up() else "did not hang up"
         editing.cancel()
         await asyncio.wait([editing])
     return error
@@ -122,7 +123,7 @@ def checks_of(agent: Agent) -> list[Check]:
     return [
         Check("edits a file"),
         Check(f"edits after {QUEUE_S} s in the queue", _edits_after_queue, lowers_idle_limit=True),
-        Check("hangs up without keep-alives", _hangs_up, lowers_idle_limit=True, keep_alive_s=0),
+        Check("hangs up if keep-alives are rare", _hangs_up, lowers_idle_limit=True, keep_alive_s=RARE_KEEP_ALIVE_S),
         *(Check(name, first_calls=calls) for name, calls in scenarios.detours(agent).items()),
     ]
 

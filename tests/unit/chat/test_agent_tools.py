@@ -232,6 +232,15 @@ def test_the_details_of_a_hosted_tool_and_its_earlier_calls_are_left_out_with_it
     assert (parsed.messages[1], len(parsed.warnings.params("omitted_content"))) == (("assistant", ("Noon.",)), 2)
 
 
+@pytest.mark.parametrize("output", ["Win.", [{"type": "input_text", "text": "Win."}]])
+async def test_an_output_that_answers_no_call_is_shown_under_its_tools_name(output):
+    report = {"type": "function_call_output", "namespace": "agent", "name": "goal", "output": output}
+    script = Script("Hi.")
+    async with scripted_cluster(script) as served:
+        await respond(served, input=[*ASK, report])
+    assert "agent__goal reported:\nWin." in script.prompts[0]
+
+
 def test_items_add_tools():
     found = {"type": "tool_search_output", "tools": [function("f", description="New.")]}
     items = [{"type": "additional_tools", "role": "developer", "tools": [function("g")]}, *ASK, found]

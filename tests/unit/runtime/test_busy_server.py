@@ -25,7 +25,7 @@ async def codes_after_stall(stall_s, **options):
 
 
 async def test_calls_wait_to_be_accepted_for_as_long_as_a_request_may_take():
-    assert RouterConfig().request_timeout_s <= ACCEPT_TIMEOUT_S
+    assert RouterConfig().progress_timeout_s <= ACCEPT_TIMEOUT_S
     for margin_s in doubling_deadlines():
         assert margin_s < 20, "gRPC's own limit of 30 s still applies"
         if grpc.StatusCode.CANCELLED in await codes_after_stall(1 + margin_s, accept_timeout_s=1):

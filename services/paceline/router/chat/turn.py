@@ -71,7 +71,13 @@ class ChatTurn:
             self._grammar_field = "tools"
         tools = Toolbox(functions, plan.prompt_format)
         self.request = replace(self.request, tools=tools, sampling=replace(sampling, grammar=plan.grammar))
-        self._spec = replace(self._spec, tools=plan.tools, tool_format=plan.output_format, max_calls=plan.max_calls)
+        self._spec = replace(
+            self._spec,
+            tools=plan.tools,
+            tool_format=plan.output_format,
+            enforced_tools=frozenset(plan.tools) if options.tools.required else options.tools.strict,
+            max_calls=plan.max_calls,
+        )
 
     def read_prompt(
         self, session: SessionSpec, codec: TextCodec, eos: Sequence[int], *, bare_end: bool = False

@@ -14,6 +14,7 @@ from paceline.types.errors import InvalidRequest, Unsupported
 
 _CALLS = ("function_call", "custom_tool_call")
 _OUTPUTS = ("function_call_output", "custom_tool_call_output")
+_NO_CALL = "unprompted"  # in place of a call's id
 _TOOL_LISTS = ("additional_tools", "tool_search_output")
 _BUILT_IN_ENDINGS = ("_call", "_call_output", "_list_tools", "_approval_request", "_approval_response")
 
@@ -58,15 +59,23 @@ def _add_item(translation: Translation, item: Mapping[str, Any], field: str, too
         assistant = assistant or translation.add_message(field, role="assistant", content=None)
         assistant.setdefault("tool_calls", []).append(_to_chat_call(item, field, tools))
     elif kind in _OUTPUTS:
-        output = item.get("output")
-        if isinstance(output, list):
-            output = list(result_texts(output, f"{field}.output", translation.warnings))
-        translation.add_message(field, role="tool", tool_call_id=item.get("call_id"), content=output)
+        _add_output(translation, item, field, tools)
     elif isinstance(kind, str) and kind.endswith(_BUILT_IN_ENDINGS):  # the conversation began with another server
         translation.warnings.add("omitted_content", field, "This item was left out, because its tool is not supported.")
     elif kind not in _TOOL_LISTS:
         hint = "use messages, reasoning, and the calls and outputs of function and custom tools"
         raise Unsupported(f"{field}.type", got=kind, hint=hint)
+
+
+def _add_output(translation: Translation, item: Mapping[str, Any], field: str, tools: ResponseTools) -> None:
+    output, call_id = item.get("output"), item.get("call_id")
+    if isinstance(output, list):
+        output = list(result_texts(output, f"{field}.output", translation.warnings))
+    if call_id is None and item.get("name"):  # a tool reports unasked, so only its name shows what this is
+        name = tools.flat_name(item, field)
+        output = [f"{name} reported:", *(output if isinstance(output, list) else [output or ""])]
+        call_id = _NO_CALL
+    translation.add_message(field, role="tool", tool_call_id=call_id, content=output)
 
 
 def _to_chat_call(item: Mapping[str, Any], field: str, tools: ResponseTools) -> dict[str, Any]:
