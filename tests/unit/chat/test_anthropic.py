@@ -141,7 +141,7 @@ REFUSED = [
     ({"messages": [{"role": "user", "content": [{"type": "image"}]}]}, "messages.0.content.0.type"),
     ({"messages": [{"role": "user", "content": [{"type": "tool_result"}]}]}, "messages.0.content.0"),
     ({"messages": [{"role": "user", "content": "x" * 40_000}]}, "messages"),
-    ({"tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools.0.type"),
+    ({"tools": [{"type": "bash_20250124", "name": "bash"}], "tool_choice": {"type": "any"}}, "tools.0.type"),
     (
         {"tools": [{"name": "f", "strict": True, "input_schema": {"not": {}, "propertyNames": {}}}]},
         "tools.0.input_schema",

@@ -12,7 +12,7 @@ from paceline.text.reasoning import MARKERS
 from pydantic import TypeAdapter
 
 from tests.scripted_model import OPENING_TEMPLATE, TEMPLATE, Script, scripted_cluster, tokenizer_files
-from tests.unit.chat.kit import ASK, CALL, PORT, SPECULATION, THOUGHT, TIDE, TOKENIZERS, chat, events, refusal, tool
+from tests.unit.chat.kit import ASK, CALL, PORT, SPECULATION, THOUGHT, TIDE, TOKENIZERS, chat, events, tool
 
 AS_PORT = {"type": "json_schema", "json_schema": {"name": "port", "schema": PORT}}
 CORK = ("tide", '{"port": "Cork"}')
@@ -98,12 +98,10 @@ async def test_a_budget_ends_the_reasoning(template):
         assert minimal["reasoning_tokens"] == EFFORT_BUDGETS["minimal"]
 
 
-async def test_options_that_a_model_cannot_follow_are_refused_by_name():
+async def test_reasoning_options_leave_the_answer_of_a_model_that_does_not_reason_alone():
     async with scripted_cluster(Script("Noon."), fake_tokenizer_files()) as served:
-        assert (await refusal(served, reasoning_effort="high"))["param"] == "reasoning_effort"
-        assert (await refusal(served, thinking_token_budget=9))["param"] == "thinking_token_budget"
-        assert (await refusal(served, "/v1/responses", reasoning={"effort": "low"}))["param"] == "reasoning.effort"
-        assert (await chat(served, reasoning_effort="none"))["content"] == "Noon."
+        for options in ({"reasoning_effort": "high"}, {"thinking_token_budget": 2}, {"reasoning_effort": "none"}):
+            assert (await chat(served, **options))["content"] == "Noon."
 
 
 @each_tokenizer
