@@ -83,7 +83,7 @@ async def test_a_receipt_pays_for_one_resume_of_its_own_output(host):
     async def num_paid(session_id, committed):
         sampling = SamplingParams(seed=7, max_tokens=16)
         spec = SessionSpec(session_id, (1, 2, 3), sampling, SpeculationParams(), tenant="acme", committed=committed)
-        return await Receipt(store, "big", spec).redeem()
+        return (await Receipt(store, "big", spec, "any key").redeem()).paid_until
 
     try:
         assert await num_paid("redeemed", (4, 5)) is None

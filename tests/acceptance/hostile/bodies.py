@@ -82,7 +82,7 @@ _COMPANION_OPTIONS: dict[str, dict[str, Any]] = {
 # Fields that need more specific values than their type implies.
 _BY_NAME: dict[str, ValueGenerator] = {
     "best_of": lambda rng: rng.choice((1, 1, 1, 2)),
-    "min_tokens": values.max_tokens,
+    "min_tokens": values.min_tokens,
     "n": _num_choices,
     "logit_bias": _biases,
     "stop": lambda rng: rng.choice((values.text, _texts))(rng),

@@ -63,7 +63,7 @@ def _generate_request(rng: random.Random) -> generation.GenerateRequest:
     fields = messages.field_names(request.sampling)
     count = rng.choice((1, 2, 2, 3, 3, 4, 6)) if rng.randrange(30) else len(fields)
     messages.randomise_fields(rng, request.sampling, rng.sample(fields, count))
-    request.sampling.max_tokens = values.max_tokens(rng) % 2**32
+    request.sampling.max_tokens = max(values.max_tokens(rng), 0)
     return request
 
 

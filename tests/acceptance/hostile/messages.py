@@ -38,8 +38,8 @@ _BY_TYPE: dict[int, ValueGenerator] = {
 }
 # Fields that need more specific values than their type implies.
 _BY_NAME: dict[str, ValueGenerator] = {
-    "SamplingOptions.max_tokens": lambda rng: values.max_tokens(rng) % 2**32,
-    "SamplingOptions.min_tokens": lambda rng: values.max_tokens(rng) % 2**32,
+    "SamplingOptions.max_tokens": lambda rng: max(values.max_tokens(rng), 0),
+    "SamplingOptions.min_tokens": lambda rng: values.min_tokens(rng) % 2**32,
     "SamplingOptions.stop_token_ids": values.token_id,
     "TokenSequence.ids": values.token_id,
     "TokenIds.ids": values.token_id,

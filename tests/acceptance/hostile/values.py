@@ -91,7 +91,12 @@ def token_id(rng: random.Random) -> int:
 
 
 def max_tokens(rng: random.Random) -> int:
-    """Draw ``max_tokens`` or ``min_tokens``: 1 to 4, or an invalid value. Larger valid ones would only take longer."""
+    """Draw 1 to 4, or an invalid value. Any larger one is valid, and would only take longer."""
+    return rng.choice((0, -1, -(2**31), -(2**32), -(2**64))) if rng.randrange(50) == 0 else rng.randint(1, 4)
+
+
+def min_tokens(rng: random.Random) -> int:
+    """Draw 1 to 4, or a value at the edge of an integer type."""
     return rng.choice((0, -1, 2**31, 2**32 - 1, 2**64)) if rng.randrange(50) == 0 else rng.randint(1, 4)
 
 

@@ -56,7 +56,8 @@ async def warnings(served, endpoint, **fields):
 )
 async def test_a_large_max_tokens_is_clamped_with_a_warning(endpoint, field):
     async with scripted_cluster(Script("It is noon."), max_tokens_limit=4) as served:
-        assert await warnings(served, endpoint, **{field: 32_000}) == [("clamped", field)]
+        for large in (32_000, 2**31, 2**64):
+            assert await warnings(served, endpoint, **{field: large}) == [("clamped", field)]
         assert await warnings(served, endpoint, **{field: 4}) == []
         assert (await chat(served, max_tokens=32_000))["content"] == "It i"
 

@@ -112,23 +112,26 @@ def test_an_invalid_setting_gets_a_paceline_message(setting: str, words: str) ->
 def test_non_utf8_files_and_input_are_reported(tmp_path: Path) -> None:
     latin = "naïve".encode("latin-1")
     schema, prompts = tmp_path / "schema.json", tmp_path / "prompts"
-    schema.write_bytes(latin)
+    schema.write_bytes(b'{"enum": ["' + latin + b'"]}')
     prompts.mkdir()
     (prompts / "some.jsonl").write_bytes(latin)
     with Scripted() as server:
         at = ["--address", server.address]
         for command, given, what in (
-            (["generate", *at, "--json-schema", str(schema), "x"], b"", f"--json-schema {schema}"),
             (["generate", *at, "-"], latin, "PROMPT"),
             (["chat", *at], latin, "standard input"),
         ):
             result = CliRunner().invoke(paceline, command, input=given)
             assert result.exit_code == 2, result.stderr
             assert f"{what}: expected text in UTF-8, got 'byte 0xef at position 2'" in result.stderr
-        result = CliRunner().invoke(paceline, ["eval", *at, str(prompts)])
-        assert result.exit_code == 2, result.stderr
-        assert "some.jsonl, line 1: " in result.stderr
-        assert "the byte 0xef, which is not UTF-8" in result.stderr
+        for command, place in (
+            (["eval", *at, str(prompts)], "some.jsonl, line 1: "),
+            (["generate", *at, "--json-schema", str(schema), "x"], "schema.json"),
+        ):
+            result = CliRunner().invoke(paceline, command)
+            assert result.exit_code == 2, result.stderr
+            assert place in result.stderr
+            assert "the byte 0xef, which is not UTF-8" in result.stderr
         result = CliRunner().invoke(paceline, ["generate", *at, "na\udcefve"])  # as Python reads such an argument
     assert result.exit_code == 2
     assert "prompt: expected valid UTF-8 text, got '\\udcef'" in result.stderr or "content" in result.stderr
