@@ -7,10 +7,11 @@ By default, each agent keeps its default tools and edits a file through a script
 directly, after a queue of three times its lowered idle limit, and after calls that are unusual or mistaken. A control
 shows that it does hang up in that queue if keep-alives are too rare. The bar: every check succeeds.
 
-With --model, one agent takes three turns of a conversation against `paceline up`, and a fourth after a restart. The
-model must already be on disk. The bar: every turn finishes, and from the second on, at least 95 % of the prompt that
-is unchanged since an earlier request is cached, in the turn's first request and in the whole turn. Whether the model
-solves its tasks is only reported; the functions that it writes are run to find out.
+With --model, one agent takes three turns of a conversation against `paceline up`, and a fourth after a restart. Start
+the model once beforehand: there is no network, and a first start can exceed the time limit. The bar: every turn
+finishes, and from the second on, at least 95 % of the prompt that is unchanged since an earlier request is cached, in
+the turn's first request and in the whole turn. Whether the model solves its tasks is only reported; the functions that
+it writes are run to find out.
 
 The exit status shows the result even without --check, and --quick changes nothing.
 """
