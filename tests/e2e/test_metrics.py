@@ -134,6 +134,9 @@ async def test_every_panel_of_the_dashboard_has_data(lockstep_cluster: HostedClu
                 # Calibration is tracked in auto mode only.
                 options = fixed_length_options("sampled", Speculation("auto", 4, "model"), 100)
                 await asyncio.gather(*(client.generate(f"{PROMPT} {number}", **options) for number in range(4)))
+            async with httpx.AsyncClient(base_url=lockstep_cluster.http, timeout=PATIENCE_S) as http:
+                warned = {"input": PROMPT, "max_output_tokens": 1, "tools": [{"type": "web_search"}]}
+                (await http.post("/v1/responses", json=warned)).raise_for_status()
             empty[:] = [query for query in empty if not await num_series(query)]
             return not empty
 
