@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from paceline.files.json_records import json_records
-from paceline.files.text import TextFile, open_text
+from paceline.files.text import TextFile, invalid_unicode, open_text
 from paceline.types.errors import InvalidRequest
+
+_EXCERPT_CHARS = 40
 
 
 def read_json_object(path: Path, option: str, expected: str) -> dict[str, Any]:
@@ -20,7 +22,10 @@ def read_json_object(path: Path, option: str, expected: str) -> dict[str, Any]:
 def json_object(file: TextFile, expected: str) -> dict[str, Any]:
     """As ``read_json_object``, for an open file."""
     if not file.head.lstrip().startswith("{"):
-        raise InvalidRequest(file.name, expected=expected, got=file.head.strip()[:40] or "an empty file")
+        excerpt = file.head.strip()[:_EXCERPT_CHARS]
+        if invalid := invalid_unicode(excerpt):
+            raise InvalidRequest(file.name, expected="text in UTF-8", got=invalid[1])
+        raise InvalidRequest(file.name, expected=expected, got=excerpt or "an empty file")
     records = list(islice(json_records(file), 2))
     if len(records) > 1:
         raise file.error(records[1][0], expected=expected, got="a second JSON record")

@@ -112,7 +112,9 @@ def test_an_invalid_setting_gets_a_paceline_message(setting: str, words: str) ->
 def test_non_utf8_files_and_input_are_reported(tmp_path: Path) -> None:
     latin = "naïve".encode("latin-1")
     schema, prompts = tmp_path / "schema.json", tmp_path / "prompts"
-    schema.write_bytes(b'{"enum": ["' + latin + b'"]}')
+    schema.write_bytes(latin)
+    enumeration = tmp_path / "enum.json"
+    enumeration.write_bytes(b'{"enum": ["' + latin + b'"]}')
     prompts.mkdir()
     (prompts / "some.jsonl").write_bytes(latin)
     with Scripted() as server:
@@ -126,7 +128,8 @@ def test_non_utf8_files_and_input_are_reported(tmp_path: Path) -> None:
             assert f"{what}: expected text in UTF-8, got 'byte 0xef at position 2'" in result.stderr
         for command, place in (
             (["eval", *at, str(prompts)], "some.jsonl, line 1: "),
-            (["generate", *at, "--json-schema", str(schema), "x"], "schema.json"),
+            (["generate", *at, "--json-schema", str(schema), "x"], "schema.json: expected text in UTF-8"),
+            (["generate", *at, "--json-schema", str(enumeration), "x"], "enum.json"),
         ):
             result = CliRunner().invoke(paceline, command)
             assert result.exit_code == 2, result.stderr
