@@ -76,6 +76,14 @@ def random_options(rng: random.Random, unique_id: str, workers: WorkerInfo) -> R
     return GrpcRequest(Endpoint.GRPC, (make_call(GENERATE, request),))
 
 
+def huge_token_limit(rng: random.Random, unique_id: str, workers: WorkerInfo) -> Request:
+    """Ask for more tokens than the context holds. A grammar ends the output early."""
+    request = generation.GenerateRequest(text=values.LOREM[: rng.randint(1, 60)])
+    request.sampling.max_tokens = min(values.huge_max_tokens(rng), 2**32 - 1)
+    request.sampling.grammar.regex = "a"
+    return GrpcRequest(Endpoint.GRPC, (make_call(GENERATE, request),))
+
+
 def any_method(rng: random.Random, unique_id: str, workers: WorkerInfo) -> Request:
     """Call any method of any process, with random messages of its type that are sometimes mutated."""
     endpoint = rng.choice(list(METHODS))

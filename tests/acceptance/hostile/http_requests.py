@@ -114,6 +114,14 @@ def nested_corruption(rng: random.Random, unique_id: str, workers: WorkerInfo) -
     return RawRequest(Endpoint.HTTP, (_head(path, len(content), extra_headers="content-encoding: gzip\r\n") + content,))
 
 
+def huge_token_limit(rng: random.Random, unique_id: str, workers: WorkerInfo) -> Request:
+    """Ask for more tokens than the context holds. A grammar ends the output early."""
+    path = _path(rng)
+    body = bodies.minimal_body(rng, path)
+    limit = "max_tokens" if "max_tokens" in body else "max_completion_tokens"
+    return post(path, body | {limit: values.huge_max_tokens(rng), "guided_regex": "a"})
+
+
 def malformed_json(rng: random.Random, unique_id: str, workers: WorkerInfo) -> Request:
     """Send a body that is invalid or borderline JSON."""
     path = _path(rng)

@@ -11,8 +11,8 @@ from tests.acceptance.hostile import grpc_requests, http_requests, values
 from tests.acceptance.hostile.payloads import Endpoint, GrpcRequest, Request, RequestGenerator, WorkerInfo
 
 GENERATORS: dict[RequestGenerator, float] = {
-    http_requests.random_options: 24,
-    grpc_requests.random_options: 22,
+    http_requests.random_options: 23.5,
+    grpc_requests.random_options: 21.5,
     grpc_requests.worker_session: 10,
     grpc_requests.any_method: 9,
     http_requests.malformed_json: 8,
@@ -23,6 +23,8 @@ GENERATORS: dict[RequestGenerator, float] = {
     http_requests.early_disconnect: 3,
     http_requests.get_request: 2,
     grpc_requests.malformed_http2: 1.5,
+    http_requests.huge_token_limit: 0.5,
+    grpc_requests.huge_token_limit: 0.5,
     http_requests.slow_client: 0.3,
     http_requests.huge_body: 0.2,
 }

@@ -91,8 +91,13 @@ def token_id(rng: random.Random) -> int:
 
 
 def max_tokens(rng: random.Random) -> int:
-    """Draw 1 to 4, or an invalid value. Any larger one is valid, and would only take longer."""
+    """Draw 1 to 4, or an invalid value. For larger ones, see ``huge_max_tokens``."""
     return rng.choice((0, -1, -(2**31), -(2**32), -(2**64))) if rng.randrange(50) == 0 else rng.randint(1, 4)
+
+
+def huge_max_tokens(rng: random.Random) -> int:
+    """Draw a limit beyond any context. It is valid, so the request needs another reason to end."""
+    return rng.choice((10**6, 2**31, 2**32 - 1, 2**32, 2**64))
 
 
 def min_tokens(rng: random.Random) -> int:
