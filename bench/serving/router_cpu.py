@@ -1,4 +1,4 @@
-"""Router CPU time per streamed token, over HTTP and gRPC, with and without tenant limits.
+"""Router CPU time per streamed token, for text and chat completions and for gRPC, with and without tenant limits.
 
 The cluster has default settings and a fake target. One API key has no limits; the other has a rate limit and a budget
 that it never reaches. With --against, both checkouts run side by side and take turns, in alternating order.
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import tempfile
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 
 import httpx
@@ -37,11 +37,20 @@ MAX_CPU_RATIO = 1.03
 Load = Callable[[RunningCluster, str, range], Coroutine[None, None, None]]  # takes an API key and the seeds
 
 
-async def stream_http(cluster: RunningCluster, key: str, seeds: range) -> None:
+async def stream_completions(cluster: RunningCluster, key: str, seeds: range) -> None:
+    await _stream_http(cluster, key, "/v1/completions", ({"prompt": f"{seed} ", "seed": seed} for seed in seeds))
+
+
+async def stream_chat(cluster: RunningCluster, key: str, seeds: range) -> None:
+    bodies = ({"messages": [{"role": "user", "content": f"{seed} "}], "seed": seed} for seed in seeds)
+    await _stream_http(cluster, key, "/v1/chat/completions", bodies)
+
+
+async def _stream_http(cluster: RunningCluster, key: str, path: str, bodies: Iterable[dict[str, object]]) -> None:
     headers = {"authorization": f"Bearer {key}"}
+    options = {"max_tokens": OUTPUT_TOKENS, "stream": True}
     async with httpx.AsyncClient(base_url=cluster.addresses["http"], headers=headers, timeout=TIMEOUT_S) as client:
-        bodies = ({"prompt": f"{seed} ", "seed": seed, "max_tokens": OUTPUT_TOKENS, "stream": True} for seed in seeds)
-        for response in await asyncio.gather(*(client.post("/v1/completions", json=body) for body in bodies)):
+        for response in await asyncio.gather(*(client.post(path, json=body | options) for body in bodies)):
             if not response.text.endswith("[DONE]\n\n"):
                 raise RuntimeError(f"a request failed: {response.text[-300:]}")
 
@@ -93,7 +102,7 @@ def main() -> int:
         checkouts = checkouts_to_compare(arguments.against)
         clusters = {name: stack.enter_context(paceline_up(folder, up_options)) for name, folder in checkouts.items()}
         met, samples = True, range(0)
-        for api, load in (("HTTP", stream_http), ("gRPC", stream_grpc)):
+        for api, load in (("HTTP", stream_completions), ("HTTP chat", stream_chat), ("gRPC", stream_grpc)):
             for limits, key in KEYS.items():
                 samples = range(samples.stop, samples.stop + 1 + arguments.repeats)  # a repeated one would be drafted
                 met &= compare(f"{api}, {limits}", clusters, load, key, samples)
