@@ -130,8 +130,8 @@ class RouterConfig(ServiceConfig):
     """Take default sampling parameters from the model's generation_config.json. If false, the default is untruncated
     sampling."""
     max_tokens_limit: int | None = Field(None, ge=1)
-    """Default for a request's max_tokens, to which higher values are lowered. Null means the remaining context
-    length."""
+    """Upper limit and default for a request's max_tokens. A higher value is lowered to it. Null means the remaining
+    context length."""
     default_draft_tokens: int = Field(11, ge=0, le=64)
     """Maximum draft tokens per round (K) if the request sets none. The actual number adapts to measured speed."""
     max_lookup_tokens: int = Field(63, ge=0, le=64)

@@ -1,7 +1,7 @@
-"""Turns the parts of a tool's result into text, in the forms of all three HTTP APIs.
+"""Converts a tool result's content parts to text, for the Chat Completions, Responses and Messages APIs.
 
-An agent cannot choose what a tool returns, and sends the result again with every later request. Refusing a part would
-therefore end the conversation for good, so the model gets a note in its place.
+A part that is not text, such as an image, is replaced with a note. Rejecting it would end the conversation, because an
+agent sends its whole history with every request.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ def _part_text(part: object, field: str, warnings: Warnings) -> str:
         headings = [part[key] for key in ("title", "source", "context") if isinstance(part.get(key), str)]
         return parse_text("\n".join([*headings, text]), field)
     medium = next((word for word in _MEDIA if word in kind), "content")
-    warnings.num_media_chars += _num_chars(part)
-    warnings.add("omitted_content", field, f"This {medium} was replaced with a note, because only text is supported.")
+    message = f"This {medium} was replaced with a note, because only text is supported."
+    warnings.omit_content(field, message, _num_chars(part))
     return f"[The {medium} was left out, because the model reads only text.]"
 
 

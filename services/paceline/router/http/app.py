@@ -372,4 +372,4 @@ async def _count_tokens(tokenizer: TokenizerEndpoints, body: ParsedBody) -> dict
 
 def _count_media(body: ParsedBody) -> int:
     _, parsed = body
-    return parsed.warnings.num_media_chars
+    return parsed.warnings.num_omitted_chars

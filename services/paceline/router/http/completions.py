@@ -85,6 +85,9 @@ class CompletionBuilder:
         self._request = request
         self._make_reader = make_reader
         self._is_chat = request.messages is not None
+        self._id_prefix = "chatcmpl-" if self._is_chat else "cmpl-"
+        self._body_object = "chat.completion" if self._is_chat else "text_completion"
+        self._chunk_object = "chat.completion.chunk" if self._is_chat else "text_completion"
         self._created = int(time.time())
         self._choices: dict[int, _Choice] = {}
         self._decoded_prompts: dict[tuple[int, str], str] = {}  # by prompt index and model
@@ -149,7 +152,8 @@ class CompletionBuilder:
         usage = {"usage": None} if self._request.include_usage else {}
         if index in self._choices:
             return [self._envelope(self._choices[index].started, entries, streaming=True) | usage]
-        return [self._header(request_id, model, streaming=True) | {"choices": entries} | usage]
+        header = {"id": self._id_prefix + request_id, "object": self._chunk_object, "created": self._created}
+        return [header | {"model": model, "choices": entries} | usage]  # the fingerprint is not known yet
 
     def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         return [error_body(error)]
@@ -243,19 +247,14 @@ class CompletionBuilder:
         return TokenCursor(self._make_reader(choice.started.model, context), as_ids=self._request.tokens_as_ids)
 
     def _envelope(self, started: Started, entries: list[dict[str, Any]], *, streaming: bool) -> dict[str, Any]:
-        envelope = self._header(started.request_id, started.model, streaming=streaming)
-        # The numerics class serves the purpose of OpenAI's fingerprint: the same class and seed give the same text.
-        envelope["system_fingerprint"] = f"fp_{started.numerics_class[:_FINGERPRINT_CHARS]}"
-        envelope["choices"] = entries
-        return envelope
-
-    def _header(self, request_id: str, model: str, *, streaming: bool) -> dict[str, Any]:
-        chat_object = "chat.completion.chunk" if streaming else "chat.completion"
         return {
-            "id": ("chatcmpl-" if self._is_chat else "cmpl-") + request_id,
-            "object": chat_object if self._is_chat else "text_completion",
+            "id": self._id_prefix + started.request_id,
+            "object": self._chunk_object if streaming else self._body_object,
             "created": self._created,
-            "model": model,
+            "model": started.model,
+            # The numerics class serves the purpose of OpenAI's fingerprint: the same class and seed give the same text.
+            "system_fingerprint": f"fp_{started.numerics_class[:_FINGERPRINT_CHARS]}",
+            "choices": entries,
         }
 
     def _totals(self, choices: Sequence[_Choice]) -> dict[str, Any]:

@@ -125,11 +125,14 @@ class TagBoundaries:
     # Searching
 
     def search(self, members: Members, key: str, *, past_pairs: bool = True, doubted_key: str = "") -> Parse[Evidence]:
-        """Look for a closing tag of the string with ``key`` that has no opening one, and advance to it if there is one.
+        """Look ahead for an unmatched closing tag of the string argument ``key``, and advance to it if there is one.
+
+        Such a tag shows that the string continues, so the tags before it are part of its text.
 
         Args:
-            past_pairs: Whether to go on beyond the next argument or call.
-            doubted_key: That of the opening tag that is next. If the call has it again, this one is quoted too.
+            past_pairs: Whether to search beyond the next argument or call.
+            doubted_key: The key of the opening tag at the current position, if there is one. If the call opens the same
+                key again later, this tag is part of the string.
         """
         scanner = self._scanner
         if past_pairs and not scanner.may_search:
