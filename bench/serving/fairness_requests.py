@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.router.chat.tools import MAX_TOOLS_CHARS
-from paceline.router.http.body import MAX_BODY_BYTES, MAX_JSON_VALUES
+from paceline.router.http.body import MAX_BODY_BYTES, MAX_BODY_BYTES_WITH_MEDIA, MAX_JSON_VALUES
 from paceline.router.http.requests import MAX_TOTAL_CHOICES
 from paceline.router.resolve import MAX_PROMPT_LOGPROBS
 from paceline.router.validation import MAX_ITEMS, MAX_RESPONSE_LOGPROBS
@@ -95,6 +95,18 @@ def _chat(**fields: Any) -> LargeRequest:
     return _post("/v1/chat/completions", **{"messages": _messages(1), "max_tokens": OUTPUT_TOKENS, **fields})
 
 
+def _most_tools() -> LargeRequest:
+    functions = [{"name": f"f{i}", "parameters": _schema(1)} for i in range(MAX_ITEMS["tools"])]
+    return _chat(tools=_tools(functions), tool_choice={"type": "function", "function": {"name": "f0"}})
+
+
+def _media() -> LargeRequest:
+    call = {"id": "c", "type": "function", "function": {"name": "look", "arguments": "{}"}}
+    image = {"type": "image_url", "image_url": {"url": _text(MAX_BODY_BYTES_WITH_MEDIA - 1024)}}
+    result = {"role": "tool", "tool_call_id": "c", "content": [image]}
+    return _chat(messages=[*_messages(1), {"role": "assistant", "tool_calls": [call]}, result])
+
+
 def _gzip() -> LargeRequest:
     plain = _completion(user="a" * BODY_CHARS)
     return LargeRequest(plain.path, gzip.compress(plain.content), "gzip")
@@ -118,6 +130,8 @@ KINDS: dict[str, Callable[[], LargeRequest]] = {
     "tool_choice": lambda: _chat(
         tools=_tools(_largest_functions()), tool_choice={"type": "function", "function": {"name": "f0"}}, n=MAX_CHOICES
     ),
+    "most_tools": _most_tools,
+    "media": _media,
     "schema": lambda: _chat(structured_outputs={"json": _largest_schema()}, n=MAX_CHOICES),
     "batch": lambda: _completion([_text(BODY_CHARS // MAX_TOTAL_CHOICES - 3) for _ in range(MAX_TOTAL_CHOICES)]),
     "echo": lambda: _completion(_ids(MAX_PROMPT_LOGPROBS // (MAX_LOGPROBS + 1)), echo=True, logprobs=MAX_LOGPROBS, n=2),
