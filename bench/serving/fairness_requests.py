@@ -96,7 +96,8 @@ def _chat(**fields: Any) -> LargeRequest:
 
 
 def _most_tools() -> LargeRequest:
-    functions = [{"name": f"f{i}", "parameters": _schema(1)} for i in range(MAX_ITEMS["tools"])]
+    """With schemas, they would exceed the limit on JSON values."""
+    functions = [{"name": f"f{i}", "description": _text(120)} for i in range(MAX_ITEMS["tools"])]
     return _chat(tools=_tools(functions), tool_choice={"type": "function", "function": {"name": "f0"}})
 
 

@@ -24,7 +24,6 @@ class Warnings:
 
     def __init__(self) -> None:
         self._by_code: dict[WarningCode, list[RequestWarning]] = {}
-        self._num_omitted_chars = 0
 
     def __bool__(self) -> bool:
         return bool(self._by_code)
@@ -33,24 +32,14 @@ class Warnings:
     def codes(self) -> tuple[WarningCode, ...]:
         return tuple(self._by_code)
 
-    @property
-    def num_omitted_chars(self) -> int:
-        """The size of all content that was left out, even if some of its warnings were not kept."""
-        return self._num_omitted_chars
-
     def params(self, code: WarningCode) -> list[str]:
         return [warning.param for warning in self._by_code.get(code, ())]
 
     def add(self, code: WarningCode, param: str, message: str) -> None:
         self._keep(RequestWarning(code, param[:QUOTED_CHARS], message))
 
-    def omit_content(self, param: str, message: str, num_chars: int) -> None:
-        self._num_omitted_chars += num_chars
-        self.add("omitted_content", param, message)
-
     def extend(self, others: Warnings, rename: Callable[[str], str]) -> None:
         """Add the warnings about a translated request, under the names of the client's fields."""
-        self._num_omitted_chars += others.num_omitted_chars
         for group in others._by_code.values():
             for warning in group:
                 self._keep(replace(warning, param=rename(warning.param)))

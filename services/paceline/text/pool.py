@@ -79,6 +79,13 @@ class TextPool:
         )
         return bool(fits)
 
+    async def without_media(self, content: bytearray, max_bytes: int, tenant: str = "") -> bytes | None:
+        """See ``media.without_media``. ``content`` is not copied, since that alone would stall the event loop."""
+        _, reduced = await self._run_shared(
+            tenant, object(), lambda process: process.call("remove_media", max_bytes, payloads=(content,))
+        )
+        return bytes(reduced) or None
+
     async def _encode_in_process(
         self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str
     ) -> tuple[list[int], Sequence[int]]:
@@ -182,7 +189,7 @@ class _Process:
             self.call("load_codec", len(self._codecs) - 1, list(codec.files), payloads=tuple(codec.files.values()))
         return self.call("encode", self._codecs.index(codec), texts, context_length)
 
-    def call(self, job: str, *arguments: object, payloads: tuple[bytes, ...] = ()) -> Any:
+    def call(self, job: str, *arguments: object, payloads: tuple[bytes | bytearray, ...] = ()) -> Any:
         for part in (json.dumps([job, arguments], default=_fields).encode(), *payloads):
             self._connection.send_bytes(part)
         return json.loads(self._connection.recv_bytes()), self._connection.recv_bytes()

@@ -1,7 +1,7 @@
 """``python -m paceline.text.worker FD``: the ``TextPool`` subprocess, which runs jobs one at a time.
 
-A job is a JSON message followed by any binary payloads. So is the response, which has one payload: any token
-ids, as there can be too many for the router to parse as JSON.
+A job is a JSON message followed by any binary payloads. So is the response, which has one payload: a request
+body, or token ids, as there can be too many for the router to parse as JSON.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from paceline.runtime.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
+from paceline.text.media import without_media
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
@@ -59,6 +60,10 @@ class Jobs:
                 count += CONTAINER_VALUES
                 stack += value.values() if isinstance(value, dict) else value
         return count <= max_values
+
+    def remove_media(self, max_bytes: int) -> None:
+        """The response's payload is the JSON payload without its media, or empty if that is still too large."""
+        self.payload = without_media(self._connection.recv_bytes(), max_bytes) or b""
 
 
 def _content(value: Any) -> Content:

@@ -35,15 +35,8 @@ def _part_text(part: object, field: str, warnings: Warnings) -> str:
         headings = [part[key] for key in ("title", "source", "context") if isinstance(part.get(key), str)]
         return parse_text("\n".join([*headings, text]), field)
     medium = next((word for word in _MEDIA if word in kind), "content")
-    message = f"This {medium} was replaced with a note, because only text is supported."
-    warnings.omit_content(field, message, _num_chars(part))
+    warnings.add("omitted_content", field, f"This {medium} was replaced with a note, because only text is supported.")
     return f"[The {medium} was left out, because the model reads only text.]"
-
-
-def _num_chars(part: Mapping[str, Any]) -> int:
-    """Count the strings of a part and of the objects in it, which is where every API puts the encoded data."""
-    holders = [part, *(value for value in part.values() if isinstance(value, dict))]
-    return sum(len(value) for holder in holders for value in holder.values() if isinstance(value, str))
 
 
 def _embedded_text(part: Mapping[str, Any], field: str, warnings: Warnings) -> str:

@@ -251,7 +251,7 @@ class _Api:
             caller.tenant,
             longest_context(self._backend.models()),
             lambda body: (body, endpoint.parse(body, self._unknown_fields)),
-            _count_media if endpoint.has_tool_results else None,
+            has_tool_results=endpoint.has_tool_results,
         )
 
     def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
@@ -368,8 +368,3 @@ class _Api:
 async def _count_tokens(tokenizer: TokenizerEndpoints, body: ParsedBody) -> dict[str, Any]:
     _, parsed = body
     return await tokenizer.count_tokens(parsed)
-
-
-def _count_media(body: ParsedBody) -> int:
-    _, parsed = body
-    return parsed.warnings.num_omitted_chars

@@ -15,6 +15,7 @@ from paceline.runtime.offload import offload
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.shares import RETRY_AFTER_S, Shares
 from paceline.runtime.strict_json import parse_json
+from paceline.text.media import without_media
 from paceline.text.pool import TextPool
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded
 
@@ -34,7 +35,8 @@ class BodyReader:
     """Reads the request bodies of one frontend, whose tenants share a memory budget.
 
     Args:
-        text_pool: counts the values of large bodies in another process, before this one parses them. None skips this.
+        text_pool: counts the values of large bodies and removes their media in another process, before this one parses
+            them. Without it, values are not counted.
     """
 
     def __init__(self, text_pool: TextPool | None, *, max_buffered_bytes: int = MAX_BUFFERED_BYTES) -> None:
@@ -48,14 +50,15 @@ class BodyReader:
         tenant: str,
         max_token_ids: int,
         parse: Callable[[dict[str, Any]], T],
-        count_media: Callable[[T], int] | None = None,
+        *,
+        has_tool_results: bool = False,
     ) -> AsyncIterator[T]:
         """Yield ``parse`` of the request's JSON object, which may have ``MAX_JSON_VALUES + max_token_ids`` values.
 
         For a large body, ``parse`` runs in another thread. The body counts against the budget until the block ends.
 
         Args:
-            count_media: returns the bytes of media that ``parse`` left out, by which the body may exceed its limit.
+            has_tool_results: the body may exceed its limit by the media in them, which ``parse`` then does not get.
 
         Raises:
             InvalidRequest: the body is not a JSON object, or is too large (BodyTooLarge).
@@ -67,7 +70,7 @@ class BodyReader:
         if content_type.partition(";")[0].strip().lower() != "application/json":
             raise InvalidRequest("content-type", expected="application/json", got=content_type)
         content = bytearray()
-        max_bytes = MAX_BODY_BYTES if count_media is None else MAX_BODY_BYTES_WITH_MEDIA
+        max_bytes = MAX_BODY_BYTES_WITH_MEDIA if has_tool_results else MAX_BODY_BYTES
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S), aclosing(_chunks(request, max_bytes)) as chunks:
                 async for chunk in chunks:
@@ -75,12 +78,9 @@ class BodyReader:
         except TimeoutError:
             raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from None
         else:
-            await self._check_values(tenant, content, MAX_JSON_VALUES + max_token_ids)
-            parsed = await offload(tenant, lambda: parse(_json_object(content)), num_bytes=len(content))
-            if count_media is not None and len(content) - count_media(parsed) > MAX_BODY_BYTES:
-                expected = f"at most {MAX_BODY_BYTES} bytes besides the media in tool results"
-                raise BodyTooLarge("body", expected=expected, got="more")
-            yield parsed
+            body = content if len(content) <= MAX_BODY_BYTES else await self._without_media(tenant, content)
+            await self._check_values(tenant, body, MAX_JSON_VALUES + max_token_ids)
+            yield await offload(tenant, lambda: parse(_json_object(body)), num_bytes=len(body))
         finally:
             self._memory.release(tenant, _charged_bytes(len(content)))
 
@@ -93,7 +93,17 @@ class BodyReader:
             raise Overloaded("too many large request bodies are being read", retry_after_s=RETRY_AFTER_S)
         content += chunk
 
-    async def _check_values(self, tenant: str, content: bytearray, max_values: int) -> None:
+    async def _without_media(self, tenant: str, content: bytearray) -> bytes:
+        if self._text_pool is None:
+            reduced = without_media(content, MAX_BODY_BYTES)
+        else:
+            reduced = await self._text_pool.without_media(content, MAX_BODY_BYTES, tenant)
+        if reduced is None:
+            expected = f"at most {MAX_BODY_BYTES} bytes besides the media in tool results"
+            raise BodyTooLarge("body", expected=expected, got="more")
+        return reduced
+
+    async def _check_values(self, tenant: str, content: bytes | bytearray, max_values: int) -> None:
         pool = self._text_pool if content.count(b",") > MAX_UNCHECKED_COMMAS else None
         if pool is not None and not await pool.json_within_limit(bytes(content), max_values, tenant):
             raise BodyTooLarge("body", expected=f"JSON of at most {max_values} values", got="more")
@@ -131,7 +141,7 @@ async def _chunks(request: HttpRequest, max_bytes: int) -> AsyncGenerator[bytes,
         raise InvalidRequest("body", expected="one complete gzip stream", got="truncated or trailing data")
 
 
-def _json_object(content: bytearray) -> dict[str, Any]:
+def _json_object(content: bytes | bytearray) -> dict[str, Any]:
     value = parse_json(content, "body")
     if not isinstance(value, dict):
         raise InvalidRequest("body", expected="a JSON object", got=value)

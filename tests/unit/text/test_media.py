@@ -1,0 +1,58 @@
+"""Removing media from a request's tool results leaves everything that the model reads."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from paceline.text.media import without_media
+from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest
+
+DATA = "QUJD" * 1000
+MAX_BYTES = 2000
+
+
+def bodies(data):
+    text = {"type": "text", "text": "é \ud800"}
+    document = {"type": "document", "source": {"type": "text", "data": "kept"}}
+    image = {"type": "image", "source": {"type": "base64", "data": data}}
+    nested = {"type": "document", "source": {"type": "content", "content": [image]}}
+    resource = {"type": "resource", "resource": {"uri": "a", "blob": data}}
+    call = {"type": "tool_use", "input": {"type": "file", "data": "kept"}}
+    return [
+        {"messages": [{"role": "tool", "content": [text, {"type": "image_url", "image_url": {"url": data}}]}]},
+        {"messages": [{"content": [call, {"type": "tool_result", "content": [image, document, nested, resource]}]}]},
+        {"input": [{"type": "function_call_output", "output": [{"type": "input_file", "file_data": data}]}]},
+        {"input": [{"type": "computer_call_output", "output": {"type": "computer_screenshot", "image_url": data}}]},
+    ]
+
+
+@pytest.mark.parametrize(("body", "expected"), list(zip(bodies(DATA), bodies(""), strict=True)))
+def test_only_encoded_data_is_removed(body, expected):
+    assert json.loads(without_media(json.dumps(body).encode(), MAX_BYTES)) == expected
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": DATA}}]}]},
+        {"messages": [{"role": "tool", "content": DATA}]},
+        {"messages": DATA},
+        [[]] * MAX_BYTES,
+    ],
+)
+def test_a_body_that_is_large_for_another_reason_is_refused(body):
+    assert without_media(json.dumps(body).encode(), MAX_BYTES) is None
+
+
+async def test_the_pool_removes_media_in_its_process():
+    pool = TextPool()
+    try:
+        content = bytearray(json.dumps(bodies(DATA)[0]).encode())
+        assert json.loads(await pool.without_media(content, MAX_BYTES)) == bodies("")[0]
+        assert await pool.without_media(content, 10) is None
+        with pytest.raises(InvalidRequest, match="valid JSON"):
+            await pool.without_media(content[:-1], MAX_BYTES)
+    finally:
+        pool.close()
