@@ -111,10 +111,18 @@ def write_gguf(
         change: modifies the tensors before they are written. A quantised one is a pair of its bytes and its type.
         split: maximum number of tensors per file, or 0 for a single file.
     """
+    tensors = gguf_tensors(model, architecture)
+    change(tensors)
+    metadata = gguf_metadata(model.config, architecture)
+    write_tensors(path, architecture, metadata, model.config.vocab_size, tensors, settings=settings, split=split)
+
+
+def write_tensors(path, architecture, own_metadata, vocab_size, tensors, *, settings=None, split=0):
+    """As ``write_gguf``, given the architecture's own metadata and the tensors as they are stored."""
     writer = gguf.GGUFWriter(path, architecture, split_max_tensors=split)
     vocabulary = sorted(pre_tokenizers.ByteLevel.alphabet())
-    vocabulary += [f"{a}{b}" for a in "abcdefgh" for b in "abcdefgh"][: model.config.vocab_size - len(vocabulary)]
-    metadata = {f"{architecture}.{key}": value for key, value in gguf_metadata(model.config, architecture).items()}
+    vocabulary += [f"{a}{b}" for a in "abcdefgh" for b in "abcdefgh"][: vocab_size - len(vocabulary)]
+    metadata = {f"{architecture}.{key}": value for key, value in own_metadata.items()}
     metadata |= {"general.file_type": 0, "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2"}
     metadata |= {f"tokenizer.ggml.{key}_token_id": token_id for token_id, key in enumerate(("padding", "bos", "eos"))}
     merges = [" ".join(token) for token in vocabulary if len(token) == 2]
@@ -126,8 +134,6 @@ def write_gguf(
     for key, value in (metadata | (settings or {})).items():
         if value is not None:
             add[type(value)](key, value)
-    tensors = gguf_tensors(model, architecture)
-    change(tensors)
     for key, data in tensors.items():
         values, kind = data if isinstance(data, tuple) else (data, None)
         writer.add_tensor(key, values, raw_dtype=kind)

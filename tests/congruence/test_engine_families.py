@@ -9,8 +9,8 @@ from paceline.config.common import EngineConfig
 from paceline.engine import architecture
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.experts import NativeExperts
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.layers.linear import Linear
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline_client import Speculation
 from safetensors.torch import load_file, save_file
@@ -156,14 +156,21 @@ def test_first_and_later_loads_are_fully_fused(family, context_length, tmp_path)
     assert torch.equal(*(logits_of(engine, TOKENS) for engine in engines))
 
 
-def test_a_token_uses_only_its_own_experts(tmp_path):
-    save_model("qwen3_moe", tmp_path)
-    engine, used = load(tmp_path), []
-    for name, module in engine._model.named_modules():
-        if isinstance(module, Linear) and ".experts." in name:
-            module.register_forward_hook(lambda *_, name=name: used.append(name.rpartition(".")[0]))
-    logits_of(engine, TOKENS[:1])
-    assert len(set(used)) == 2 * 3  # layers, and experts per token
+@pytest.mark.parametrize(("family", "num_fused"), [("mixtral", 2), ("qwen3_moe", 2), ("deepseek_v3", 0)])
+def test_a_token_uses_only_its_own_experts(family, num_fused, tmp_path):
+    model = save_model(family, tmp_path)
+    experts, used = model.model.layers[-1].mlp.experts, []
+    experts.register_forward_pre_hook(lambda _, args: used.extend(args[1].flatten().tolist()))
+    expected = model(input_ids=torch.tensor([TOKENS[:1]])).logits[0].detach()
+    engine = load(tmp_path)
+    assert engine.prepared.num_fused_layers == num_fused
+    last = engine._model.model.layers[-1]
+    (packed,) = (
+        module for module in (last._layers[-1] if num_fused else last).modules() if isinstance(module, NativeExperts)
+    )
+    for index in set(range(experts.num_experts)) - set(used):
+        packed._linears[2 * index + 1]._packed[0].fill_(0xFF)  # NaN
+    torch.testing.assert_close(logits_of(engine, TOKENS[:1]), expected, atol=2e-4, rtol=0)
 
 
 @pytest.mark.parametrize("family", EXPERTS)
@@ -209,6 +216,8 @@ def test_longrope_uses_its_long_frequencies_only_when_configured_for_a_long_cont
         (transformers.OlmoeConfig(**COMMON, num_experts=4, num_experts_per_tok=2), "Olmoe"),
         (transformers.MixtralConfig(**COMMON, hidden_act="gelu"), "GELU"),
         (transformers.LlamaConfig(**COMMON, rope_parameters={"rope_type": "dynamic", "factor": 2.0}), "dynamic"),
+        (transformers.GptOssConfig(**COMMON, num_local_experts=4, head_dim=16), "needs attention sinks, which"),
+        (transformers.GraniteMoeHybridConfig(**COMMON, mamba_n_heads=4), "needs Mamba2 layers, which"),
     ],
 )
 def test_what_cannot_run_is_refused_by_name_and_points_to_vllm(config, cause, tmp_path):

@@ -11,14 +11,17 @@ from paceline.engine.backends.cpu.attention import layer_arguments
 from paceline.engine.backends.cpu.native import (
     Activation,
     DecoderArguments,
+    ExpertsArguments,
     InjectedArguments,
     InputArguments,
     LayerArguments,
     LinearArguments,
     NormArguments,
+    RecurrenceArguments,
     StepArguments,
 )
 from paceline.engine.backends.cpu.packing import PackedLayout
+from paceline.engine.kv_cache.state_store import RecurrentShape
 from paceline.engine.kv_cache.store import LayerShape
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
@@ -38,7 +41,8 @@ _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 def all_cases() -> list[Case]:
     made = (matmuls, block_matmuls, rows, rotations, layers, windows, injections, draws)
     with_gemma_options = [make(dtype, gemma=True) for dtype in _NAMES for make in (rows, layers)]
-    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options
+    hybrid = [make(dtype) for dtype in _NAMES for make in (recurrences, mixtures)]
+    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options + hybrid
 
 
 def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Tensor:
@@ -218,6 +222,68 @@ def draws(dtype: torch.dtype) -> Case:
     case.call(
         _name("draw", dtype), case.given(logits), case.given(places), case.given(table), tokens, count, vocab, THREADS
     )
+    return case
+
+
+def recurrences(dtype: torch.dtype) -> Case:
+    """Both recurrent layers: two replayed rows, two stops after the same row, and two drafts."""
+    case = Case(f"hybrid recurrences {_NAMES[dtype]}")
+    count, log_rows = 4, 2
+    state_rows = case.given(torch.tensor([0, count, 0, log_rows, 2, 4, 2, 4, 1, *[0] * 6]))
+    step = case.structure(StepArguments(None, None, 0, THREADS, state_rows.address, 1))
+    for shape in (RecurrentShape(19, 3), RecurrentShape(2 * 5 + 2 * 18, 4, 1, 2, 5, 18)):
+        sizes = {"weights": shape.taps * shape.channels, "bias": shape.channels}
+        sizes |= {"decay_rates": 2, "decay_biases": 2, "norm": 18}
+        weights = {name: noise(size, dtype=torch.float32, seed=size) for name, size in sizes.items()}
+        weights["decay_rates"] = -weights["decay_rates"].abs()
+        source = noise(shape.state_floats, dtype=torch.float32, seed=1)
+        if shape.value_heads:
+            source[: shape.matrix_floats].view(-1, 32)[:, shape.value_dim :] = 0  # the padding of each strip
+        dimensions = ("channels", "taps", "key_heads", "value_heads", "key_dim", "value_dim")
+        dimensions += ("inputs", "logged_inputs", "outputs", "matrix_floats")
+        recurrence = RecurrenceArguments(
+            states=case.changed(torch.cat([source, torch.zeros(2 * len(source))])).address,
+            state_stride=len(source),
+            logs=case.changed(noise(2, log_rows, shape.logged_inputs, dtype=dtype, seed=2)).address,
+            log_stride=log_rows * shape.logged_inputs,
+            log_row_stride=shape.logged_inputs,
+            eps=EPS,
+            **{name: getattr(shape, name) for name in dimensions},
+            **{name: case.given(weight).address for name, weight in weights.items()},
+        )
+        inputs = case.given(noise(count, shape.inputs, dtype=dtype, seed=3, spread=2.0))
+        out = case.made(count * shape.outputs * dtype.itemsize)
+        case.call(_name("recur", dtype), case.structure(recurrence), step, inputs, out)
+    return case
+
+
+def mixtures(dtype: torch.dtype) -> Case:
+    """Experts that are chosen elsewhere, and a layer with gated attention, a router and a shared expert."""
+    case = Case(f"hybrid mixtures {_NAMES[dtype]}")
+    width, inner, dim, num_experts, count, size = 12, 8, 8, 3, 3, dtype.itemsize
+
+    def linear(outputs: int, inputs: int, seed: int) -> LinearArguments:
+        return _linear(case, noise(outputs, inputs, dtype=dtype, seed=seed, spread=0.3), INT8, None)
+
+    gate_ups = case.structure(*(linear(2 * inner, width, seed) for seed in range(num_experts)))
+    downs = case.structure(*(linear(width, inner, 10 + seed) for seed in range(num_experts)))
+    experts = ExpertsArguments(num_experts, 2, inner, gate_ups.address, downs.address, Activation.SILU)
+    x = noise(count, width, dtype=dtype, seed=20)
+    chosen = case.given(torch.tensor([[2, 0], [0, 1], [2, 1]]))
+    weights, out = case.given(noise(count, 2, dtype=torch.float32, seed=21)), case.made(count * width * size)
+    case.call(
+        _name("experts", dtype), case.structure(experts), case.given(x), chosen, weights, out, count, width, THREADS
+    )
+    experts.router = linear(num_experts + 1, width, 22)
+    attention = _pages(case, dtype, 2, layers=1, kv_heads=1, dim=dim).layer(0, heads=1)
+    attention.output_gate = True
+    linears = [linear(*shape, 30) for shape in ((4 * dim, width), (width, dim), (2 * inner, width), (width, inner))]
+    norms = [_norm(case, width, dtype, seed) for seed in (31, 32)]
+    decoder = case.structure(DecoderArguments(attention, *linears, *norms, width, inner, experts=experts))
+    step = _step(case, tiles=[(0, count, 2, 0)], pages=[1, 0, 0, 0])
+    cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (33, 34))
+    scratch = case.scratch(count * (2 * width + 6 * dim + 3 * inner) * size)
+    case.call(_name("layers", dtype), decoder, 1, step, case.changed(x), cos, sin, scratch, count)
     return case
 
 

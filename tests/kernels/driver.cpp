@@ -43,6 +43,8 @@ struct Injected;
     void paceline_gate_##NAME(const T*, T*, long, long, Activation, long);                                          \
     void paceline_rotary_##NAME(const int64_t*, const float*, double, T*, T*, long, long);                          \
     void paceline_attend_##NAME(const Layer*, const Step*, const Inputs*);                                          \
+    void paceline_recur_##NAME(const Recurrence*, const Step*, const T*, T*);                                       \
+    void paceline_experts_##NAME(const Experts*, const T*, const int64_t*, const float*, T*, long, long, long);     \
     void paceline_layers_##NAME(const Decoder*, long, const Step*, T*, const T*, const T*, T*, long);               \
     void paceline_inject_##NAME(const Injected*, long, const Step*, const T*, const T*, const T*, T*, long, long); \
     void paceline_draw_##NAME(const T*, const int64_t*, const double*, int64_t*, long, long, long);
@@ -98,7 +100,8 @@ template <class... Types> Function taking(void (*function)(Types...)) {
     }
 
 const std::map<std::string, Function> FUNCTIONS = {BOTH(product), BOTH(norm),   BOTH(gate),   BOTH(rotary),
-                                                   BOTH(attend),  BOTH(layers), BOTH(inject), BOTH(draw)};
+                                                   BOTH(attend),  BOTH(layers), BOTH(inject), BOTH(draw),
+                                                   BOTH(recur),   BOTH(experts)};
 
 class File {
   public:

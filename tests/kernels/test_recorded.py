@@ -57,9 +57,11 @@ def test_new_results_need_a_new_numerics_revision() -> None:
         "14e5dc8ecbf6e07e": "17cfdd1f3affcf72",
         "1": "f35782e4eb6cf840",
         "14e5dc8ecbf6e07e gemma": "d25906bb4d10d6f8",
+        "14e5dc8ecbf6e07e hybrid": "046f8f80b2da5cc0",
     }
     portable = NUMERICS_REVISIONS[PORTABLE]
-    revisions = {"block": BLOCK_MATMUL_REVISION, "gemma": f"{portable} gemma"}  # by the first word of a case's name
+    # By the first word of a case's name.
+    revisions = {"block": BLOCK_MATMUL_REVISION, "gemma": f"{portable} gemma", "hybrid": f"{portable} hybrid"}
     results = dict.fromkeys((portable, *revisions.values()), b"")
     for case in run(HERE[-1]):
         revision = revisions.get(case.name.split()[0], portable)

@@ -34,7 +34,7 @@ def _engine(num_active: int) -> TorchEngine:
 
 def _referenced_mb(engine: TorchEngine, scratch: probe.Scratch) -> float:
     Path("/proc/self/clear_refs").write_text("1")
-    engine.forward(probe.cost_plan(scratch, 1), scratch)
+    engine.forward(probe.cost_plan(scratch, 1, engine.info.vocab_size), scratch)
     found = re.search(r"^Referenced:\s+(\d+) kB", Path("/proc/self/smaps_rollup").read_text(), re.MULTILINE)
     assert found is not None
     return int(found[1]) * 1024 / 1e6
@@ -44,7 +44,9 @@ async def measure(_arguments: Namespace) -> bool:
     """The reference is the same model with every expert active, which also reads the interpreter's own pages."""
     engines = [_engine(NUM_ACTIVE), _engine(NUM_EXPERTS)]
     scratch = engines[0].scratch(probe.cost_tokens(1))
-    steps = [partial(engine.forward, probe.cost_plan(scratch, 1), scratch) for engine in engines]
+    steps = [
+        partial(engine.forward, probe.cost_plan(scratch, 1, engine.info.vocab_size), scratch) for engine in engines
+    ]
     sparse_s, dense_s = stats.interleaved(_REPEATS, *steps)
     sparse_mb, dense_mb = (_referenced_mb(engine, scratch) for engine in engines)
     expert_mb = _NUM_LAYERS * 3 * _HIDDEN * _INNER * 2 / 1e6

@@ -16,12 +16,13 @@ import torch
 from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.experts import fused_experts
+from paceline.engine.layers.recurrent import replace_recurrent_layers
 from paceline.engine.loader import resolver
 from paceline.engine.loader.hugging_face import load_config, truncate
 from paceline.engine.loader.model_files import CONFIG, read_json
 from paceline.engine.loader.weights import as_invalid_request, meta_model
 from paceline.engine.models import llama
-from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 
 _MAX_LAYERS = 1024  # building more takes too long; such a model is checked when it loads
 
@@ -37,8 +38,9 @@ def check(folder: Path, layers: int | None = None) -> None:
         with as_invalid_request(folder):
             model = meta_model(config).eval()
         fused_experts(model)  # raises for an unsupported activation
-        probe.require_linear_weights(model)
+        replace_recurrent_layers(model)
         _check_attention(model)
+        probe.require_linear_weights(model)
 
 
 @torch.inference_mode()
@@ -59,14 +61,8 @@ def main(arguments: list[str]) -> int:
     def check_and_explain() -> None:
         try:
             check(folder, layers)
-        except Unsupported as error:
-            feature = f"{error.field.partition('.')[2]} {error.got}".strip()
-            model_type = read_json(folder / CONFIG).get("model_type")
-            if error.got == model_type:
-                feature = "an architecture other than a causal language model"
-            raise PacelineError(
-                f"not supported in this {model_type} model: {feature}; on a GPU, try --engine vllm"
-            ) from error
+        except UnsupportedModel as error:
+            raise UnsupportedModel(str(error.got), name=str(read_json(folder / CONFIG).get("model_type"))) from error
 
     return resolver.exit_code(check_and_explain)
 

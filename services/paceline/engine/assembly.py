@@ -146,6 +146,8 @@ def _load_torch(
     info = engine.info
     origin = "set by kv_tokens" if spec.kv_tokens else "sized from available memory"
     report(f"KV cache: {info.kv_tokens} tokens, {engine.kv_bytes} bytes ({format_bytes(engine.kv_bytes)}), {origin}")
+    if info.state_sessions is not None:
+        report(f"recurrent states: {info.state_sessions} requests at once, up to {format_bytes(engine.state_bytes)}")
     if not spec.kv_tokens and info.kv_tokens < min(info.context_length, MAX_TOKENS):
         limit = f"memory limits the context of {info.model_id} to {info.kv_tokens} of {info.context_length} tokens"
         report(f"{WARNING}{limit}; see engine.kv_memory_fraction")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,6 +17,7 @@ from torch import Tensor
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.states import StateTable, StateUpdate
 from paceline.engine.transfer import index_tensor
 
 KV_BLOCK = 128  # KV positions per matmul in torch attention
@@ -67,6 +69,14 @@ class Ragged:
     pages: Tensor  # int64: the sessions' page tables, each padded with page 0 to a multiple of RAGGED_PAGES
 
 
+class StateRows(NamedTuple):
+    """One slice, as the recurrent layers see it."""
+
+    first_row: int
+    num_rows: int
+    update: StateUpdate
+
+
 @dataclass(frozen=True, slots=True)
 class Batch:
     """The tensors of one step. It has n tokens, padded to N rows."""
@@ -78,6 +88,7 @@ class Batch:
     num_logits: int  # before padding
     buckets: tuple[Bucket, ...] = ()
     ragged: Ragged | None = None  # replaces the buckets if the backend is ragged
+    states: tuple[StateRows, ...] = ()  # empty without recurrent layers
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +101,7 @@ class Layout:
     min_tiles: int = 1  # of a long slice, so that every thread has work
 
     def lay_out(self, plan: StepPlan, table: BlockTable) -> Batch:
-        """Build the batch for a plan whose sessions are reserved."""
+        """Build the batch for a plan that ``table`` has begun."""
         tokens = [token for piece in plan.slices for token in piece.tokens]
         positions = [position for piece in plan.slices for position in range(piece.start, piece.end)]
         slots: list[int] = []
@@ -115,7 +126,15 @@ class Layout:
             num_logits=len(logit_rows),
             buckets=() if self.ragged else tuple(self._buckets(plan, table)),
             ragged=self._ragged(plan, table) if self.ragged else None,
+            states=() if table.states is None else tuple(self._state_rows(plan, table.states)),
         )
+
+    def _state_rows(self, plan: StepPlan, states: StateTable) -> Iterator[StateRows]:
+        row = 0
+        for piece in plan.slices:
+            assert not piece.leaves, "recurrent layers cannot verify leaves"
+            yield StateRows(row, len(piece.tokens), states.update(piece.session_id))
+            row += len(piece.tokens)
 
     def _ragged(self, plan: StepPlan, table: BlockTable) -> Ragged:
         tiles: list[list[int]] = []

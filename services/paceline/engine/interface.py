@@ -36,6 +36,8 @@ class Slice:
     rejected drafts are rolled back. Each of the last ``samples`` rows samples the next token, using the noise of that
     token's output position. The first ``len(scored)`` rows return prompt logprobs.
 
+    With recurrent layers, ``start`` may go back only into the previous slice's drafts, or to that slice's own start.
+
     The last ``samples - 1`` tokens are drafts, and ``leaves`` are alternatives to them, which need ``tree_drafts`` and
     one more reserved position each. If the first sample that differs from its draft equals a leaf, that leaf takes the
     draft's place in the KV cache, and the samples end with the one after it.
@@ -227,6 +229,7 @@ class EngineInfo:
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if the engine does not know them
     head: HeadInfo | None = None
+    state_sessions: int | None = None  # sessions that can have a recurrent state; None without recurrent layers
 
 
 class PagedEngine(Protocol):

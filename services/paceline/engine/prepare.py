@@ -16,9 +16,10 @@ from paceline.engine.backends.interface import FusedModel
 from paceline.engine.backends.registry import BackendChoice, select_backend
 from paceline.engine.batch import KV_BLOCK, Layout
 from paceline.engine.kv_cache.capacity import KvBudget
-from paceline.engine.kv_cache.store import LayerShape
+from paceline.engine.kv_cache.states import StateCapacity
+from paceline.engine.kv_cache.store import NO_KV, LayerShape
 from paceline.engine.layers import attention
-from paceline.engine.layers.experts import pack_experts, split_experts
+from paceline.engine.layers.experts import Experts, pack_experts, split_experts
 from paceline.engine.layers.linear import (
     ROW_TILE,
     Linear,
@@ -32,6 +33,7 @@ from paceline.engine.layers.linear import (
 )
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.layers.recurrent import replace_recurrent_layers
 from paceline.runtime.process import NOTE
 from paceline.types.errors import Unsupported
 
@@ -50,6 +52,7 @@ class TorchOptions:
     weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
     numerics: str = "auto"  # or portable, native or amx
     context_length: int | None = None  # None is the model's own; see ``models.context``
+    states: StateCapacity | None = None  # of the recurrent layers; None sizes it from the memory budget
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,7 @@ class Prepared:
     num_fused_layers: int
     fused_model: FusedModel | None
     trace: probe.ModelTrace  # without its tensors
+    has_experts: bool = False
 
     @property
     def portable(self) -> bool:
@@ -96,6 +100,7 @@ class Prepared:
             "quantisation": self.quantisation,
             **self.choice.backend.numerics_facts(self.layout),
             "fused_layers": str(self.num_fused_layers),
+            **({"experts": "one kernel"} if self.has_experts and self.linears.make_experts else {}),
         }
 
 
@@ -111,6 +116,8 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
     attention.register()
     model.set_attn_implementation(attention.NAME)
     split_experts(model)
+    has_experts = any(isinstance(module, Experts) for module in model.modules())
+    replace_recurrent_layers(model)
     trace = warm.trace or probe.trace_model(model, device)
     probe.require_linear_weights(model)
     key_dims = [shape.key_dim for shape in trace.shapes]
@@ -127,7 +134,7 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
     block_bytes = KV_BLOCK * max(shape.width for shape in trace.shapes) * torch.float32.itemsize
     max_blocks = max(1, _MAX_GATHER_BYTES // block_bytes)
     # An attention task is one tile and one KV head. With two tasks per thread, they finish at about the same time.
-    min_tiles = -(-2 * torch.get_num_threads() // min(shape.kv_heads for shape in trace.shapes))
+    min_tiles = -(-2 * torch.get_num_threads() // min(shape.kv_heads for shape in trace.shapes if shape != NO_KV))
     layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, backend.ragged, min_tiles)
     num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
     pack_experts(model, linears, backend.swiglu)
@@ -144,6 +151,7 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
         num_fused_layers,
         fused_model,
         replace(trace, layers={}),
+        has_experts,
     )
     if options.numerics == "portable" and not prepared.portable:
         raise Unsupported(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass, field
 from functools import partial
@@ -15,13 +15,16 @@ from torch.nn import functional
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.kv_cache.state_store import RecurrentShape
+from paceline.engine.kv_cache.states import StateCapacity
+from paceline.engine.kv_cache.store import NO_KV, KVStore, LayerShape
+from paceline.engine.layers import recurrent
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.experts import EXPERTS, ROUTERS
 from paceline.engine.layers.linear import linear_weights
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models.taps import decoder_layers
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 from paceline.types.params import SamplingParams
 
 TRACE_ROWS = 16
@@ -40,6 +43,7 @@ LONG_SPAN = 2048  # torch's CUDA reductions switch kernels, and so their order o
 _FULL = "full_attention"  # transformers' layer types
 _WINDOW = "sliding_attention"
 _HANDLED = {"scaling", "sliding_window", "softcap"}
+_OPTION_NAMES = {"s_aux": "attention sinks", "attention_mask": "an attention mask of its own"}
 _IGNORED = {  # arguments that cannot affect causal attention without dropout or transformers' cache
     "cache_position", "dropout", "is_causal", "layer_idx", "max_length_k", "max_length_q", "output_attentions",
     "output_hidden_states", "output_router_logits", "position_embeddings", "position_ids", "return_dict", "use_cache",
@@ -55,20 +59,28 @@ class ShapeProbe:
     def __init__(self) -> None:
         self._shapes: dict[int, LayerShape] = {}
         self.options: dict[int, dict[str, Any]] = {}  # by layer
+        self.recurrent_shapes: list[RecurrentShape] = []
+
+    def recur(self, layer: recurrent.RecurrentLayer, inputs: Tensor) -> Tensor:
+        self.recurrent_shapes.append(layer.shape)
+        state = inputs.new_zeros(layer.shape.state_floats, dtype=torch.float32)
+        return torch.stack([layer.advance(state, row) for row in inputs])
 
     def attend(
         self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
     ) -> Tensor:
         extra = {name for name, option in options.items() if option is not None} - _HANDLED - _IGNORED
         if extra:
-            raise Unsupported("model", got=f"attention with {', '.join(sorted(extra))}", hint="use another model")
+            raise UnsupportedModel(
+                " and ".join(_OPTION_NAMES.get(name, f"attention with {name}") for name in sorted(extra))
+            )
         if options.get("is_causal") is False or getattr(module, "is_causal", True) is False:
-            raise Unsupported("model", got="attention that is not causal", hint="use a causal language model")
+            raise UnsupportedModel("attention that is not causal")
         if layer in self._shapes:
-            raise Unsupported("model", got=f"layer {layer} calling attention twice", hint="use another model")
+            raise UnsupportedModel(f"attention twice in layer {layer}")
         if key.shape[3] % 2:
             # Query tiles would not all start on a cache line, which changes the reduction order.
-            raise Unsupported("model", got=f"an odd head dimension, {key.shape[3]}", hint="use another model")
+            raise UnsupportedModel(f"an odd head dimension, {key.shape[3]}")
         self._shapes[layer] = LayerShape(key.shape[1], key.shape[3], value.shape[3])
         self.options[layer] = {name: options.get(name) for name in _HANDLED}
         attended = functional.scaled_dot_product_attention(
@@ -82,15 +94,16 @@ class ShapeProbe:
         Raises Unsupported if a layer bypassed the attention function, or relies on a mask for its sliding window.
         """
         layers = config.num_hidden_layers
+        layer_types = getattr(config, "layer_types", None) or ()
+        for layer, kind in enumerate(layer_types):
+            if kind in recurrent.LAYER_TYPES:
+                self._shapes[layer] = NO_KV
+                self.options[layer] = dict.fromkeys(_HANDLED)
         if sorted(self._shapes) != list(range(layers)):
-            raise Unsupported(
-                "model",
-                got=f"{len(self._shapes)} of {layers} layers using transformers' attention interface",
-                hint="use a model with causal self-attention in every layer",
-            )
-        for layer, kind in enumerate(getattr(config, "layer_types", None) or ()):
+            raise UnsupportedModel(f"{layers - len(self._shapes)} layers that bypass transformers' attention interface")
+        for layer, kind in enumerate(layer_types):
             if (kind == _WINDOW) != (self.options[layer]["sliding_window"] is not None):
-                raise Unsupported("model.layer_types", got=f"layer {layer}: a sliding window that only a mask enforces")
+                raise UnsupportedModel(f"a sliding window that only a mask enforces, in layer {layer}")
         return [self._shapes[layer] for layer in range(layers)]
 
 
@@ -110,6 +123,7 @@ class ModelTrace:
     attention_options: dict[int, dict[str, Any]]
     layers: dict[int, LayerTrace]  # omits layers that are not called as Llama's are
     verdicts: dict[str, bool] = field(default_factory=dict)
+    recurrent_shapes: Sequence[RecurrentShape] = ()  # of the layers whose shape is NO_KV
 
     def verify(self, name: str, check: Callable[[], bool]) -> bool:
         """Run a check, unless its verdict is known."""
@@ -120,12 +134,15 @@ class ModelTrace:
     def to_json(self) -> dict[str, Any]:
         """Omits the recorded tensors, which only checks without a verdict need."""
         layers = [(astuple(shape), self.attention_options[index]) for index, shape in enumerate(self.shapes)]
-        return {"layers": layers, "verdicts": self.verdicts}
+        return {"layers": layers, "verdicts": self.verdicts, "recurrent": list(map(astuple, self.recurrent_shapes))}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Self:
         shapes, options = zip(*data["layers"], strict=True)
-        return cls([LayerShape(*shape) for shape in shapes], dict(enumerate(options)), {}, data["verdicts"])
+        recurrent_shapes = [RecurrentShape(*shape) for shape in data["recurrent"]]
+        return cls(
+            [LayerShape(*shape) for shape in shapes], dict(enumerate(options)), {}, data["verdicts"], recurrent_shapes
+        )
 
 
 def trace_model(model: Any, device: torch.device) -> ModelTrace:
@@ -147,7 +164,7 @@ def trace_model(model: Any, device: torch.device) -> ModelTrace:
         for index, layer in enumerate(decoder_layers(model)):
             hooks.enter_context(layer.register_forward_hook(partial(record, index), with_kwargs=True))
         model.get_decoder()(input_ids=(7 + 31 * rows) % config.vocab_size, position_ids=positions, use_cache=False)
-    return ModelTrace(probe.shapes(config), probe.options, layers)
+    return ModelTrace(probe.shapes(config), probe.options, layers, recurrent_shapes=probe.recurrent_shapes)
 
 
 def check_config(config: Any) -> None:
@@ -158,16 +175,32 @@ def check_config(config: Any) -> None:
     rope = getattr(config, "rope_parameters", None) or {}
     for entry in (rope, *(value for value in rope.values() if isinstance(value, dict))):
         if entry.get("rope_type") == "dynamic" or (entry is not rope and entry.get("rope_type") == "longrope"):
-            raise Unsupported("model.rope_type", got=entry["rope_type"], hint="its frequencies depend on the batch")
+            raise UnsupportedModel(f"{entry['rope_type']} RoPE, whose frequencies depend on the batch")
     if getattr(config, "is_causal", True) is False:
-        raise Unsupported("model.is_causal", got=False, hint="use a causal language model")
+        raise UnsupportedModel("attention that is not causal")
     unknown = set(getattr(config, "layer_types", None) or ()) - {_FULL, _WINDOW}
+    if getattr(config, "model_type", "") in recurrent.MODEL_TYPES:
+        unknown -= recurrent.LAYER_TYPES
+        if _FULL not in config.layer_types:
+            raise UnsupportedModel("recurrent layers without any attention layer")
     if unknown:
-        raise Unsupported("model.layer_types", got=", ".join(sorted(unknown)), hint=f"use {_FULL} or {_WINDOW}")
+        raise UnsupportedModel(_describe_layers(config, unknown))
     context = getattr(config, "max_position_embeddings", None)
     if context is not None and not CONTEXT_MIN <= context <= CONTEXT_MAX:
         expected = f"at least {CONTEXT_MIN}, at most {CONTEXT_MAX}"
         raise InvalidRequest("model.max_position_embeddings", expected=expected, got=context)
+
+
+def _describe_layers(config: Any, layer_types: set[str]) -> str:
+    if any(name.startswith("mamba_") for name in config.to_dict()):
+        return "Mamba2 layers"
+    return f"layers of the type {', '.join(sorted(layer_types))}"
+
+
+def _describe_module(kind: str) -> str:
+    if "Expert" in kind or "Router" in kind:
+        return "its own kind of mixture of experts"
+    return "Mamba layers" if "Mamba" in kind else "a weight matrix outside linear layers"
 
 
 def require_linear_weights(model: nn.Module) -> None:
@@ -181,15 +214,21 @@ def require_linear_weights(model: nn.Module) -> None:
             continue
         for name, parameter in module.named_parameters(recurse=False):
             if parameter.dim() > 1:
-                raise Unsupported("model", got=f"{kind} at {path} with weights {name} {tuple(parameter.shape)}")
+                raise UnsupportedModel(f"{_describe_module(kind)} ({kind} at {path}, with the weights {name})")
 
 
 class Scratch:
-    """A small separate KV cache filled with noise, for steps that must not affect real sessions."""
+    """A small separate KV cache filled with noise, for steps that must not affect real sessions.
 
-    def __init__(self, tokens: int, shapes: list[LayerShape], *, context: int, **store_options: Any) -> None:
+    ``sessions`` limits their number only if they need recurrent states.
+    """
+
+    def __init__(
+        self, tokens: int, shapes: list[LayerShape], *, context: int, sessions: int = 2, **store_options: Any
+    ) -> None:
         self.context = context  # the model's context length
-        self.table = BlockTable(-(-tokens // PAGE) * PAGE)
+        states = StateCapacity(sessions, checkpoints=0) if store_options.get("recurrent") else None
+        self.table = BlockTable(-(-tokens // PAGE) * PAGE, states=states)
         self.store = KVStore(shapes, self.table, **store_options)
         noise, *repeats = torch.split(self.store.pages.view(-1), _NOISE_ELEMENTS)
         noise.copy_(torch.randn(noise.shape, generator=torch.Generator().manual_seed(1)))  # the same on any device
@@ -206,6 +245,8 @@ class Scratch:
         history = min(history, self.context - new_tokens)
         assert self.table.reserve(session_id, history + new_tokens) is not None
         self.table.session_pages(session_id).length = history
+        if self.table.states is not None:
+            self.table.states.skip_to(session_id, history)
         return history
 
 
@@ -252,12 +293,16 @@ def check_invariance(
         )
 
 
+def cost_sessions(rows: int) -> int:
+    return -(-rows // _COST_ROWS)
+
+
 def cost_tokens(rows: int) -> int:
     """Return the scratch capacity that ``cost_plan`` needs for up to ``rows`` rows."""
-    return -(-rows // _COST_ROWS) * (_COST_HISTORY + _COST_ROWS)
+    return cost_sessions(rows) * (_COST_HISTORY + _COST_ROWS)
 
 
-def cost_plan(scratch: Scratch, rows: int) -> StepPlan:
+def cost_plan(scratch: Scratch, rows: int, vocab_size: int) -> StepPlan:
     """Plan a step of ``rows`` sampled rows over sessions with some history. Plans reuse the same sessions."""
     slices = []
     history = min(_COST_HISTORY, scratch.context - _COST_ROWS)
@@ -265,5 +310,7 @@ def cost_plan(scratch: Scratch, rows: int) -> StepPlan:
         session_id = f"cost {index}"
         if session_id not in scratch.table:
             scratch.add_session(session_id, history, _COST_ROWS)
-        slices.append(_slice(session_id, history, (1,) * min(_COST_ROWS, rows - first)))
+        # Distinct tokens, because equal ones would all choose the same experts.
+        tokens = tuple((7 + 31 * row) % vocab_size for row in range(first, min(first + _COST_ROWS, rows)))
+        slices.append(_slice(session_id, history, tokens))
     return StepPlan(0, tuple(slices))

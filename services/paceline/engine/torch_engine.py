@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine import numerics, probe, timing
+from paceline.engine.backends.torch.recurrence import with_recurrence
 from paceline.engine.batch import Batch
 from paceline.engine.draft_loop import DeviceDraftLoop, LoopSampler
 from paceline.engine.interface import (
@@ -29,11 +30,12 @@ from paceline.engine.interface import (
     StepResult,
 )
 from paceline.engine.kv_cache.blocks import Blocks
-from paceline.engine.kv_cache.capacity import KvBudget
+from paceline.engine.kv_cache.capacity import KvBudget, state_capacity
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceeded
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.state_store import session_bytes, state_bytes
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import AttentionBackend, TreeAttention, use_attention
 from paceline.engine.layers.linear import Linear
@@ -90,12 +92,14 @@ class TorchEngine:
         self._backend = backend = prepared.choice.backend
         self._layout = layout = prepared.layout
         self._feature_widths = {projector.fingerprint: projector.width for projector in projectors}
-        self._table = BlockTable(self._kv_capacity(options.kv_tokens, context))
+        recurrent = tuple(prepared.trace.recurrent_shapes)
+        self._table = self._make_table(options, context)
         self._store_options: dict[str, Any] = {
             "dtype": self._dtype,
             "device": self._device,
             "widths": self._feature_widths,
             "zero_on_reuse": not backend.ragged,
+            "recurrent": recurrent,
         }
         self._store = KVStore(prepared.shapes, self._table, **self._store_options)
         facts = numerics.facts(
@@ -118,11 +122,16 @@ class TorchEngine:
             hidden_size=config.hidden_size,
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
-            capabilities=Capabilities(identical_text=options.deterministic, tree_drafts=backend.ragged),
+            capabilities=Capabilities(
+                identical_text=options.deterministic, tree_drafts=backend.ragged and not recurrent
+            ),
             resources=resources_of(self._device),
+            state_sessions=self._table.states.capacity.sessions if self._table.states else None,
         )
-        page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
-        self.blocks = Blocks(self._table, self._store, self.info.numerics_class, facts=page_format)
+        page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes), *recurrent)
+        self.blocks = Blocks(
+            self._table, self._store, self.info.numerics_class, facts=page_format, states=self._store.states
+        )
         self._taps = Taps(self._model, self.info.layers)
         self._projections = [self._projection(projector) for projector in projectors]
         self._feature_layers = {layer for projector in projectors for layer in projector.layers}
@@ -135,17 +144,36 @@ class TorchEngine:
         self._stored_curve = warm.cost_curve
         self._cost_curve: timing.Curve = ()
 
-    def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
-        if isinstance(wanted, int):
-            return wanted
-        on_host = self._device.type != "cuda"
-        if on_host:
-            available = available_bytes()
-        else:
-            torch.cuda.empty_cache()  # blocks freed while loading would count as used
-            available, _ = torch.cuda.mem_get_info(self._device)
+    def _make_table(self, options: TorchOptions, context: int | None) -> BlockTable:
+        wanted, recurrent = options.kv_tokens, self.prepared.trace.recurrent_shapes
+        if isinstance(wanted, int) and (options.states or not recurrent):
+            return BlockTable(wanted, states=options.states if recurrent else None)
+        available, on_host = self._available_bytes(), self._device.type != "cuda"
         width = sum(shape.width for shape in self.prepared.shapes) + sum(self._feature_widths.values())
-        return wanted.tokens(available, token_bytes=width * self._dtype.itemsize, context=context, on_host=on_host)
+        token_bytes = width * self._dtype.itemsize
+        if isinstance(wanted, int):
+            budget, tokens = KvBudget(), wanted
+        else:
+            budget = wanted
+            tokens = budget.tokens(
+                available, token_bytes=token_bytes, context=context, on_host=on_host, has_states=bool(recurrent)
+            )
+        if not recurrent:
+            return BlockTable(tokens)
+        states = options.states or state_capacity(
+            budget.num_bytes(available, on_host=on_host)[0] - tokens * token_bytes,
+            kv_tokens=tokens,
+            kv_bytes=tokens * token_bytes,
+            session_bytes=session_bytes(recurrent, self._dtype.itemsize),
+            slot_bytes=state_bytes(recurrent),
+        )
+        return BlockTable(tokens, states=states)
+
+    def _available_bytes(self) -> int:
+        if self._device.type != "cuda":
+            return available_bytes()
+        torch.cuda.empty_cache()  # blocks freed while loading would count as used
+        return torch.cuda.mem_get_info(self._device)[0]
 
     def _projection(self, projector: Projector) -> Projection:
         self._taps.require(projector.layers, "projectors")
@@ -163,6 +191,11 @@ class TorchEngine:
     def kv_bytes(self) -> int:
         """Size of the KV cache when full, context features included."""
         return self._store.nbytes
+
+    @property
+    def state_bytes(self) -> int:
+        """Size of the recurrent states, their logs and their checkpoints when all are in use."""
+        return 0 if self._store.states is None else self._store.states.nbytes
 
     @property
     def num_used_kv_tokens(self) -> int:
@@ -229,7 +262,9 @@ class TorchEngine:
 
     def draft_stepper(self, max_rows: int) -> DraftStepper | None:
         fused = self.prepared.fused_model
-        return None if fused is None or self._projections else fused.draft_stepper(self._table, self._store, max_rows)
+        if fused is None or self._projections or self._table.states is not None:
+            return None
+        return fused.draft_stepper(self._table, self._store, max_rows)
 
     def draft_loop(self) -> DraftLoop | None:
         if self._device.type == "cpu":
@@ -249,9 +284,10 @@ class TorchEngine:
         """Sample with the same implementation as ``step``."""
         return sample(logits, rows, self._backend.sampler)
 
-    def scratch(self, tokens: int) -> probe.Scratch:
+    def scratch(self, tokens: int, sessions: int = 2) -> probe.Scratch:
         """Create a separate KV cache for checks and measurements."""
-        return probe.Scratch(tokens, self.prepared.shapes, context=self.info.context_length, **self._store_options)
+        context = self.info.context_length
+        return probe.Scratch(tokens, self.prepared.shapes, context=context, sessions=sessions, **self._store_options)
 
     def check(self) -> None:
         self._synthetic_step(self.scratch(probe.cost_tokens(1)), 1)()
@@ -262,7 +298,7 @@ class TorchEngine:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
             # Kernels compute rows in blocks, so one row past a full block can cost as much as the whole next one.
             row_counts = (1, tile // 2, tile // 2 + 1, tile, 2 * tile, 4 * tile, 8 * tile)
-            scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
+            scratch = self.scratch(probe.cost_tokens(row_counts[-1]), probe.cost_sessions(row_counts[-1]))
             step_of = partial(self._synthetic_step, scratch)
             self._cost_curve = timing.measure(
                 step_of,
@@ -276,7 +312,7 @@ class TorchEngine:
         return self._cost_curve
 
     def _synthetic_step(self, scratch: probe.Scratch, num_rows: int) -> Callable[[], Tensor]:
-        plan = probe.cost_plan(scratch, num_rows)
+        plan = probe.cost_plan(scratch, num_rows, self.info.vocab_size)
         rows = [Row(probe.GREEDY, 0)] * num_rows
         return lambda: self.sample(self.forward(plan, scratch), rows)
 
@@ -299,6 +335,8 @@ class TorchEngine:
             batch.input_ids[0, : len(tokens)] = tokens
         hidden: tuple[HiddenStates | None, ...] = ()
         attention = self._backend.attention(batch, store)
+        if store.states is not None:
+            attention = with_recurrence(attention, batch, store.states)
         with use_attention(attention):
             if plan.hidden_spec is None and not self._feature_layers:
                 logits = self._logits(batch)

@@ -172,7 +172,7 @@ def test_an_unsupported_architecture_is_refused_before_its_weights(statement, hu
     config = transformers.OlmoeConfig(**COMMON).to_json_string().encode()
     hub.add("a/b", SINGLE | {"config.json": config})
     error = run("a/b", statement)
-    assert "not supported in this olmoe model" in error
+    assert "olmoe needs its own kind of mixture of experts" in error
     assert "--engine vllm" in error
     assert hub.downloads == ["config.json"]
 

@@ -10,10 +10,11 @@ are bookkeeping.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from paceline.engine.kv_cache.checkpoints import CheckpointPool
 from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix
 from paceline.engine.kv_cache.prefix import hash_prompt, make_salt
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
@@ -31,6 +32,22 @@ class PageMemory(Protocol):
     def read_pages(self, segment: str, pages: Sequence[int], into: memoryview) -> None: ...
 
     def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None: ...
+
+
+class StateMemory(Protocol):
+    """The storage behind the checkpoints of recurrent states."""
+
+    slot_bytes: int
+
+    def read(self, slot: int, offset: int, into: memoryview) -> None: ...
+
+    def write(self, slot: int, offset: int, data: memoryview) -> None: ...
+
+
+class Checkpoints(NamedTuple):
+    pool: CheckpointPool
+    memory: StateMemory
+    take_new: Callable[[str], list[bytes]]  # see ``StateTable.take_new_checkpoints``
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +72,7 @@ class Blocks:
     Args:
         facts: Values that determine the byte layout of a block. They become part of its cache key.
         pages: Pages per block; defaults to ``sizes.block_pages``.
+        states: Given if the table has states. A block is then one page, since a checkpoint may follow any.
     """
 
     def __init__(
@@ -65,11 +83,16 @@ class Blocks:
         *,
         facts: tuple[object, ...] = (),
         pages: int | None = None,
+        states: StateMemory | None = None,
     ) -> None:
         self._table = table
         self._memory = memory
         self._numerics_class = numerics_class
         self.pages = pages or block_pages(memory.segments[KV])
+        self.checkpoints: Checkpoints | None = None
+        if table.states is not None and states is not None:
+            self.pages = 1
+            self.checkpoints = Checkpoints(table.states.checkpoints, states, table.states.take_new_checkpoints)
         self.facts = (PAGE, self.pages, *facts)
 
     @property

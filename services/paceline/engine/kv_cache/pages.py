@@ -9,6 +9,8 @@ A page is in one of three states:
 A session writes only after its published pages, so sharing needs no copy-on-write. A *fork* also shares its parent's
 unpublished pages, which neither may write until the fork is freed. Page 0 is never allocated and serves as padding in
 page tables.
+
+With recurrent layers, a session also needs a state, and a cached prefix counts only up to a checkpoint: see ``states``.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from typing import Protocol
 
 from paceline.engine.kv_cache.prefix import PrefixIndex, hash_page
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.states import StateCapacity, StateTable
 from paceline.types.cache_salt import tenant_of
 from paceline.types.errors import InvalidRequest
 
@@ -58,6 +61,8 @@ class _Slice(Protocol):
     def start(self) -> int: ...
     @property
     def end(self) -> int: ...
+    @property
+    def first_draft_position(self) -> int: ...
 
 
 class _Plan(Protocol):
@@ -108,8 +113,10 @@ class PendingPrefix:
 class BlockTable:
     """Allocates pages and validates step plans against them. Invariant: free + held + idle pages == total."""
 
-    def __init__(self, kv_tokens: int, page_size: int = PAGE) -> None:
+    def __init__(self, kv_tokens: int, page_size: int = PAGE, states: StateCapacity | None = None) -> None:
+        assert states is None or page_size == PAGE, page_size
         self.page_size = page_size
+        self.states = None if states is None else StateTable(states)
         self.total = max(1, kv_tokens // self.page_size)
         self._free = list(range(self.total, 0, -1))  # page 0 is the zero page
         self._sessions: dict[str, SessionPages] = {}
@@ -139,6 +146,10 @@ class BlockTable:
         if missing > len(self._free) + self._index.idle:
             return None
         if session is None:
+            if self.states is not None:
+                if self.states.is_full:
+                    return None
+                self.states.open(session_id)
             session = self._sessions[session_id] = SessionPages(self.page_size)
         new_pages = [self._allocate_page() for _ in range(missing)]
         session.pages += new_pages
@@ -155,8 +166,15 @@ class BlockTable:
         hashes: list[bytes] = []
         if request.share:  # the last token is always computed, for its logits
             pages, hashes = self._index.match(salt, request.tokens[:-1], page=self.page_size)
+        if self.states is not None:
+            if self.states.is_full:
+                return None
+            num_resumable = self.states.admit(request.session_id, hashes, len(request.tokens))
+            del pages[num_resumable:], hashes[num_resumable:]
         num_new = self._num_pages(request.max_len) - len(pages)
         if num_new + self._num_pages(request.headroom) > self._num_available(pages):
+            if self.states is not None:
+                self.states.free(request.session_id)
             return None
         self._hold(pages)
         new_pages = [self._allocate_page() for _ in range(num_new)]
@@ -170,6 +188,7 @@ class BlockTable:
 
         Returns its new pages, or None if there are too few. The caller copies a partly filled page into the first.
         """
+        assert self.states is None, "a recurrent state cannot be forked"
         parent = self.session_pages(parent_id)
         assert fork_id not in self._sessions, fork_id
         assert length <= parent.length, f"{parent_id}: forks at {length}, holds {parent.length}"
@@ -194,7 +213,11 @@ class BlockTable:
             parent = session.hashes[-1] if session.hashes else session.salt
             page_hash = hash_page(parent, tokens[index * self.page_size : (index + 1) * self.page_size])
             session.hashes.append(page_hash)
+            if self.states is not None:
+                self._free_idle_copy(page_hash)
             self._index.add(page_hash, session.pages[index])
+        if self.states is not None:
+            self.states.publish(session_id, session.hashes)
         return len(session.hashes) - first
 
     def free(self, session_id: str, *, keep: bool = True) -> None:
@@ -205,6 +228,8 @@ class BlockTable:
         if not keep:
             for page in session.pages:
                 self._index.forget(page)
+        if self.states is not None:
+            self.states.free(session_id, () if keep else session.hashes)
         self._release(session.pages)
 
     def count_resident(self, hashes: Sequence[bytes]) -> int:
@@ -273,6 +298,8 @@ class BlockTable:
             self.check_writable(piece.session_id, piece.start, piece.end)
         for piece in plan.slices:
             self.session_pages(piece.session_id).length = piece.start
+            if self.states is not None:
+                self.states.begin(piece.session_id, piece.start, piece.end, piece.first_draft_position)
 
     def check_writable(self, session_id: str, start: int, end: int) -> None:
         """Assert that a session may write its positions in [start, end)."""
@@ -288,10 +315,14 @@ class BlockTable:
         """Extend each session by the positions that a successful step wrote."""
         for piece in plan.slices:
             self.session_pages(piece.session_id).length = piece.end
+            if self.states is not None:
+                self.states.commit(piece.session_id)
 
     def check_integrity(self) -> None:
         """Assert that every page is free, held or idle, and that shared pages are published and at equal indices."""
         self._index.check_integrity()
+        if self.states is not None:
+            self.states.check_integrity()
         holders: dict[int, list[tuple[str, int]]] = {}
         for session_id, session in self._sessions.items():
             assert session.published <= session.length <= session.reserved <= session.capacity, (session_id, session)
@@ -317,6 +348,12 @@ class BlockTable:
         assert len(self._free) + len(holders) + self._index.idle == self.total, terms
         assert free | holders.keys() | idle == set(range(1, self.total + 1)), terms
         assert not any(page in self._index for page in free), "a free page is published"
+
+    def _free_idle_copy(self, page_hash: bytes) -> None:
+        """Pages after a checkpoint are computed again. Their old copies would be evicted early, and cut the prefix."""
+        for page in filter(self._index.is_idle, self._index.lookup([page_hash])):
+            self._index.forget(page)
+            self._free.append(page)
 
     def _num_available(self, reused: Sequence[int]) -> int:
         """Count the pages that can be allocated while ``reused`` are held."""

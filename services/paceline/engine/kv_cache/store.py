@@ -17,6 +17,7 @@ from paceline.engine.hardware import map_huge_pages
 from paceline.engine.kv_cache.blocks import KV
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.state_store import RecurrentShape, StateStore
 from paceline.engine.transfer import index_tensor
 
 
@@ -34,17 +35,22 @@ class LayerShape:
         return self.kv_heads * (self.key_dim + self.value_dim)
 
 
+NO_KV = LayerShape(0, 0, 0)  # of a recurrent layer
+
+
 class KVStore:
     """Keys and values of all layers, allocated once. A page holds all layers contiguously, so one copy moves it.
 
     Args:
         widths: the context feature width of each projector, by fingerprint.
         zero_on_reuse: zero pages for each new owner; see ``zero_new_pages``.
+        recurrent: the shapes of the recurrent layers, for which ``table`` must have states.
 
     Attributes:
         pages: [pages + 1, page elements]; for each layer its keys [PAGE, heads * dim], then its values.
         keys, values: per-layer views [pages + 1, PAGE, heads * dim]. A backend may reorder the last two dimensions.
         features: [(pages + 1) * PAGE, width] for each projector.
+        states: those of the recurrent layers, if there are any.
     """
 
     def __init__(
@@ -56,6 +62,7 @@ class KVStore:
         device: torch.device,
         widths: Mapping[str, int] | None = None,
         zero_on_reuse: bool = True,
+        recurrent: Sequence[RecurrentShape] = (),
     ) -> None:
         count = table.total + 1
         sizes = [PAGE * shape.kv_heads * dim for shape in shapes for dim in (shape.key_dim, shape.value_dim)]
@@ -65,12 +72,14 @@ class KVStore:
             self.pages = torch.frombuffer(memory, dtype=dtype).view(count, -1)
         else:
             self.pages = torch.zeros(count, sum(sizes), dtype=dtype, device=device)
-        views = [part.view(count, PAGE, -1) for part in torch.split(self.pages, sizes, 1)]
+        views = [part.view(count, PAGE, part.shape[1] // PAGE) for part in torch.split(self.pages, sizes, 1)]
         self.keys = views[0::2]
         self.values = views[1::2]
         self.features = {
             name: torch.zeros(count * PAGE, width, dtype=dtype, device=device) for name, width in (widths or {}).items()
         }
+        capacity = table.states and table.states.capacity
+        self.states = StateStore(recurrent, capacity, dtype=dtype, device=device) if capacity else None
         self._table = table
         self._pages_to_zero: deque[int] | None = deque() if zero_on_reuse else None  # a deque is thread-safe
 

@@ -1,7 +1,8 @@
 """Mixtures of experts whose routing and output do not depend on the batch.
 
 transformers stores a layer's experts in 3-D tensors. Here each expert has its own linear layers, so that it is packed
-and quantised like any other, and read only when a token is routed to it. Routers remain transformers' own.
+and quantised like any other, and read only when a token is routed to it. Outside fused layers, routers remain
+transformers' own.
 """
 
 from __future__ import annotations
@@ -14,11 +15,15 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from paceline.engine.layers.linear import Linears, is_silu, merge_linears
-from paceline.types.errors import Unsupported
+from paceline.types.errors import UnsupportedModel
 
 # By the names of their classes in transformers. Other families differ in biases, activations or tensor layout.
-EXPERTS = frozenset({"MixtralExperts", "Qwen3MoeExperts", "DeepseekV2Experts", "DeepseekV3Experts"})
-ROUTERS = frozenset({"MixtralTopKRouter", "Qwen3MoeTopKRouter", "DeepseekV2TopkRouter", "DeepseekV3TopkRouter"})
+_SOFTMAX_FAMILIES = ("Mixtral", "Qwen3Moe", "Qwen3Next", "Qwen3_5Moe")
+EXPERTS = frozenset(f"{family}Experts" for family in (*_SOFTMAX_FAMILIES, "DeepseekV2", "DeepseekV3"))
+ROUTERS = frozenset(
+    {*(f"{family}TopKRouter" for family in _SOFTMAX_FAMILIES), "DeepseekV2TopkRouter", "DeepseekV3TopkRouter"}
+)
+SOFTMAX_MIXTURES = frozenset(f"{family}SparseMoeBlock" for family in _SOFTMAX_FAMILIES)  # the kernels can route these
 _ROUTER_TILE = 16  # rows; with an even number of experts, their scores fill whole iterations of torch's vector loops
 
 
@@ -51,7 +56,7 @@ class Experts(nn.ModuleList):
 
 
 class _PackedExpert(nn.Module):
-    """An expert on a backend's layers."""
+    """An expert on the layers of a backend that has no kernel for them."""
 
     def __init__(self, expert: Expert, name: str, linears: Linears, swiglu: Callable[[Tensor], Tensor]) -> None:
         super().__init__()
@@ -84,12 +89,24 @@ class _TiledRouter(nn.Module):
         return tuple(torch.cat(parts)[: len(rows)] for parts in zip(*results, strict=True))
 
 
+class _BroadcastGate(nn.Module):
+    """Repeats the one output of a shared expert's gate, because torch's sigmoid of a column depends on its length."""
+
+    def __init__(self, gate: nn.Module) -> None:
+        super().__init__()
+        self.gate = gate
+
+    def forward(self, rows: Tensor) -> Tensor:
+        logits: Tensor = self.gate(rows)
+        return logits.expand_as(rows).contiguous()
+
+
 def fused_experts(model: nn.Module) -> dict[str, Any]:
     """Return transformers' expert modules by path. Raises Unsupported unless their activation is SiLU."""
     found: dict[str, Any] = {path: child for path, child in model.named_modules() if type(child).__name__ in EXPERTS}
     for module in found.values():
         if not is_silu(module.act_fn):
-            raise Unsupported("model", got=f"experts with the activation {type(module.act_fn).__name__}")
+            raise UnsupportedModel(f"experts with the activation {type(module.act_fn).__name__}")
     return found
 
 
@@ -109,11 +126,18 @@ def split_experts(model: nn.Module) -> None:
 
 def pack_experts(model: nn.Module, linears: Linears, swiglu: Callable[[Tensor], Tensor]) -> None:
     """Make the experts and routers of a model batch-invariant, after ``split_experts``."""
-    paths = [path for path, m in model.named_modules() if isinstance(m, Expert) or type(m).__name__ in ROUTERS]
-    for path in paths:
-        module = model.get_submodule(path)
-        packed = _PackedExpert(module, path, linears, swiglu) if isinstance(module, Expert) else _TiledRouter(module)
-        model.set_submodule(path, packed)
+    for path in [path for path, module in model.named_modules() if isinstance(module, Experts)]:
+        experts: Any = model.get_submodule(path)
+        if linears.make_experts is not None:
+            model.set_submodule(path, linears.make_experts(experts, path, linears.make_layer))
+        else:
+            for index, expert in enumerate(list(experts)):
+                experts[index] = _PackedExpert(expert, f"{path}.{index}", linears, swiglu)
+    for path, module in list(model.named_modules()):
+        if type(module).__name__ in ROUTERS:
+            model.set_submodule(path, _TiledRouter(module))
+        elif path.endswith(".shared_expert_gate"):
+            model.set_submodule(path, _BroadcastGate(module))
 
 
 def _linear(weight: Tensor) -> nn.Linear:

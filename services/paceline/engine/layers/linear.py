@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from paceline.engine.layers.matrix import Matrix, Weight
+from paceline.engine.layers.matrix import Matrix, StoredMatrix, Weight
 from paceline.engine.layers.quantisation import Scheme
 
 ROW_TILE = 16  # the default on a CPU, where rows must be computed in tiles
@@ -30,6 +30,7 @@ class Linear(nn.Module):
 
 
 MakeLinear = Callable[[Matrix, Tensor | None], Linear]  # from weights [out, in] and a bias [out]
+MakeExperts = Callable[[Any, str, MakeLinear], nn.Module]  # from ``experts.Experts``, their name and ``make_layer``
 
 
 class PackedCache(Protocol):
@@ -57,6 +58,7 @@ class Linears:
     make_layer: MakeLinear  # for decoder layers
     make_head: MakeLinear  # for the LM head
     quantises: bool = False  # whether the last two round differently from ``make``
+    make_experts: MakeExperts | None = None  # None runs each expert's layers in turn
 
 
 def linear_weights(module: nn.Module) -> tuple[Weight, Tensor | None] | None:
@@ -66,6 +68,18 @@ def linear_weights(module: nn.Module) -> tuple[Weight, Tensor | None] | None:
     if type(module).__name__ == "Conv1D" and hasattr(module, "nf"):  # GPT-2's transposed linear layer
         return module.weight.t(), module.bias  # type: ignore[operator, return-value]  # untyped attributes
     return None
+
+
+def select_outputs(linear: nn.Linear, outputs: Tensor) -> nn.Linear:
+    """Return a layer that computes only some outputs of one without a bias. A stored matrix stays in its file."""
+    assert linear.bias is None
+    selected = nn.Linear(linear.in_features, len(outputs), bias=False, device="meta")
+    weight: Weight = linear.weight
+    if isinstance(weight, StoredMatrix):
+        weight.select_rows(outputs).install(selected)
+    else:
+        selected.weight = nn.Parameter(weight.detach()[outputs], requires_grad=False)
+    return selected
 
 
 def is_silu(activation: nn.Module) -> bool:

@@ -65,6 +65,12 @@ class StoredMatrix:
             out[begin:end] = self._convert(self.read_rows(start + begin, start + end))
         return out
 
+    def select_rows(self, rows: Tensor) -> StoredMatrix:
+        def read_rows(start: int, stop: int) -> Tensor:
+            return self.read_rows(0, self.shape[0]).index_select(0, rows[start:stop])
+
+        return StoredMatrix((len(rows), self.shape[1]), self.dtype, read_rows, self.block_format)
+
     def _convert(self, rows: Tensor) -> Tensor:
         if self.block_format is None:
             return rows.to(self.dtype)

@@ -6,9 +6,10 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from paceline.engine.loader.model_types import PREDICTION_HEAD, may_have_prediction_head
 from paceline.types.errors import InvalidRequest
 
-_MULTIMODAL = {"gemma3", "mistral3", "qwen3_vl"}
+_MULTIMODAL = {"gemma3", "mistral3", "qwen3_vl", "qwen3_5", "qwen3_5_moe"}
 _VISION = re.compile(r"(model\.)?(vision_tower|multi_modal_projector|visual)\.")
 _TEXT_PREFIX = re.compile(r"^(language_model\.model|model\.language_model)\.|^language_model\.(?=lm_head)")
 _MIXTRAL_NAMES = {".block_sparse_moe.": ".mlp.", ".w1.": ".gate_proj.", ".w3.": ".up_proj.", ".w2.": ".down_proj."}
@@ -37,13 +38,15 @@ def num_prediction_layers(config: Any) -> int:
 
 
 def tensor_names(model_type: object, stored_names: Iterable[str]) -> dict[str, str]:
-    """Map the language model's names for its tensors to those in the checkpoint. Vision tensors are left out.
+    """Map the language model's names for its tensors to those in the checkpoint. Other parts are left out.
 
     Raises InvalidRequest if two tensors have the same meaning.
     """
     names: dict[str, str] = {}
     for stored in stored_names:
         name = stored
+        if stored.startswith(PREDICTION_HEAD) and may_have_prediction_head(model_type):
+            continue
         if model_type in _MULTIMODAL:
             if _VISION.match(stored):
                 continue

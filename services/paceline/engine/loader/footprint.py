@@ -23,6 +23,7 @@ class Footprint:
     parameters: int = 0
     expert_share: float = 0.0  # of the weights, in routed experts
     active_expert_share: float = 1.0  # of those experts, used by one token
+    recurrent_layers: int = 0  # among ``layers``; they have no KV entries
 
 
 def file_bytes(model: LocalModel) -> int:
@@ -52,6 +53,9 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
         dims = ("qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim")
         kv_width = heads * sum(_dimension(config, name, default=128) for name in dims)
     num_layers = min(model.layers or layers, layers)
+    layer_types = config.get("layer_types")
+    kinds = layer_types[:num_layers] if isinstance(layer_types, list) else []
+    recurrent_layers = min(num_layers - 1, sum(kind in ("conv", "linear_attention") for kind in kinds))
     item_bytes = _item_bytes(dtype)
     experts = _dimension(config, "num_local_experts", "num_experts", "n_routed_experts", default=0)
     expert_width = _dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)
@@ -59,9 +63,10 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     expert_parameters = expert_layers * experts * 3 * hidden * expert_width
     return Footprint(
         weights=int(parameters * num_layers / layers * weight_bytes),
-        kv_per_token=num_layers * kv_width * item_bytes,
+        kv_per_token=(num_layers - recurrent_layers) * kv_width * item_bytes,
         features_per_token=hidden * item_bytes,
         layers=num_layers,
+        recurrent_layers=recurrent_layers,
         parameters=int(parameters * num_layers / layers),
         expert_share=min(expert_parameters, parameters) / max(1, parameters),
         active_expert_share=min(experts, _dimension(config, "num_experts_per_tok", default=experts)) / max(1, experts),

@@ -20,6 +20,7 @@ from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
 from paceline.engine.loader.gguf_header import Header, TensorEntry, read_header
 from paceline.engine.loader.gguf_settings import build_config
+from paceline.engine.loader.model_files import HYBRID_ARCHITECTURES
 from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
 from paceline.types.errors import Unsupported
 
@@ -73,7 +74,9 @@ def map_tensor(tensor: TensorEntry) -> np.ndarray[Any, Any]:
 
 def read_config(header: Header) -> Any:
     arguments = build_config(header.metadata, tied=_HEAD not in header.tensors)
-    if header.metadata["general.architecture"] in LLAMA_VARIANTS:  # transformers' defaults are for one vocabulary
+    if (
+        header.metadata["general.architecture"] in LLAMA_VARIANTS | HYBRID_ARCHITECTURES
+    ):  # the defaults suit one vocabulary
         arguments = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id")) | arguments
     config: Any = AutoConfig.for_model(**arguments)
     if ROPE_FACTORS in header.tensors:
@@ -110,7 +113,7 @@ def expanded_dtype(header: Header) -> torch.dtype:
 
 
 def has_experts(config: Any) -> bool:
-    return config.model_type in {"mixtral", "qwen3_moe"}
+    return config.model_type in {"mixtral", "qwen3_moe", "qwen3_5_moe_text"}
 
 
 def gguf_names(names: Iterable[str], architecture: str, layers: int) -> dict[str, str]:

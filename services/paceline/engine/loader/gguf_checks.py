@@ -9,14 +9,15 @@ from pathlib import Path
 from paceline.engine.loader.gguf_header import Header, read_header
 from paceline.engine.loader.gguf_settings import USE_SAFETENSORS, build_config, read_chat_templates, read_sampling
 from paceline.engine.loader.gguf_vocabulary import read_vocabulary
-from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF, HYBRID_ARCHITECTURES
 from paceline.text.tokenizer_config import CONFIG_FILE
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _EMBEDDING = "token_embd.weight"
-_OUTSIDE_LAYERS = {"token_embd", "position_embd", "output_norm", "output", "rope_freqs"}
+_OUTSIDE_LAYERS = {"token_embd", "position_embd", "output_norm", "token_embd_norm", "output", "rope_freqs"}
 _LAYER_TENSOR = re.compile(r"blk\.([0-9]{1,9})\.(.+)")
 _WITH_BIASES = {"qwen2", "gpt2"}
+_DECAY_RATES = "ssm_a"  # the only tensor whose name has no suffix
 _CACHE_FOLDER = re.compile(r"gguf(-blocks)?-[0-9a-f]{32}")
 # What transformers' conversion left in tokenizer.json where it went wrong: a pre-tokenizer that loses a leading space,
 # and control tokens whose full-width bar is spelt in bytes.
@@ -43,18 +44,26 @@ def _check_tensors(header: Header, vocab_size: int) -> None:
     for name in header.tensors:
         in_layer = _LAYER_TENSOR.fullmatch(name)
         stem, _, suffix = name.rpartition(".")
-        known_suffix = suffix == "weight" or (suffix == "bias" and architecture in _WITH_BIASES)
-        if not known_suffix or not (in_layer or stem in _OUTSIDE_LAYERS):
+        if not _has_known_suffix(architecture, suffix) or not (in_layer or stem in _OUTSIDE_LAYERS):
             raise Unsupported("model", got=f"the tensor {name}", hint=USE_SAFETENSORS)
         if in_layer:
             layers.setdefault(int(in_layer[1]), set()).add(in_layer[2])
     key = f"{architecture}.block_count"
-    if header.metadata[key] != len(layers):
+    head_layers = header.metadata.get(f"{architecture}.nextn_predict_layers", 0)  # some files omit their tensors
+    if len(layers) not in (header.metadata[key], header.metadata[key] - head_layers):
         raise InvalidRequest(key, expected=f"the {len(layers)} layers that have tensors", got=header.metadata[key])
+    if architecture in HYBRID_ARCHITECTURES:
+        return
     kinds = set[str]().union(*layers.values())
     for index in range(len(layers)):
         for kind in sorted(kinds - layers.get(index, set())):
             raise InvalidRequest("model", expected="the same tensors in every layer", got=f"no blk.{index}.{kind}")
+
+
+def _has_known_suffix(architecture: str, suffix: str) -> bool:
+    if architecture in HYBRID_ARCHITECTURES:
+        return suffix in ("weight", "bias", _DECAY_RATES)
+    return suffix == "weight" or (suffix == "bias" and architecture in _WITH_BIASES)
 
 
 def check_earlier_conversion(folder: Path, progress: Callable[[str], None]) -> None:

@@ -26,6 +26,7 @@ _DEFAULT_THETA = 10000.0  # llama.cpp's default
 # The 27B models, recognised by their depth, do not scale attention scores by head_dim.
 _GEMMA2_27B_LAYERS = 46
 _GEMMA3_27B_LAYERS = 62
+_MAX_LAYERS = 1024
 USE_SAFETENSORS = "use the model's safetensors version"
 
 
@@ -59,6 +60,14 @@ class Settings:
         if not isinstance(value, bool):
             raise InvalidRequest(self.prefix + name, expected="true or false", got=value)
         return value
+
+    def per_layer(self, name: str, layers: int) -> list[int] | None:
+        """Return a setting that has an integer or a flag for each layer, or None if it is missing."""
+        values = self.get(name)
+        is_valid = isinstance(values, list) and len(values) == layers and all(isinstance(v, int) for v in values)
+        if values is not None and not is_valid:
+            raise InvalidRequest(self.prefix + name, expected=f"a value for each of {layers} layers", got=values)
+        return None if values is None else list(values)
 
     def names(self) -> list[str]:
         return sorted(self._values)
@@ -149,21 +158,30 @@ def _qwen3_moe(settings: Settings) -> dict[str, Any]:
     return {**_decoder(settings), **experts, "model_type": "qwen3_moe"}
 
 
-def _experts(settings: Settings) -> dict[str, Any]:
-    settings.expect("expert_shared_feed_forward_length", 0)
+def _experts(settings: Settings, shared_width: int = 0) -> dict[str, Any]:
+    settings.expect("expert_shared_feed_forward_length", shared_width)
     count, used = settings.number("expert_count"), settings.number("expert_used_count", 0)
     if not 0 < used <= count:
         raise InvalidRequest(f"{settings.prefix}expert_count", expected="1 <= expert_used_count <= it", got=count)
     return {"num_local_experts": count, "num_experts_per_tok": used}
 
 
-def _decoder(settings: Settings) -> dict[str, Any]:
-    """Read the settings common to all architectures with rotary embeddings and RMSNorm."""
+def _decoder(
+    settings: Settings, *, kv_heads: int = 0, inner: int | None = None, rotates_all: bool = True
+) -> dict[str, Any]:
+    """Read the settings common to all architectures with rotary embeddings and RMSNorm.
+
+    Args:
+        kv_heads: replaces the file's count, unless it is 0.
+        inner: the intermediate size, if the file has none.
+        rotates_all: the rotary embedding covers the whole head.
+    """
     heads = settings.size("attention.head_count")
     width = settings.size("embedding_length")
     head_dim = settings.size("attention.key_length", settings.number("rope.dimension_count", width // heads))
-    for name in ("rope.dimension_count", "attention.value_length"):
-        settings.expect(name, head_dim)
+    settings.expect("attention.value_length", head_dim)
+    if rotates_all:
+        settings.expect("rope.dimension_count", head_dim)
     settings.expect("attention.causal", value=True)
     context = settings.size("context_length")
     return {
@@ -171,9 +189,9 @@ def _decoder(settings: Settings) -> dict[str, Any]:
         "max_position_embeddings": context,
         "num_hidden_layers": settings.size("block_count"),
         "hidden_size": width,
-        "intermediate_size": settings.number("feed_forward_length"),
+        "intermediate_size": settings.number("feed_forward_length", inner),
         "num_attention_heads": heads,
-        "num_key_value_heads": settings.size("attention.head_count_kv", heads),
+        "num_key_value_heads": kv_heads or settings.size("attention.head_count_kv", heads),
         "head_dim": head_dim,
         "rms_norm_eps": settings.number("attention.layer_norm_rms_epsilon"),
         "rope_parameters": _rope(settings, context),
@@ -270,6 +288,61 @@ def _gemma3(settings: Settings) -> dict[str, Any]:
     return {**common, "model_type": "gemma3_text", "rope_parameters": ropes, "final_logit_softcapping": cap}
 
 
+def _lfm2(settings: Settings) -> dict[str, Any]:
+    layers = settings.size("block_count")
+    kv_heads = settings.per_layer("attention.head_count_kv", layers) or [0]  # 0 for a convolution
+    common = _decoder(settings, kv_heads=max(kv_heads))
+    return {
+        **{name: value for name, value in common.items() if name != "rms_norm_eps"},
+        "model_type": "lfm2",
+        "norm_eps": common["rms_norm_eps"],
+        "layer_types": ["full_attention" if heads else "conv" for heads in kv_heads],
+        "conv_L_cache": settings.size("shortconv.l_cache"),
+        "block_auto_adjust_ff_dim": False,  # the converter has adjusted it
+    }
+
+
+def _qwen35(settings: Settings, inner: int | None = None) -> dict[str, Any]:
+    common = _decoder(settings, inner=inner, rotates_all=False)
+    stored_layers = common["num_hidden_layers"]
+    layers = stored_layers - settings.number("nextn_predict_layers", 0)
+    if not isinstance(layers, int) or not 0 < layers <= stored_layers <= _MAX_LAYERS:
+        raise InvalidRequest(f"{settings.prefix}block_count", expected=f"1 to {_MAX_LAYERS} decoder layers", got=layers)
+    interval = settings.size("full_attention_interval", 4)
+    is_recurrent = settings.per_layer("attention.recurrent_layers", stored_layers) or [
+        (layer + 1) % interval for layer in range(layers)
+    ]
+    settings.get("rope.dimension_sections")  # they divide the frequencies among axes that are equal for text
+    rotated_share = settings.size("rope.dimension_count") / common["head_dim"]
+    value_heads = settings.size("ssm.time_step_rank")
+    return {
+        **common,
+        "model_type": "qwen3_5_text",
+        "num_hidden_layers": layers,
+        "layer_types": ["linear_attention" if flag else "full_attention" for flag in is_recurrent[:layers]],
+        "rope_parameters": {**common["rope_parameters"], "partial_rotary_factor": rotated_share},
+        "linear_conv_kernel_dim": settings.size("ssm.conv_kernel"),
+        "linear_num_key_heads": settings.size("ssm.group_count"),
+        "linear_key_head_dim": settings.size("ssm.state_size"),
+        "linear_num_value_heads": value_heads,
+        "linear_value_head_dim": settings.size("ssm.inner_size") // value_heads,
+    }
+
+
+def _qwen35_moe(settings: Settings) -> dict[str, Any]:
+    """Also for Qwen3-Next, which differs only in the order of rows that the converter has changed."""
+    inner, shared = settings.size("expert_feed_forward_length"), settings.size("expert_shared_feed_forward_length")
+    common, experts = _qwen35(settings, inner), _experts(settings, shared)
+    return {
+        **{name: value for name, value in common.items() if name != "intermediate_size"},
+        "model_type": "qwen3_5_moe_text",
+        "num_experts": experts["num_local_experts"],
+        "num_experts_per_tok": experts["num_experts_per_tok"],
+        "moe_intermediate_size": inner,
+        "shared_expert_intermediate_size": shared,
+    }
+
+
 def _gpt2(settings: Settings) -> dict[str, Any]:
     return {
         "model_type": "gpt2",
@@ -294,5 +367,9 @@ _ARCHITECTURES: dict[str, Callable[[Settings], dict[str, Any]]] = {
     "gemma2": _gemma2,
     "gemma3": _gemma3,
     "gpt2": _gpt2,
+    "lfm2": _lfm2,
+    "qwen35": _qwen35,
+    "qwen35moe": _qwen35_moe,
+    "qwen3next": _qwen35_moe,
 }
 assert set(_ARCHITECTURES) == set(GGUF_ARCHITECTURES)

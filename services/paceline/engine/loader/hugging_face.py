@@ -12,8 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine.layers.experts import expert_shapes, fused_experts, split_experts
+from paceline.engine.layers.recurrent import tile_value_heads
 from paceline.engine.loader import families
-from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
+from paceline.engine.loader.model_files import CONFIG, TILED_INPUTS, read_eos_token_ids, read_json
+from paceline.engine.loader.model_types import PREDICTION_HEAD
 from paceline.engine.loader.weights import (
     Weights,
     as_invalid_request,
@@ -24,6 +26,7 @@ from paceline.engine.loader.weights import (
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _EXPERT = re.compile(r"\.experts\.\d+\.")
+_SHARED_WITH_HEAD = ("embed_tokens.weight", "lm_head.weight")
 _REDIRECTING_KEYS = ("configuration_files", "transformers_weights")  # they name files that would escape our checks
 
 
@@ -46,6 +49,30 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None, l
         for name, stored in all_names.items()
         if not is_dropped_layer(name, layers or total_layers, stored_layers)
     }
+    model = _load(folder, config, weights, names, dtype=dtype, lazy=lazy)
+    for name in names.keys() & set(getattr(config, TILED_INPUTS, ())):
+        with as_invalid_request(folder):
+            tile_value_heads(model.get_submodule(name.removesuffix(".out_proj.weight")))
+    return model
+
+
+def load_prediction_layer(folder: Path, *, dtype: torch.dtype, lazy: bool) -> Any:
+    """Load the layer and the final norm of Qwen's MTP head as a model, with the target's embedding and LM head."""
+    config, weights = load_config(folder), Weights(folder)
+    config.num_hidden_layers = 1
+    config.layer_types = ["full_attention"]
+    target_names = families.tensor_names(read_json(folder / CONFIG).get("model_type"), weights.shapes)
+    names = {name: stored for name, stored in target_names.items() if name.endswith(_SHARED_WITH_HEAD)}
+    for stored in weights.shapes:
+        if stored.startswith((f"{PREDICTION_HEAD}layers.0.", f"{PREDICTION_HEAD}norm.")):
+            names["model." + stored.removeprefix(PREDICTION_HEAD)] = stored
+    return _load(folder, config, weights, names, dtype=dtype, lazy=lazy)
+
+
+def _load(
+    folder: Path, config: Any, weights: Weights, names: Mapping[str, str], *, dtype: torch.dtype, lazy: bool
+) -> Any:
+    """``names`` maps the model's tensors to the stored ones."""
     with as_invalid_request(folder):
         empty = empty_model(config, [math.prod(weights.shapes[stored]) for stored in names.values()])
         matrices, experts = _own_matrices(empty, weights, names), _separate_experts(empty, weights, names)

@@ -26,9 +26,12 @@ PICKLED_INDEX = "pytorch_model.bin.index.json"
 # Keys of config.json in a folder converted from a quantised GGUF file, whose uint8 tensors hold the file's blocks.
 BLOCK_FORMATS = "_block_formats"  # by tensor
 NUM_PARAMETERS = "_num_parameters"
+TILED_INPUTS = "_tiled_inputs"  # the matrices whose inputs are value heads in llama.cpp's order
 FROM_GGUF = "_from_gguf"  # a key of tokenizer_config.json, which the conversions of releases up to 58cdeba lack
+HYBRID_ARCHITECTURES = frozenset({"lfm2", "qwen35", "qwen35moe", "qwen3next"})  # in GGUF; they have recurrent layers
 GGUF_ARCHITECTURES = (
-    "llama", "mistral3", "smollm3", "granite", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2"
+    "llama", "mistral3", "smollm3", "granite", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2",
+    *sorted(HYBRID_ARCHITECTURES),
 )  # fmt: skip
 GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
 # Everything but the weights: configuration, tokenizer and chat templates.
@@ -54,6 +57,20 @@ def weight_files(folder: Path) -> list[Path]:
     if not files:
         raise InvalidRequest("model", expected=f"a folder with {SAFETENSORS} or {INDEX}", got=str(folder))
     return files
+
+
+def stored_tensor_names(folder: Path) -> list[str]:
+    """List the tensors of a safetensors folder. A damaged one has none; loading it reports what is wrong."""
+    from safetensors import SafetensorError, safe_open  # noqa: PLC0415  # a router lacks it
+
+    try:
+        if (folder / SAFETENSORS).is_file():
+            with safe_open(folder / SAFETENSORS, "numpy") as file:
+                return list(file.keys())
+        weight_map = read_json(folder / INDEX).get("weight_map")
+    except (OSError, SafetensorError, InvalidRequest):
+        return []
+    return list(weight_map) if isinstance(weight_map, dict) else []
 
 
 def pickled_files(folder: Path) -> list[Path]:

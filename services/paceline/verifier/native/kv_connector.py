@@ -5,7 +5,7 @@
     reuse: prefix hit ─▶ blocks that a store lacks are written at its pace, from memory or else from the engine
 
 A block may lack its context features, because a projector is new or a tier lost them. The session still uses the KV
-data, and is served by a drafter that needs no features.
+data, and is served by a drafter that needs no features. For recurrent layers, ``state_connector`` adds their states.
 
 No error here fails a request or a step: blocks that do not arrive are computed. Other sessions wait only for the
 copies, which take the engine's thread about 1% of the time of computing a block.
@@ -27,8 +27,10 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
 from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
+from paceline.types.cache_salt import tenant_of
 from paceline.types.messages import SessionOpen
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase
+from paceline.verifier.native.state_connector import StateConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.step_loop import STEP_TIMEOUT_S
 
@@ -58,6 +60,9 @@ class KvConnector(KvConnectorBase):
         self._prompt_keys = lru_cache(8)(lambda hashes: self._keys(blocks.split(hashes)))  # choices share a prompt
         self._reused: deque[tuple[str, list[bytes]]] = deque(maxlen=MAX_QUEUED_SAVES)  # tenants and page hashes
         self._has_reused = asyncio.Event()
+        self._states = blocks.checkpoints and StateConnector(
+            blocks.checkpoints, thread, tiers, layout=self._layout, prefill_s=verifier.estimate_prefill_s
+        )
 
     async def run(self) -> None:
         await asyncio.gather(super().run(), self._save_reused())
@@ -68,11 +73,15 @@ class KvConnector(KvConnectorBase):
         count_resident = partial(self._blocks.count_resident, page_hashes)
         load = partial(self._load_blocks, opening.tenant, page_hashes)
         await self._load_missing(opening.tenant, keys, count_resident, load)
+        if self._states is not None:
+            await self._states.load(opening.tenant, page_hashes[: count_resident() * self._blocks.pages])
         if self._tiers.tiers and self._tiers.write_policy is not WritePolicy.BACK:
             # The tiers have queued what they could, but a long prefix exceeds their queues, or even their memory.
             num_reused = count_resident()
-            if any(map(self._tiers.stores_want, keys[:num_reused])):
-                self._reused.append((opening.tenant, page_hashes[: num_reused * self._blocks.pages]))
+            reused = page_hashes[: num_reused * self._blocks.pages]
+            lacks_state = self._states is not None and self._states.stores_want(reused)
+            if lacks_state or any(map(self._tiers.stores_want, keys[:num_reused])):
+                self._reused.append((opening.tenant, reused))
                 self._has_reused.set()
 
     async def _save_reused(self) -> None:
@@ -97,6 +106,8 @@ class KvConnector(KvConnectorBase):
                 batch = range(start, min(start + batch_size, len(keys)))
                 wanted = [index for index in batch if self._tiers.stores_want(keys[index])]
                 await self._save_from_engine(tenant, page_hashes, wanted)
+            if self._states is not None:
+                await self._states.write_out(tenant, page_hashes)
         except Exception:  # only a later cache hit is lost
             log.exception("failed to save KV blocks")
 
@@ -146,13 +157,16 @@ class KvConnector(KvConnectorBase):
         """Save the blocks that a step filled. Call it before launching the next step, so that the copy runs first."""
         try:
             for piece in plan.slices:
-                if piece.start // PAGE == piece.end // PAGE:  # it filled no page
+                # A step may reach a checkpoint among the drafts that it replays.
+                if self._states is None and piece.start // PAGE == piece.end // PAGE:  # it filled no page
                     continue
                 tenant = self._verifier.tenant(piece.session_id)
                 new_blocks = self._blocks.take_new_blocks(piece.session_id)
                 if new_blocks and tenant is not None:
                     copy = self._thread.start(partial(self._copy_blocks, new_blocks))
                     copy.add_done_callback(partial(self._store_records, tenant))
+                if self._states is not None and tenant is not None:
+                    self._states.save_new(piece.session_id, tenant)
         except Exception:  # the step's results are still valid
             log.exception("step %d: failed to save KV blocks", plan.step_id)
 
@@ -160,9 +174,10 @@ class KvConnector(KvConnectorBase):
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for cache_scope, tokens in self._verifier.scopes_and_tokens() if self._tiers.tiers else ():
-                    await self._tiers.write_out(
-                        self._keys(self._blocks.split(self._blocks.page_hashes(cache_scope, tokens)))
-                    )
+                    page_hashes = self._blocks.page_hashes(cache_scope, tokens)
+                    await self._tiers.write_out(self._keys(self._blocks.split(page_hashes)))
+                    if self._states is not None:
+                        await self._states.write_out(tenant_of(cache_scope), page_hashes)
 
     def _copy_blocks(self, blocks: list[FullBlock]) -> list[tuple[ChainedKey, memoryview]]:
         """Serialise blocks into cache records. Runs in the engine's thread."""

@@ -8,24 +8,37 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.engine.backends.cpu.native import InputArguments, Kernels, LayerArguments, StepArguments
+from paceline.engine.backends.cpu.native import (
+    InputArguments,
+    Kernels,
+    LayerArguments,
+    RecurrenceArguments,
+    StepArguments,
+)
+from paceline.engine.backends.cpu.recurrence import bind_states, recurrence_arguments, state_rows_tensor
 from paceline.engine.batch import Batch
 from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.layers.recurrent import RecurrentLayer
 
 
 class NativeAttention:
-    """Implements ``AttentionBackend`` for one step."""
+    """Implements ``AttentionBackend`` and ``RecurrenceBackend`` for one step."""
 
     def __init__(self, kernels: Kernels, batch: Batch, store: KVStore) -> None:
         assert batch.ragged is not None
         self._attend = kernels.attend
         self._accept_leaf = kernels.accept_leaf
+        self._recur = kernels.recur
         self._batch = batch  # keeps alive the tensors that ``_step`` points into
         self.store = store
         ragged = batch.ragged
         self._step = StepArguments(
             ragged.tiles.data_ptr(), ragged.pages.data_ptr(), len(ragged.tiles), torch.get_num_threads()
         )
+        if batch.states:
+            self._state_rows = state_rows_tensor(batch.states, ragged.tiles)
+            self._step.state_rows = self._state_rows.data_ptr()
+            self._step.num_state_rows = len(batch.states)
         self.step_address = ctypes.addressof(self._step)
         self._padded = batch.input_ids.shape[1] > len(batch.slots)
 
@@ -45,19 +58,30 @@ class NativeAttention:
         return out.view(1, rows, heads, -1)
 
     def attend_with_rope(self, layer: int, arguments: LayerArguments, qkv: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-        """Apply RoPE and attention to concatenated queries, keys and values, [N, (heads + 2 * kv_heads) * dim]."""
+        """Apply RoPE and attention to concatenated queries, keys and values, with any output gates."""
         shape, heads = self.store.shapes[layer], arguments.heads
         out = self._new_output(qkv.shape[0], heads, shape, qkv)
         rotated = torch.empty_like(out)
         dim, width = shape.key_dim, qkv.shape[1]
         head_bytes = dim * qkv.element_size()
+        query_parts = 1 + arguments.output_gate
         query = qkv.data_ptr()
-        key = query + heads * head_bytes
+        key = query + query_parts * heads * head_bytes
         inputs = InputArguments(
-            query, key, key + shape.kv_heads * head_bytes, width, dim, width, dim, width, dim,
+            query, key, key + shape.kv_heads * head_bytes, width, query_parts * dim, width, dim, width, dim,
             cos.data_ptr(), sin.data_ptr(), rotated.data_ptr(), out.data_ptr(),
         )  # fmt: skip
         self._run(layer, arguments, inputs)
+        return out
+
+    def recur(self, layer: RecurrentLayer, inputs: Tensor) -> Tensor:
+        return self.recur_with(layer.index, recurrence_arguments(layer), inputs)
+
+    def recur_with(self, index: int, arguments: RecurrenceArguments, inputs: Tensor) -> Tensor:
+        assert self.store.states is not None
+        bind_states(arguments, self.store.states, index)
+        out = inputs.new_zeros(len(inputs), arguments.outputs)
+        self._recur(ctypes.addressof(arguments), self.step_address, inputs.data_ptr(), out.data_ptr())
         return out
 
     def accept_leaf(self, index: int) -> None:

@@ -13,6 +13,7 @@ from torch import Tensor
 from paceline.engine.backends.cpu import fusion, native, roofline
 from paceline.engine.backends.cpu.attention import NativeAttention
 from paceline.engine.backends.cpu.block_model import NativeBlockModel
+from paceline.engine.backends.cpu.experts import NativeExperts
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION
@@ -28,7 +29,7 @@ from paceline.engine.backends.torch.linear import simulate_quantisation, torch_l
 from paceline.engine.batch import Batch, Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.linear import LinearOptions, Linears, has_block_weights, inputs_divisible
+from paceline.engine.layers.linear import LinearOptions, Linears, MakeLinear, has_block_weights, inputs_divisible
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.probe import ModelTrace
 from paceline.sampling.sampler import FastSampler
@@ -62,10 +63,16 @@ class CpuBackend:
             formats = (None, None) if scheme is None else (scheme.layer_format, scheme.head_format)
             make_layer, make_head = (partial(cached, quantise_to=weight_format) for weight_format in formats)
             name = "native int8" if formats[0] == PER_OUTPUT_INT8 else f"native blocks {BLOCK_MATMUL_REVISION}"
-            return Linears(name, options.min_row_tile, make, make_layer, make_head, quantises=True)
+            return Linears(
+                name, options.min_row_tile, make, make_layer, make_head, quantises=True, make_experts=self._experts
+            )
         if options.deterministic and not torch_matmuls_requested() and inputs_divisible(model, 2):
-            return simulate_quantisation(Linears("native", options.min_row_tile, make, cached, cached), scheme)
+            linears = Linears("native", options.min_row_tile, make, cached, cached, make_experts=self._experts)
+            return simulate_quantisation(linears, scheme)
         return torch_linears(self._kernels.dtype, torch.device("cpu"), options)
+
+    def _experts(self, experts: Any, name: str, make: MakeLinear) -> NativeExperts:
+        return NativeExperts(experts, name, self._kernels, make)
 
     def swiglu(self, gate_up: Tensor) -> Tensor:
         return self._kernels.gate(gate_up)

@@ -14,66 +14,126 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv, layer_arguments
-from paceline.engine.backends.cpu.layer_parts import LayerParts, has_unit_offset, norm_eps
+from paceline.engine.backends.cpu.experts import NativeExperts
+from paceline.engine.backends.cpu.layer_parts import AttentionParts, LayerParts, has_unit_offset, norm_eps
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments, NormArguments
+from paceline.engine.backends.cpu.recurrence import bind_states, recurrence_arguments, recurrence_weights
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import current_attention
 from paceline.engine.layers.linear import Linear, MakeLinear, merge_linears
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.layers.recurrent import RecurrentLayer
 from paceline.engine.models.taps import LayerStack
 
 
 class FusedLayer(nn.Module):
-    """Copies a layer's weights into linear layers created by ``make``. ``options`` are those of its attention."""
+    """Copies a layer's weights into linear layers.
 
-    def __init__(self, parts: LayerParts, options: dict[str, Any], kernels: Kernels, make: MakeLinear) -> None:
+    Args:
+        index: the layer's number.
+        options: those of its attention.
+        make: creates the linear layers. A mixture of experts needs native ones.
+    """
+
+    def __init__(
+        self, index: int, parts: LayerParts, options: dict[str, Any], kernels: Kernels, make: MakeLinear
+    ) -> None:
         super().__init__()
-        self.index = int(parts.attention.layer_idx)  # in the KV cache
         self.norm_type = type(parts.norms[0])
         self._kernels = kernels
-        self._activation = parts.activation
-        self._norms, self._output_norms, self._head_norms = (
-            [FusedNorm(norm, kernels) for norm in norms]
-            for norms in (parts.norms, parts.output_norms, parts.head_norms)
+        self._norms, self._output_norms = (
+            [FusedNorm(norm, kernels) for norm in norms] for norms in (parts.norms, parts.output_norms)
         )
-        arguments = self._arguments = layer_arguments(parts.shape, parts.heads, options)
+        decoder = self._decoder = DecoderArguments(width=parts.mixer.out_proj.out_features)
+        decoder.attention_norm, decoder.mlp_norm = (norm.arguments for norm in self._norms)
+        if self._output_norms:
+            decoder.attention_output_norm, decoder.mlp_output_norm = (norm.arguments for norm in self._output_norms)
+        if isinstance(parts.mixer, AttentionParts):
+            self._add_attention(parts.mixer, options)
+        else:
+            self._add_recurrence(parts.mixer)
+        name = f"layer {index}"
+        self._linears = {  # by their fields in ``DecoderArguments``
+            "qkv_proj": merge_linears(make, f"{name} qkv", *parts.mixer.in_projs),
+            "o_proj": merge_linears(make, f"{name} output", parts.mixer.out_proj),
+        }
+        if parts.mlp is not None:
+            self._linears["gate_up_proj"] = merge_linears(make, f"{name} gate_up", *parts.mlp.gate_up)
+            self._linears["down_proj"] = merge_linears(make, f"{name} down", parts.mlp.down)
+            decoder.inner = parts.mlp.down.in_features
+            decoder.activation = parts.mlp.activation
+        if parts.mixture is not None:
+            self._add_mixture(parts.mixture, name, make)
+
+    def _add_attention(self, parts: AttentionParts, options: dict[str, Any]) -> None:
+        self._cache_index = int(parts.module.layer_idx)
+        self._head_norms = [FusedNorm(norm, self._kernels) for norm in parts.head_norms]
+        arguments = layer_arguments(parts.shape, parts.heads, options)
         arguments.unrotated_dims = parts.shape.key_dim - parts.rotary_dim
+        arguments.output_gate = parts.has_gate
         if parts.head_norms:
             arguments.query_norm, arguments.key_norm = (norm.arguments for norm in self._head_norms)
-        name = f"layer {self.index}"
-        self._qkv_proj = merge_linears(make, f"{name} qkv", *parts.qkv)
-        self._o_proj = merge_linears(make, f"{name} output", parts.output)
-        self._gate_up_proj = merge_linears(make, f"{name} gate_up", *parts.gate_up)
-        self._down_proj = merge_linears(make, f"{name} down", parts.down)
+        self._decoder.attention = arguments
+
+    def _add_recurrence(self, layer: RecurrentLayer) -> None:
+        self._cache_index = layer.index
+        self._recurrence_weights = recurrence_weights(layer)  # the arguments point into them
+        self._decoder.recurrence = recurrence_arguments(layer)
+
+    def _add_mixture(self, mixture: Any, name: str, make: MakeLinear) -> None:
+        experts = NativeExperts(mixture.experts, f"{name} experts", self._kernels, make)
+        gates = [mixture.gate, *([mixture.shared_expert_gate] if self._decoder.inner else [])]
+        # Never quantised, because a small error there changes the choice of experts.
+        weights = Matrix(tuple(gate.weight for gate in gates)).dense()
+        router = NativeLinear(weights, None, kernels=self._kernels, temporary=True)
+        self._mixture = nn.ModuleList([experts, router])  # the arguments point into them
+        arguments = experts.arguments
+        arguments.router = router.arguments
+        arguments.used = mixture.gate.top_k
+        arguments.normalises = getattr(mixture.gate, "norm_topk_prob", True)
+        self._decoder.experts = arguments
 
     def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
         """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, rotary_dim]."""
+        decoder, linears = self._decoder, self._linears
+        if decoder.experts.count:
+            stacked: Tensor = FusedStack([self], self._kernels)(hidden_states, position_embeddings=position_embeddings)
+            return stacked
         attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         rows = hidden_states[0]
-        cos, sin = (part.contiguous() for part in position_embeddings)
-        qkv = self._qkv_proj(self._norms[0](rows))
-        attended = attention.attend_with_rope(self.index, self._arguments, qkv, cos, sin)
-        rows = self._add_projection(0, self._o_proj, attended, rows)
-        inner = self._kernels.gate(self._gate_up_proj(self._norms[1](rows)), self._activation)
-        return self._add_projection(1, self._down_proj, inner, rows)[None]
+        projected = linears["qkv_proj"](self._norms[0](rows))
+        if decoder.recurrence.channels:
+            mixed = attention.recur_with(self._cache_index, decoder.recurrence, projected)
+        else:
+            cos, sin = (part.contiguous() for part in position_embeddings)
+            mixed = attention.attend_with_rope(self._cache_index, decoder.attention, projected, cos, sin)
+        rows = self._add_projection(0, linears["o_proj"], mixed, rows)
+        inner = self._kernels.gate(linears["gate_up_proj"](self._norms[1](rows)), decoder.activation)
+        return self._add_projection(1, linears["down_proj"], inner, rows)[None]
 
     def _add_projection(self, index: int, linear: Linear, rows: Tensor, residual: Tensor) -> Tensor:
         if not self._output_norms:
             return linear.forward_add(rows, residual)
         return residual + self._output_norms[index].forward(linear(rows))
 
-    def decoder_arguments(self) -> DecoderArguments | None:
-        """Describe the layer to the kernels, or return None if its matmuls run in torch."""
-        linears = [self._qkv_proj, self._o_proj, self._gate_up_proj, self._down_proj]
-        native = [linear for linear in linears if isinstance(linear, NativeLinear)]
-        if len(native) < len(linears):
-            return None
-        decoder = decoder_arguments(self._arguments, native, *(norm.arguments for norm in self._norms))
-        decoder.activation = self._activation
-        if self._output_norms:
-            decoder.attention_output_norm, decoder.mlp_output_norm = (norm.arguments for norm in self._output_norms)
-        return decoder
+    @property
+    def is_native(self) -> bool:
+        """Whether its matmuls run on the kernels, which ``decoder_arguments`` requires."""
+        return all(isinstance(linear, NativeLinear) for linear in self._linears.values())
+
+    def decoder_arguments(self) -> DecoderArguments:
+        """Describe the layer to the kernels. ``bind`` must be called before use."""
+        for field, linear in self._linears.items():
+            setattr(self._decoder, field, linear.arguments)
+        return self._decoder
+
+    def bind(self, decoder: DecoderArguments, store: KVStore) -> None:
+        if store.states is not None and decoder.recurrence.channels:
+            bind_states(decoder.recurrence, store.states, self._cache_index)
+        else:
+            bind_kv(decoder.attention, store, self._cache_index)
 
 
 class FusedNorm(nn.Module):
@@ -111,8 +171,9 @@ class FusedRotary(nn.Module):
 class FusedStack(LayerStack):
     """Runs all layers in one native call, with bitwise the same result as running them one by one."""
 
-    def __init__(self, layers: list[FusedLayer], decoders: list[DecoderArguments], kernels: Kernels) -> None:
+    def __init__(self, layers: list[FusedLayer], kernels: Kernels) -> None:
         super().__init__()
+        decoders = [layer.decoder_arguments() for layer in layers]
         self._layers = layers  # ``decoders`` point into their weights
         self._kernels = kernels
         self.decoders = (DecoderArguments * len(decoders))(*decoders)
@@ -149,7 +210,7 @@ class FusedStack(LayerStack):
         if self._bound is not None and self._bound() is store:
             return
         for layer, decoder in zip(self._layers, self.decoders, strict=True):
-            bind_kv(decoder.attention, store, layer.index)
+            layer.bind(decoder, store)
         self._bound = weakref.ref(store)
 
 
@@ -169,5 +230,7 @@ def decoder_arguments(
 
 def workspace_width(decoder: DecoderArguments) -> int:
     """Return the number of temporary elements per row that layers.cpp needs."""
-    shape = decoder.attention
-    return int(decoder.width + (3 * shape.heads + 2 * shape.kv_heads) * shape.key_dim + 3 * decoder.inner)
+    attention, recurrence = decoder.attention, decoder.recurrence
+    mixer = ((3 + attention.output_gate) * attention.heads + 2 * attention.kv_heads) * attention.key_dim
+    mixer += recurrence.inputs + 2 * recurrence.outputs
+    return int((2 if decoder.experts.count else 1) * decoder.width + mixer + 3 * decoder.inner)

@@ -20,7 +20,7 @@ from paceline.engine import probe
 from paceline.engine.backends.cpu.attention import NativeAttention
 from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
 from paceline.engine.backends.cpu.fused import FusedLayer, FusedNorm, FusedRotary, FusedStack
-from paceline.engine.backends.cpu.layer_parts import LayerParts, find_parts
+from paceline.engine.backends.cpu.layer_parts import AttentionParts, LayerParts, find_parts
 from paceline.engine.backends.cpu.native import Kernels, ModelArguments
 from paceline.engine.batch import Layout
 from paceline.engine.kv_cache.pages import BlockTable
@@ -32,6 +32,8 @@ from paceline.engine.models import llama
 from paceline.engine.models.taps import decoder_layers
 
 T = TypeVar("T")
+
+_MIN_SAME_ROUTING = 0.5  # of the traced rows
 
 
 class NativeModel:
@@ -45,7 +47,7 @@ class NativeModel:
         self._embedding_table: Tensor | None = None  # expanded, for draft steps
         self._rotary: FusedRotary = decoder.rotary_emb
         self._stack: FusedStack = decoder.layers[0]
-        self._norm: FusedNorm = decoder.norm
+        self._norm: FusedNorm = getattr(decoder, _final_norm_name(decoder))
         self._head = model.get_output_embeddings()
 
     def rotary_fingerprint(self) -> str:
@@ -102,16 +104,15 @@ def _fuse_layer(
 ) -> FusedLayer | None:
     shape, options, recorded = trace.shapes[index], trace.attention_options[index], trace.layers.get(index)
     parts = find_parts(layer, shape)
-    if parts is None:
+    if parts is None or (parts.mixture is not None and linears.make_experts is None):
         return None
 
     @cache
     def fuse(make: MakeLinear) -> FusedLayer:
-        return FusedLayer(parts, options, kernels, make)
+        return FusedLayer(index, parts, options, kernels, make)
 
-    def reproduces_the_layer() -> bool:
-        if recorded is None or not _follows_formula(layer, parts, options, recorded):
-            return False
+    def kernels_agree() -> bool:
+        assert recorded is not None
         attention, num_rows = _scratch_attention(kernels, trace, layout)
         inputs, cos, sin = (
             nn.functional.pad(rows, (0, 0, 0, num_rows - probe.TRACE_ROWS))
@@ -120,7 +121,15 @@ def _fuse_layer(
         unquantised = fuse(linears.make if linears.quantises else linears.make_layer)  # or its error could hide a fault
         with use_attention(attention):
             output = unquantised(inputs, position_embeddings=(cos, sin))
-        return _within_rounding(output[:, : probe.TRACE_ROWS], recorded, has_output_norms=bool(parts.output_norms))
+        close = _within_rounding(output[:, : probe.TRACE_ROWS], recorded, has_output_norms=bool(parts.output_norms))
+        # Where two experts score almost alike, rounding may choose the other.
+        return bool(close.all() if parts.mixture is None else close.float().mean() >= _MIN_SAME_ROUTING)
+
+    def reproduces_the_layer() -> bool:
+        if recorded is None or not _follows_formula(layer, parts, options, recorded):
+            return False
+        # Expanding all experts is slow, so one layer stands for those of its kind.
+        return kernels_agree() if parts.mixture is None else trace.verify(f"experts after {shape}", kernels_agree)
 
     return fuse(linears.make_layer) if trace.verify(f"layer {index}", reproduces_the_layer) else None
 
@@ -128,21 +137,21 @@ def _fuse_layer(
 def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: Layout) -> NativeModel | None:
     """Stack the layers if all are fused with native matmuls, then try to fuse the operations around them."""
     layers = [layer for layer in decoder_layers(model) if isinstance(layer, FusedLayer)]
-    decoders = [arguments for layer in layers if (arguments := layer.decoder_arguments()) is not None]
-    if len(decoders) != len(trace.shapes):
+    if sum(layer.is_native for layer in layers) != len(trace.shapes):
         return None
-    decoder = model.get_decoder()
-    has_known_norm = type(getattr(decoder, "norm", None)) is layers[0].norm_type
+    decoder, stack = model.get_decoder(), FusedStack(layers, kernels)
+    norm_name = _final_norm_name(decoder)
+    has_known_norm = type(getattr(decoder, norm_name, None)) is layers[0].norm_type
     rotary = _fused_rotary(model, trace, kernels) if has_known_norm else None
     if rotary is None:
         if trace.verify("one rotation", lambda: _share_rotation(trace)):
-            decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
+            decoder.layers = nn.ModuleList([stack])
         return None
     decoder.rotary_emb, layer_tables = rotary
-    for arguments, table in zip(decoders, layer_tables, strict=True):
+    for arguments, table in zip(stack.decoders, layer_tables, strict=True):
         arguments.rotary_table = table
-    decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
-    decoder.norm = FusedNorm(decoder.norm, kernels)
+    decoder.layers = nn.ModuleList([stack])
+    setattr(decoder, norm_name, FusedNorm(getattr(decoder, norm_name), kernels))
     fused = NativeModel(model, kernels)
 
     def reproduces_the_model() -> bool:
@@ -157,6 +166,10 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
     return fused if trace.verify("model", reproduces_the_model) else None
 
 
+def _final_norm_name(decoder: nn.Module) -> str:
+    return "embedding_norm" if hasattr(decoder, "embedding_norm") else "norm"  # the first is LFM2's name for it
+
+
 def _share_rotation(trace: probe.ModelTrace) -> bool:
     """From the model's own rotary embedding, a stack gets only its first layer's cosines and sines."""
     first = trace.layers[0].position_embeddings
@@ -166,15 +179,17 @@ def _share_rotation(trace: probe.ModelTrace) -> bool:
 def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout) -> tuple[NativeAttention, int]:
     """Create attention for one sequence as long as the trace. Also returns the padded row count."""
     length = probe.TRACE_ROWS
-    scratch = probe.Scratch(
-        length, trace.shapes, context=length, dtype=kernels.dtype, device=layout.device, zero_on_reuse=False
-    )
-    batch = layout.lay_out(scratch.prefill_plan((0,) * length), scratch.table)
+    options = {"dtype": kernels.dtype, "device": layout.device, "recurrent": trace.recurrent_shapes}
+    scratch = probe.Scratch(length, trace.shapes, context=length, sessions=1, zero_on_reuse=False, **options)
+    plan = scratch.prefill_plan((0,) * length)
+    scratch.table.begin(plan)
+    batch = layout.lay_out(plan, scratch.table)
     return NativeAttention(kernels, batch, scratch.store), batch.input_ids.shape[1]
 
 
 def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], recorded: probe.LayerTrace) -> bool:
-    if options.get("softcap") is not None or parts.rotary_dim not in (0, recorded.position_embeddings[0].shape[-1]):
+    rotary_dim = parts.mixer.rotary_dim if isinstance(parts.mixer, AttentionParts) else 0
+    if options.get("softcap") is not None or rotary_dim not in (0, recorded.position_embeddings[0].shape[-1]):
         return False
     if type(layer) is llama.Layer:  # its forward method is the formula
         return True
@@ -182,8 +197,8 @@ def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], rec
         return torch.equal(parts.compute(recorded.inputs, recorded.position_embeddings, **options), recorded.output)
 
 
-def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_norms: bool) -> bool:
-    """Allow the output's own rounding error, plus a small fraction of what the layer adds to the residual stream."""
+def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_norms: bool) -> Tensor:
+    """Return for each row whether it is within its own rounding error, plus a small fraction of the layer's update."""
     expected = recorded.output.float()
     squared_update = (expected - recorded.inputs.float()).square()
     update_rms = squared_update.mean().sqrt()
@@ -191,7 +206,7 @@ def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_n
         update_rms = update_rms + squared_update.mean(dim=1).sqrt()
     output_tolerance, update_tolerance = (1e-5, 1e-4) if recorded.output.dtype == torch.float32 else (2**-7, 0.1)
     allowed = expected.abs() * output_tolerance + update_rms * update_tolerance
-    return bool(((output.float() - expected).abs() <= allowed).all())
+    return ((output.float() - expected).abs() <= allowed).all(-1)
 
 
 def _fused_rotary(model: Any, trace: probe.ModelTrace, kernels: Kernels) -> tuple[FusedRotary, list[int]] | None:

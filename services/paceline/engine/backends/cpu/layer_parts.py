@@ -1,8 +1,12 @@
 """Finds the modules of a decoder layer that the fused layer can run, and the formula that they must follow.
 
-That is Llama's layer, with these options: biases, a sliding window, merged projections and a partial rotary embedding
-(Phi-3 and Phi-4), no rotary embedding (SmolLM3), an RMSNorm of each query and key head (Qwen3), and norms that scale by
-1 + weight, norms of the attention and MLP outputs, and tanh GELU (Gemma 3).
+That is Llama's layer, with these options:
+
+- biases, a sliding window, merged projections and a partial rotary embedding (Phi-3 and Phi-4), or none (SmolLM3);
+- an RMSNorm of each query and key head (Qwen3), and a gate on each head's output (Qwen3.5);
+- norms that scale by 1 + weight, norms of the attention and MLP outputs, and tanh GELU (Gemma 3);
+- a recurrent layer in place of attention (Qwen3.5, LFM2);
+- experts with a softmax router in place of the MLP, or beside it (Mixtral, Qwen's mixtures).
 """
 
 from __future__ import annotations
@@ -18,8 +22,12 @@ from torch import Tensor, nn
 from paceline.engine.backends.cpu.native import Activation
 from paceline.engine.kv_cache.store import LayerShape
 from paceline.engine.layers.attention import attention_function
+from paceline.engine.layers.experts import SOFTMAX_MIXTURES
 from paceline.engine.layers.linear import is_silu
+from paceline.engine.layers.recurrent import RecurrentLayer
 from paceline.engine.models.llama import apply_rope, rms_norm
+
+Rotation = tuple[Tensor, Tensor]  # cosines and sines
 
 _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
     Activation.SILU: nn.functional.silu,
@@ -28,40 +36,33 @@ _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class LayerParts:
-    attention: Any
+class AttentionParts:
+    module: Any
     shape: LayerShape
     rotary_dim: int  # the leading dimensions of each head that are rotated
-    norms: list[Any]  # before attention and before the MLP
-    output_norms: list[Any]  # after them, or none
     head_norms: list[Any]  # of queries and of keys, or none
-    qkv: list[Any]  # linear layers whose outputs are concatenated, like ``gate_up``
-    output: Any
-    gate_up: list[Any]
-    down: Any
-    activation: Activation
+    in_projs: list[Any]  # linear layers whose concatenated outputs are the queries, keys and values
+    out_proj: Any
+    has_gate: bool  # each query is followed by the gate of its head's output
 
     @property
     def heads(self) -> int:
-        return int(self.output.in_features) // self.shape.key_dim
+        return int(self.out_proj.in_features) // self.shape.key_dim
 
-    def compute(self, rows: Tensor, position_embeddings: tuple[Tensor, Tensor], **options: Any) -> Tensor:
-        """Apply the fused layer's formula to rows [1, N, H] in torch. ``options`` are passed to attention."""
-        dim, kv_heads = self.shape.key_dim, self.shape.kv_heads
-        projected = _project(
-            self.qkv, _rms_norm(self.norms[0], rows), [self.heads * dim, kv_heads * dim, kv_heads * dim]
-        )
-        query, key, value = (torch.unflatten(part, -1, (-1, dim)) for part in projected)
+    def compute(self, rows: Tensor, rotation: Rotation, **options: Any) -> Tensor:
+        dim, keys = self.shape.key_dim, self.shape.kv_heads * self.shape.key_dim
+        query, key, value = _project(self.in_projs, rows, [(1 + self.has_gate) * self.heads * dim, keys, keys])
+        query, *gates = torch.split(torch.unflatten(query, -1, (self.heads, -1)), dim, -1)
+        key, value = (torch.unflatten(part, -1, (-1, dim)) for part in (key, value))
         if self.head_norms:
             query, key = map(_rms_norm, self.head_norms, (query, key))
-        query, key = (self._rotate(part.transpose(1, 2), *position_embeddings) for part in (query, key))
-        attended, _ = attention_function(self.attention, query, key, value.transpose(1, 2), None, **options)
-        rows = rows + self._norm_output(0, self.output(attended.reshape(*rows.shape[:-1], -1).contiguous()))
-        gate, up = _project(self.gate_up, _rms_norm(self.norms[1], rows), [self.down.in_features] * 2)
-        return rows + self._norm_output(1, self.down(_ACTIVATIONS[self.activation](gate) * up))
-
-    def _norm_output(self, index: int, rows: Tensor) -> Tensor:
-        return _rms_norm(self.output_norms[index], rows) if self.output_norms else rows
+        query, key = (self._rotate(part.transpose(1, 2), *rotation) for part in (query, key))
+        attended, _ = attention_function(self.module, query, key, value.transpose(1, 2), None, **options)
+        attended = attended.reshape(*rows.shape[:-1], -1).contiguous()
+        if self.has_gate:
+            attended = attended * torch.sigmoid(gates[0].reshape(attended.shape))
+        out: Tensor = self.out_proj(attended)
+        return out
 
     def _rotate(self, heads: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
         if not self.rotary_dim:
@@ -70,45 +71,81 @@ class LayerParts:
         return torch.cat((rotated, heads[..., self.rotary_dim :]), dim=-1)
 
 
+@dataclass(frozen=True, slots=True)
+class MlpParts:
+    gate_up: list[Any]  # linear layers whose outputs are concatenated
+    down: Any
+    activation: Activation
+
+    def __call__(self, rows: Tensor) -> Tensor:
+        gate, up = _project(self.gate_up, rows, [self.down.in_features] * 2)
+        out: Tensor = self.down(_ACTIVATIONS[self.activation](gate) * up)
+        return out
+
+
+@dataclass(frozen=True, slots=True)
+class LayerParts:
+    mixer: AttentionParts | RecurrentLayer  # what combines positions
+    mlp: MlpParts | None  # beside a mixture, its shared expert
+    mixture: Any  # a module in SOFTMAX_MIXTURES, or None
+    norms: list[Any]  # before the mixer and before the MLP
+    output_norms: list[Any]  # after them, or none
+
+    def compute(self, rows: Tensor, rotation: Rotation, **options: Any) -> Tensor:
+        """Apply the fused layer's formula to rows [1, N, H] in torch. ``options`` are passed to attention."""
+        normed, mixer = _rms_norm(self.norms[0], rows), self.mixer
+        mixed = mixer.compute(normed, rotation, **options) if isinstance(mixer, AttentionParts) else mixer(normed)
+        rows = rows + self._norm_output(0, mixed)
+        feed_forward = self.mlp if self.mixture is None else self.mixture
+        assert feed_forward is not None
+        return rows + self._norm_output(1, feed_forward(_rms_norm(self.norms[1], rows)))
+
+    def _norm_output(self, index: int, rows: Tensor) -> Tensor:
+        return _rms_norm(self.output_norms[index], rows) if self.output_norms else rows
+
+
 def find_parts(layer: Any, shape: LayerShape) -> LayerParts | None:
     """Return None if the layer has other modules or sizes. Only a run can show that it follows the formula."""
-    attention, mlp = getattr(layer, "self_attn", None), getattr(layer, "mlp", None)
-    output_norms = _children(layer, "post_attention_layernorm", "post_feedforward_layernorm")
+    output_norms = _children(layer, "post_attention_layernorm post_feedforward_layernorm")
     mlp_norm = "pre_feedforward_layernorm" if output_norms else "post_attention_layernorm"
-    norms = _children(layer, "input_layernorm", mlp_norm)
-    head_norms = _children(attention, "q_norm", "k_norm")
-    qkv = _children(attention, "q_proj", "k_proj", "v_proj") or _children(attention, "qkv_proj")
-    gate_up = _children(mlp, "gate_proj", "up_proj") or _children(mlp, "gate_up_proj")
-    output, down = _children(attention, "o_proj"), _children(mlp, "down_proj")
-    activation = _children(mlp, "act_fn") or _children(mlp, "activation_fn")
-    if not all((norms, qkv, output, gate_up, down, activation)) or shape.key_dim != shape.value_dim:
+    norms = _children(layer, f"input_layernorm {mlp_norm}", "operator_norm ffn_norm")
+    mixers, mlps = _children(layer, "self_attn", "linear_attn", "conv"), _children(layer, "mlp", "feed_forward")
+    if not (norms and mixers and mlps) or not _has_only(layer, [*norms, *output_norms, *mixers, *mlps]):
         return None
-    linears = [*qkv, *output, *gate_up, *down]
-    known = {layer, attention, mlp, *norms, *output_norms, *head_norms, *linears, *activation}
-    fits = (
-        all(module in known or type(module) is nn.Dropout for module in layer.modules())
-        and all(type(linear) is nn.Linear for linear in linears)
-        and all(_is_rms_norm(norm, qkv[0].in_features) for norm in norms + output_norms)
-        and all(_is_rms_norm(norm, shape.key_dim) for norm in head_norms)
-        and sum(linear.out_features for linear in qkv) == output[0].in_features + 2 * shape.kv_heads * shape.key_dim
-        and sum(linear.out_features for linear in gate_up) == 2 * down[0].in_features
-    )
-    kind = _activation_kind(activation[0])
-    if not fits or kind is None:
+    mixer = mixers[0] if isinstance(mixers[0], RecurrentLayer) else _find_attention(mixers[0], shape)
+    mixture = mlps[0] if type(mlps[0]).__name__ in SOFTMAX_MIXTURES else None
+    dense = mlps if mixture is None else _children(mixture, "shared_expert")
+    mlp = _find_mlp(dense[0]) if dense else None
+    if mixer is None or (dense and mlp is None) or (mixture is not None and output_norms):
         return None
-    return LayerParts(
-        attention,
-        shape,
-        _rotary_dim(attention, shape),
-        norms,
-        output_norms,
-        head_norms,
-        qkv,
-        output[0],
-        gate_up,
-        down[0],
-        kind,
-    )
+    if not all(_is_rms_norm(norm, mixer.out_proj.out_features) for norm in norms + output_norms):
+        return None
+    return LayerParts(mixer, mlp, mixture, norms, output_norms)
+
+
+def _find_attention(module: Any, shape: LayerShape) -> AttentionParts | None:
+    head_norms = _children(module, "q_norm k_norm", "q_layernorm k_layernorm")
+    qkv, output = _children(module, "q_proj k_proj v_proj", "qkv_proj"), _children(module, "o_proj", "out_proj")
+    if not (qkv and output) or not _are_linear(qkv + output) or not _has_only(module, [*head_norms, *qkv, *output]):
+        return None
+    queries = sum(linear.out_features for linear in qkv) - 2 * shape.kv_heads * shape.key_dim
+    has_gate = queries == 2 * output[0].in_features
+    fits = shape.key_dim == shape.value_dim and (has_gate or queries == output[0].in_features)
+    if not fits or not all(_is_rms_norm(norm, shape.key_dim) for norm in head_norms):
+        return None
+    return AttentionParts(module, shape, _rotary_dim(module, shape), head_norms, qkv, output[0], has_gate)
+
+
+def _find_mlp(module: Any) -> MlpParts | None:
+    linears = _children(module, "gate_proj up_proj down_proj", "gate_up_proj down_proj", "w1 w3 w2")
+    activations = _children(module, "act_fn", "activation_fn")
+    if not linears or not _are_linear(linears) or not _has_only(module, [*linears, *activations]):
+        return None
+    *gate_up, down = linears
+    kind = _activation_kind(activations[0]) if activations else Activation.SILU  # LFM2 calls the function
+    if kind is None or sum(linear.out_features for linear in gate_up) != 2 * down.in_features:
+        return None
+    return MlpParts(gate_up, down, kind)
 
 
 def has_unit_offset(norm: Any) -> bool:
@@ -139,10 +176,21 @@ def _rotary_dim(attention: Any, shape: LayerShape) -> int:
     return int(shape.key_dim * (rope.get("partial_rotary_factor") or 1)) if getattr(attention, "use_rope", True) else 0
 
 
-def _children(module: Any, *names: str) -> list[Any]:
-    """Return the named submodules, or none if one is missing."""
-    children = [getattr(module, name, None) for name in names]
-    return children if all(isinstance(child, nn.Module) for child in children) else []
+def _children(module: Any, *alternatives: str) -> list[Any]:
+    """Return the submodules of the first alternative that the module has in full. Spaces separate its names."""
+    for names in alternatives:
+        children = [getattr(module, name, None) for name in names.split()]
+        if all(isinstance(child, nn.Module) for child in children):
+            return children
+    return []
+
+
+def _has_only(module: nn.Module, known: list[Any]) -> bool:
+    return all(child in known or type(child) is nn.Dropout for child in module.children())
+
+
+def _are_linear(modules: list[Any]) -> bool:
+    return all(type(module) is nn.Linear for module in modules)
 
 
 def _is_rms_norm(module: nn.Module, width: int) -> bool:

@@ -53,7 +53,22 @@ class LayerArguments(ctypes.Structure):
         ("value_dim", ctypes.c_long), ("window", ctypes.c_long),
         ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
         ("query_norm", NormArguments), ("key_norm", NormArguments),
-        ("non_causal", ctypes.c_long), ("unrotated_dims", ctypes.c_long),
+        ("non_causal", ctypes.c_long), ("unrotated_dims", ctypes.c_long), ("output_gate", ctypes.c_long),
+    ]  # fmt: skip
+
+
+class RecurrenceArguments(ctypes.Structure):
+    """``Recurrence`` of kernels.h."""
+
+    _fields_ = [
+        ("states", ctypes.c_void_p), ("state_stride", ctypes.c_long),
+        ("logs", ctypes.c_void_p), ("log_stride", ctypes.c_long), ("log_row_stride", ctypes.c_long),
+        ("channels", ctypes.c_long), ("taps", ctypes.c_long), ("key_heads", ctypes.c_long),
+        ("value_heads", ctypes.c_long), ("key_dim", ctypes.c_long), ("value_dim", ctypes.c_long),
+        ("inputs", ctypes.c_long), ("logged_inputs", ctypes.c_long), ("outputs", ctypes.c_long),
+        ("matrix_floats", ctypes.c_long), ("weights", ctypes.c_void_p), ("bias", ctypes.c_void_p),
+        ("decay_rates", ctypes.c_void_p), ("decay_biases", ctypes.c_void_p), ("norm", ctypes.c_void_p),
+        ("eps", ctypes.c_double), ("tiled_heads", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -63,6 +78,16 @@ class LinearArguments(ctypes.Structure):
     _fields_ = [
         ("weights", ctypes.c_void_p), ("scales", ctypes.c_void_p), ("bias", ctypes.c_void_p),
         ("block_format", ctypes.c_long), ("outputs", ctypes.c_long), ("next", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
+class ExpertsArguments(ctypes.Structure):
+    """``Experts`` of kernels.h."""
+
+    _fields_ = [
+        ("count", ctypes.c_long), ("used", ctypes.c_long), ("inner", ctypes.c_long),
+        ("gate_up_projs", ctypes.c_void_p), ("down_projs", ctypes.c_void_p), ("activation", ctypes.c_long),
+        ("router", LinearArguments), ("normalises", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -77,6 +102,7 @@ class DecoderArguments(ctypes.Structure):
         ("width", ctypes.c_long), ("inner", ctypes.c_long),
         ("attention_output_norm", NormArguments), ("mlp_output_norm", NormArguments),
         ("activation", ctypes.c_long), ("rotary_table", ctypes.c_long),
+        ("recurrence", RecurrenceArguments), ("experts", ExpertsArguments),
     ]  # fmt: skip
 
 
@@ -91,6 +117,7 @@ class StepArguments(ctypes.Structure):
 
     _fields_ = [
         ("tiles", ctypes.c_void_p), ("pages", ctypes.c_void_p), ("count", ctypes.c_long), ("threads", ctypes.c_long),
+        ("state_rows", ctypes.c_void_p), ("num_state_rows", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -160,6 +187,8 @@ class Kernels:
         self._sample = {key: _function(library, f"draw_{_NAMES[key]}", *[pointer] * 4, *[long] * 3) for key in _NAMES}
         self._matmul = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
+        self.recur = _function(library, f"recur_{name}", *[pointer] * 4)
+        self.experts = _function(library, f"experts_{name}", *[pointer] * 5, *[long] * 3)
         self.accept_leaf = _function(library, f"accept_leaf_{name}", pointer, pointer, long)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)

@@ -182,6 +182,16 @@ template <class T> struct Tile {
             T* out = (T*)in.out + (row_of(q / groups) * l.heads + head * groups + q % groups) * l.value_dim;
             for (long d = 0; d < l.value_dim; d += LANES)
                 store(out + d, l.value_dim - d, load(sums + q * stride + d) / vector(total[q]));
+            if (l.output_gate) apply_gate(row_of(q / groups), head * groups + q % groups, out);
+        }
+    }
+
+    void apply_gate(long r, long h, T* out) const {
+        const T* gate = (const T*)in.query + r * in.query_row + h * in.query_head + l.key_dim;
+        for (long d = 0; d < l.value_dim; d += LANES) {
+            const long count = l.value_dim - d;
+            const Vector open = vector(1.0f) / (vector(1.0f) + exp(vector(0.0f) - load(gate + d, count)));
+            store(out + d, count, load(out + d, count) * rounded<T>(open));
         }
     }
 };

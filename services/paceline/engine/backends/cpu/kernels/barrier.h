@@ -25,6 +25,12 @@ class Barrier {
     // Set by each thread and consumed by its next wait.
     static inline thread_local Lookahead lookahead;
 
+    // Stands for the team in kernels that a thread runs by itself. Nothing may wait for it.
+    static Barrier& alone() {
+        static Barrier barrier;
+        return barrier;
+    }
+
     // Returns when every thread of the innermost team has arrived.
     void wait() {
         const int team = omp_get_num_threads();

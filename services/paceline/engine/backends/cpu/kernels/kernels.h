@@ -26,6 +26,30 @@ struct Layer {
     Norm query_norm, key_norm;  // optional; of each head, before RoPE
     long non_causal;  // each row attends to all rows of its tile
     long unrotated_dims;  // the last dimensions of each head, which RoPE leaves alone; the others are its rotary_dim
+    long output_gate;     // each query is followed by as many values, whose sigmoids multiply its head's output
+};
+
+// One recurrent layer; see recurrent.cpp, and ``RecurrentShape`` for the sizes. Strides count elements.
+struct Recurrence {
+    float* states;  // of slot 0
+    long state_stride;
+    void* logs;  // of slot 0
+    long log_stride, log_row_stride;
+    long channels, taps, key_heads, value_heads, key_dim, value_dim;
+    long inputs, logged_inputs, outputs, matrix_floats;
+    const float *weights, *bias;                     // of the convolution: [taps, channels] and [channels]
+    const float *decay_rates, *decay_biases, *norm;  // with heads: [value_heads] twice, and [value_dim]
+    double eps;
+    long tiled_heads;  // outputs are ordered by the value head within its group, then by key head
+};
+
+// One session's rows in the recurrent layers; see ``StateUpdate``.
+struct Stop {
+    int64_t rows, slot;
+};
+struct StateRows {
+    int64_t first_row, rows, source, replayed, num_stops;
+    Stop stops[5];
 };
 
 // The batch of one step. A tile is consecutive rows of one session: {first row, number of rows, first position, offset
@@ -36,6 +60,8 @@ struct Step {
     const int64_t* pages;
     long count;  // number of tiles and leaves
     long threads;
+    const StateRows* state_rows;
+    long num_state_rows;  // 0 without recurrent layers
 };
 
 // A linear layer, packed as described in weights.h or block_formats.h.
@@ -48,6 +74,14 @@ struct Linear {
     const Linear* next;  // further outputs of the same layer, in another format; or null
 };
 
+struct Experts {
+    long count, used, inner;  // experts, of which a row uses some; each one's intermediate size
+    const Linear *gate_up_projs, *down_projs;  // [count]
+    Activation activation;
+    Linear router;    // the experts' logits, and then that of the shared expert's gate if there is one
+    long normalises;  // a row's weights add up to 1
+};
+
 struct Decoder {
     Layer attention;
     Linear qkv_proj, o_proj, gate_up_proj, down_proj;
@@ -56,6 +90,8 @@ struct Decoder {
     Norm attention_output_norm, mlp_output_norm;  // optional; before the residual is added
     Activation activation;
     long rotary_table;  // index into the stack's cosines and sines
+    Recurrence recurrence;  // replaces the attention if it has channels; qkv_proj then computes its inputs
+    Experts experts;        // if there are any, the MLP is the shared expert, or is absent if `inner` is 0
 };
 
 // One layer's attention operands. Head h of row r starts at r * row stride + h * head stride.
@@ -79,15 +115,28 @@ void matmul(Barrier& team, const T* x, const Linear& l, const T* residual, T* ou
 template <class T>
 void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width,
                   Activation activation);
+// Adds the experts' output for x, and the gated output of the shared expert unless that is null, to `residual`.
+template <class T>
+void add_experts(Barrier& team, const Experts& e, const T* x, const T* shared, T* residual, long rows, long width);
 template <class T> void norm(Barrier& team, const T* x, const Norm& n, T* out, long rows, long width);
 template <class T> void gate(Barrier& team, const T* gate_up, T* out, long rows, long width, Activation activation);
 template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
+template <class T> void recur(Barrier& team, const Recurrence& r, const Step& s, const T* inputs, T* out);
 // Decoder layers; see layers.cpp.
 template <class T>
 void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin,
                 T* scratch, long rows);
 // Writes keys and values to the KV cache, and rotates the queries.
 template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
+
+// One of several equal shares of a matmul's outputs, which a thread computes without its team.
+struct PanelShare {
+    long index, count;
+};
+template <class T> void matmul_share(const T* x, const Linear& l, T* out, long rows, long k, long n, PanelShare share);
+template <class T>
+void gated_matmul_share(const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width, Activation activation,
+                        PanelShare share);
 
 // `out` may be `x`.
 template <class T> void norm_row(const T* x, const Norm& n, long width, T* out);

@@ -60,6 +60,31 @@ void add_projection(Barrier& team, const T* in, const Linear& l, const Norm& n, 
     team.wait();
 }
 
+// Attention over the projections `qkv`. rotated: scratch, shaped like `out`.
+template <class T>
+void attend_packed(Barrier& team, const Decoder& d, const Step& step, const T* qkv, long packed, const T* cos, const T* sin,
+                   T* rotated, T* out, long rows) {
+    const Layer& a = d.attention;
+    const long query_head = (1 + a.output_gate) * a.key_dim, table = d.rotary_table * rows * (a.key_dim - a.unrotated_dims);
+    const T *key = qkv + a.heads * query_head, *value = key + a.kv_heads * a.key_dim;
+    const Inputs inputs{qkv, key, value, packed, query_head, packed, a.key_dim,
+                        packed, a.key_dim, cos + table, sin + table, rotated, out};
+    attend<T>(team, a, step, inputs);
+}
+
+// Adds the output of the experts, the shared one included, to x. inner: scratch [rows, d.inner + d.width].
+template <class T> void add_mixture(Barrier& team, const Decoder& d, const T* in, T* gate_up, T* inner, T* x, long rows) {
+    T* shared = nullptr;
+    if (d.inner) {
+        shared = inner + rows * d.inner;
+        set_lookahead<T>(d.down_proj, d.inner);
+        gated_matmul<T>(team, in, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner, d.activation);
+        set_lookahead<T>(d.experts.router, d.width);
+        matmul<T>(team, inner, d.down_proj, nullptr, shared, rows, d.inner, d.width);
+    }
+    add_experts<T>(team, d.experts, in, shared, x, rows, d.width);
+}
+
 }  // namespace
 
 template <class T>
@@ -68,20 +93,26 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
     for (long i = 0; i < count; i++) {
         const Decoder& d = decoders[i];
         const Layer& a = d.attention;
-        const long queries = a.heads * a.key_dim, keys = a.kv_heads * a.key_dim, packed = queries + 2 * keys;
-        T *qkv = scratch + rows * d.width, *rotated = qkv + rows * packed;
-        T *attended = rotated + rows * queries, *gate_up = attended + rows * queries, *inner = gate_up + rows * 2 * d.inner;
+        const Recurrence& r = d.recurrence;
+        const long mixed_width = r.channels ? r.outputs : a.heads * a.key_dim;
+        const long packed = r.channels ? r.inputs : (1 + a.output_gate) * mixed_width + 2 * a.kv_heads * a.key_dim;
+        T *projected = scratch + rows * d.width, *rotated = projected + rows * packed, *mixed = rotated + rows * mixed_width;
+        T *gate_up = mixed + rows * mixed_width, *inner = gate_up + rows * 2 * d.inner;
         const T* first = normed(team, x, d.attention_norm, scratch, rows, d.width);
-        matmul<T>(team, first, d.qkv_proj, nullptr, qkv, rows, d.width, packed);
-        const long table = d.rotary_table * rows * (a.key_dim - a.unrotated_dims);
-        const Inputs inputs{qkv, qkv + queries, qkv + queries + keys, packed, a.key_dim, packed, a.key_dim,
-                            packed, a.key_dim, cos + table, sin + table, rotated, attended};
-        set_lookahead<T>(d.o_proj, queries);
-        attend<T>(team, a, step, inputs);
+        matmul<T>(team, first, d.qkv_proj, nullptr, projected, rows, d.width, packed);
+        set_lookahead<T>(d.o_proj, mixed_width);
+        if (r.channels)
+            recur<T>(team, r, step, projected, mixed);
+        else
+            attend_packed(team, d, step, projected, packed, cos, sin, rotated, mixed, rows);
         prefetch(d.mlp_norm.weight, d.width * sizeof(T));
-        set_lookahead<T>(d.gate_up_proj, d.width, true);
-        add_projection(team, attended, d.o_proj, d.attention_output_norm, x, scratch, rows, queries, d.width);
+        if (d.inner) set_lookahead<T>(d.gate_up_proj, d.width, true);
+        add_projection(team, mixed, d.o_proj, d.attention_output_norm, x, scratch, rows, mixed_width, d.width);
         const T* second = normed(team, x, d.mlp_norm, scratch, rows, d.width);
+        if (d.experts.count) {
+            add_mixture(team, d, second, gate_up, inner, x, rows);
+            continue;
+        }
         set_lookahead<T>(d.down_proj, d.inner);
         gated_matmul<T>(team, second, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner, d.activation);
         if (i + 1 < count) {
@@ -118,7 +149,7 @@ void paceline_inject_bfloat16(const Injected* layers, long count, const Step* st
 }
 
 // x: [rows, width], updated in place; cos, sin: [rotary tables, rows, rotary_dim];
-// scratch: [rows, width + (3 * heads + 2 * kv_heads) * key_dim + 3 * inner].
+// scratch: [rows, width + outputs of qkv_proj + 2 * inputs of o_proj + 3 * inner], and another width with experts.
 void paceline_layers_float32(const Decoder* decoders, long count, const Step* step, float* x, const float* cos,
                              const float* sin, float* scratch, long rows) {
     run(decoders, count, *step, x, cos, sin, scratch, rows);

@@ -65,7 +65,18 @@ void share_pairs(Barrier& team, const Kernel& kernel, Count count, Begin begin, 
     });
 }
 
+template <class Kernel> void multiply_pair(const Kernel& kernel, PanelPair pair) { kernel.panels(pair.first, pair.second); }
+
+template <class T> void gate_panel(const T* gate_up, T* out, long panel, long rows, long width, Activation activation) {
+    for (long r = 0; r < rows; r++) {
+        const T* gates = gate_up + r * 2 * width + panel * PANEL;
+        gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL, activation);
+    }
+}
+
 #ifdef PACELINE_AMX
+void multiply_pair(const amx::DenseMatmul& kernel, PanelPair pair) { kernel.panels(&pair, 1); }
+
 template <class Count, class Begin, class End>
 void share_pairs(Barrier& team, const amx::DenseMatmul& kernel, Count count, Begin begin, End end) {
     const long size = kernel.pairs_per_task();
@@ -125,13 +136,39 @@ void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out
                 prefetch_epilogue(l.scales, source_panel, gate_up, rows, 2 * width);
             prefetch_epilogue(nullptr, panel, out, rows, width);
             return PanelPair{panel, split.panels + panel};
-        }, [&](PanelPair pair) {
-            const long panel = pair.first;
-            for (long r = 0; r < rows; r++) {
-                const T* gates = gate_up + r * 2 * width + panel * PANEL;
-                gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL, activation);
-            }
+        }, [&](PanelPair pair) { gate_panel(gate_up, out, pair.first, rows, width, activation); });
+    });
+}
+
+template <class T> void matmul_share(const T* x, const Linear& linear, T* out, long rows, long k, long n, PanelShare share) {
+    for (const Linear* l = &linear; l; out += l->outputs, l = l->next) {
+        const Split split{(l->outputs + PANEL - 1) / PANEL, share.count};
+        const long begin = split.begin(share.index), count = split.count(share.index), pairs = (count + 1) / 2;
+        if (!count) continue;
+        with_matmul<T>(Barrier::alone(), x, *l, {(const T*)l->bias, nullptr, out, l->outputs, n}, rows, k, [&](const auto& kernel) {
+            for (long i = 0; i < pairs; i++) multiply_pair(kernel, {begin + i, begin + (i + pairs < count ? i + pairs : i)});
         });
+    }
+}
+
+template <class T>
+void gated_matmul_share(const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width, Activation activation,
+                        PanelShare share) {
+    if (!is_paired(l)) {
+        if (share.index) return;
+        matmul_share<T>(x, l, gate_up, rows, k, 2 * width, {0, 1});
+        for (long r = 0; r < rows; r++)
+            gate_row(gate_up + 2 * r * width, gate_up + (2 * r + 1) * width, width, out + r * width, activation);
+        return;
+    }
+    const Split split{width / PANEL, share.count};
+    if (!split.count(share.index)) return;
+    const Out<T> both{(const T*)l.bias, nullptr, gate_up, 2 * width, 2 * width};
+    with_matmul<T>(Barrier::alone(), x, l, both, rows, k, [&](const auto& kernel) {
+        for (long panel = split.begin(share.index); panel < split.begin(share.index + 1); panel++) {
+            multiply_pair(kernel, {panel, split.panels + panel});
+            gate_panel(gate_up, out, panel, rows, width, activation);
+        }
     });
 }
 
@@ -151,6 +188,12 @@ template void matmul(Barrier&, const float*, const Linear&, const float*, float*
 template void matmul(Barrier&, const bf16*, const Linear&, const bf16*, bf16*, long, long, long);
 template void gated_matmul(Barrier&, const float*, const Linear&, float*, float*, long, long, long, Activation);
 template void gated_matmul(Barrier&, const bf16*, const Linear&, bf16*, bf16*, long, long, long, Activation);
+
+// For experts.cpp.
+template void matmul_share(const float*, const Linear&, float*, long, long, long, PanelShare);
+template void matmul_share(const bf16*, const Linear&, bf16*, long, long, long, PanelShare);
+template void gated_matmul_share(const float*, const Linear&, float*, float*, long, long, long, Activation, PanelShare);
+template void gated_matmul_share(const bf16*, const Linear&, bf16*, bf16*, long, long, long, Activation, PanelShare);
 
 extern "C" {
 // x: [rows, k], with k a multiple of the format's unpacking step (at most 2); residual, out: [rows, n].

@@ -13,7 +13,7 @@ constexpr long MIN_SHARED_ROWS = 32;  // with fewer, each thread quantises all r
 
 // Returns scratch memory for `count` elements, after fill(memory, begin, end) has quantised all groups of inputs.
 template <class E, class Fill> INLINE const E* quantise_on_team(Barrier& team, long rows, long groups, long count, Fill fill) {
-    const bool is_shared = rows >= MIN_SHARED_ROWS;
+    const bool is_shared = rows >= MIN_SHARED_ROWS && &team != &Barrier::alone();
     const long part = is_shared ? omp_get_thread_num() : 0, parts = is_shared ? omp_get_num_threads() : 1;
     E* inputs = part == 0 ? thread_scratch<E>(count) : nullptr;
     if (is_shared) inputs = (E*)team.from_first_thread(inputs);
