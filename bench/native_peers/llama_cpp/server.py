@@ -34,6 +34,12 @@ class LlamaCpp:
         timings = result["timings"]
         return Completion(result["tokens"], timings["prompt_ms"] / 1e3, timings["predicted_ms"] / 1e3)
 
+    async def top_logprobs(self, prompt: Sequence[int], count: int) -> dict[int, float]:
+        """Return the likeliest next tokens with their raw log probabilities."""
+        body = {**_GREEDY, "prompt": list(prompt), "n_predict": 1, "n_probs": count}
+        result = (await self._http.post("/completion", json=body)).raise_for_status().json()
+        return {entry["id"]: entry["logprob"] for entry in result["completion_probabilities"][0]["top_logprobs"]}
+
     async def speed(self, prompts: Sequence[Sequence[int]], num_tokens: int) -> float:
         """Generate ``num_tokens`` for all prompts concurrently, and return the tokens/s, prefill included."""
         started = time.perf_counter()

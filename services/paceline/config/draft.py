@@ -39,10 +39,10 @@ class DraftEngineConfig(EngineConfig):
 
 
 class HiddenDrafterConfig(StrictConfig):
-    """A hidden-state drafter. The checkpoint determines whether it is `dspark`, `dflash` or `eagle3`."""
+    """A hidden-state drafter. The checkpoint determines whether it is `dspark`, `dflash`, `eagle3` or `mtp`."""
 
     checkpoint: str = ""
-    """Checkpoint folder, with config.json and model.safetensors."""
+    """Checkpoint folder, with config.json and model.safetensors. The target's own folder selects its MTP head."""
     target: str = ""
     """Target model, whose embedding and LM head the drafter uses. Defaults to the one named in config.json."""
     dtype: str = Field("bfloat16", pattern="^(float32|bfloat16)$")
@@ -97,7 +97,7 @@ class DraftConfig(WorkerConfig):
     `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
     default_drafter: str = ""
     """The drafter for requests that name none. By default the only one offered, or `auto` if there are several."""
-    auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
+    auto_model: Literal["", "model", "dspark", "dflash", "eagle3", "mtp"] = ""
     """The model-based drafter that `auto` uses if there are two. Defaults to the hidden-state drafter."""
     auto_weights: bool = True
     """Quantise a bfloat16 draft model (unless `engine.weights` is set), DSpark or DFlash drafter to int8 on a CPU. It

@@ -14,6 +14,7 @@ from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
+from paceline.drafters.hidden.mtp import config as mtp
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
@@ -34,6 +35,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
 if TYPE_CHECKING:
+    from paceline.drafters.hidden.loading import LoadedDrafter
     from paceline.engine.grammar import Grammars
     from paceline.engine.interface import PagedEngine
 
@@ -292,19 +294,51 @@ def build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedD
         int8=int8,
         capture=CudaCapture(device) if device.type == "cuda" and settings.cuda_graphs else None,
     )
-    drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {checkpoint.draft_tokens} tokens, backend {loaded.backend}")
     with (folder / WEIGHTS).open("rb") as weights:
         fingerprint = hashlib.file_digest(weights, "sha256").hexdigest()
+    return _offer_hidden(loaded, config, fingerprint, checkpoint.vocab_size, checkpoint.max_position_embeddings)
+
+
+def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
+    settings = config.hidden
+    if not settings.checkpoint:
+        raise InvalidRequest("hidden.checkpoint", expected=f"the target's folder for the drafter `{mtp.MTP}`", got="")
+    import torch  # noqa: PLC0415  # slow to import
+
+    from paceline.drafters.hidden.mtp_loading import load_head  # noqa: PLC0415
+    from paceline.engine.devices import require_device  # noqa: PLC0415
+    from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
+
+    folder = Path(os.path.expanduser(settings.checkpoint))
+    head, model = mtp.read_config(folder), resolver.LocalModel(folder, folder.resolve().name)
+    if settings.threads and "model" not in drafter_names(config):
+        torch.set_num_threads(settings.threads)
+    require_device(settings.device, "hidden.device")
+    int8 = (
+        config.auto_weights
+        and (settings.device, settings.dtype) == ("cpu", "bfloat16")
+        and not model.is_block_quantised
+    )
+    options = TorchOptions(settings.context_tokens, device=settings.device, weights="int8" if int8 else "")
+    model_id = f"{resolver.parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
+    loaded = load_head(folder, model_id, getattr(torch, settings.dtype), options)
+    progress(f"drafter {mtp.MTP}: the head in {folder}, up to {head.draft_tokens} tokens, backend {loaded.backend}")
+    return _offer_hidden(loaded, config, loaded.drafter.projector, head.vocab_size, head.max_position_embeddings)
+
+
+def _offer_hidden(
+    loaded: LoadedDrafter, config: DraftConfig, fingerprint: str, vocab_size: int, context_length: int
+) -> OfferedDrafter:
     model = common.ModelDescription(
-        model_id=drafter.model_id,
+        model_id=loaded.drafter.model_id,
         fingerprint=fingerprint,
-        vocab_size=checkpoint.vocab_size,
-        context_length=checkpoint.max_position_embeddings,
+        vocab_size=vocab_size,
+        context_length=context_length,
         tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
         vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
     )
-    return OfferedDrafter(drafter, model, settings.context_tokens, grammars=loaded.grammars.prepare())
+    return OfferedDrafter(loaded.drafter, model, config.hidden.context_tokens, grammars=loaded.grammars.prepare())
 
 
 _FACTORIES: dict[str, Callable[[DraftConfig, Progress], OfferedDrafter]] = {
@@ -314,5 +348,6 @@ _FACTORIES: dict[str, Callable[[DraftConfig, Progress], OfferedDrafter]] = {
     "dspark": partial(build_hidden, "dspark"),
     "dflash": partial(build_hidden, "dflash"),
     "eagle3": partial(build_hidden, "eagle3"),
+    mtp.MTP: _build_mtp,
 }
 _NAMES = (*_FACTORIES, AUTO)

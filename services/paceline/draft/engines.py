@@ -66,6 +66,11 @@ def _load_native(
         preferred_weights=draft_weights(config),
     )
     loaded = load_engine(spec, progress)
+    if loaded.engine.info.state_sessions is not None:
+        hint = (
+            "a draft model must return to any earlier token, which they cannot; use the target's MTP head, or `general`"
+        )
+        raise Unsupported("engine.model", got="a draft model with recurrent layers", hint=hint)
     return loaded.engine, loaded.tokenizer_files
 
 

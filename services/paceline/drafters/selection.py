@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from paceline.config.draft import DraftConfig
+from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.engine.loader import resolver
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO
@@ -40,6 +41,8 @@ def auto_model(config: DraftConfig) -> str:
 
 def checkpoint_kind(folder: Path, field: str) -> str:
     """The name of the drafter in a checkpoint folder. Raises InvalidRequest for ``field`` if there is none."""
+    if has_head(folder):
+        return MTP
     try:
         return str(json.loads((folder / "config.json").read_text())["speculators_model_type"])
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -12,6 +12,7 @@ from typing import cast
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
+from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
 from paceline.engine.loader import hub, resolver
 from paceline.engine.loader.adapter import read_adapter
@@ -28,6 +29,7 @@ from paceline.types.errors import PacelineError
 from paceline.types.workers import AUTO
 
 _MIN_SELF_PARAMETERS = 10**9  # a smaller model changes too much at 4 bits
+_SHIPPED_SUMMARY = "the shipped drafter, which was trained for this model"
 _DESCRIPTIONS: dict[catalogue.DraftKind, str] = {
     "sibling": "a smaller model of the target's family",
     "general": "a small general model",
@@ -69,9 +71,8 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
     ``target`` is None for a fake model, and ``available`` is the host's free memory in bytes.
     """
     configs = Configurations(spec)
-    shipped_summary = "the shipped drafter, which was trained for this model"
     if configs.draft.hidden.checkpoint:
-        return DraftChoice(replace(spec, draft_model=NO_MODEL), shipped_summary)
+        return DraftChoice(replace(spec, draft_model=NO_MODEL), _SHIPPED_SUMMARY)
     # --draft-weights remains an error for a target that can never get a draft model.
     plain = replace(without_draft_model(spec), draft_weights=spec.draft_weights)
     if target is None:
@@ -82,10 +83,24 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
         )
     if target.layers is not None:
         return _lookups(spec, "no model predicts a truncated one")
-    shipped = catalogue.shipped_drafter(target)
-    if shipped and spec.drafter_checkpoint is None and not configs.overrides("draft", "hidden.checkpoint"):
-        return DraftChoice(replace(plain, drafter_checkpoint=shipped), shipped_summary)
-    return _best_draft_model(spec, target, available, progress)
+    return _choose_hidden_drafter(spec, target) or _best_draft_model(spec, target, available, progress)
+
+
+def _choose_hidden_drafter(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
+    if spec.drafter_checkpoint is not None or Configurations(spec).overrides("draft", "hidden.checkpoint"):
+        return None
+    plain = without_draft_model(spec)
+    if shipped := catalogue.shipped_drafter(target):
+        return DraftChoice(
+            replace(plain, draft_weights=spec.draft_weights, drafter_checkpoint=shipped), _SHIPPED_SUMMARY
+        )
+    if has_head(target.folder) and not spec.learn:  # the learner cannot train it
+        return DraftChoice(replace(plain, drafter_checkpoint=target.folder), _head_summary(MTP))
+    return None
+
+
+def _head_summary(method: str) -> str:
+    return f"the checkpoint's own {method} head, and lookups; --draft-model none starts without it"
 
 
 def _choose_head(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
@@ -99,7 +114,7 @@ def _choose_head(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
     key = "engine.vllm.num_speculative_tokens"
     length = () if configs.overrides("verifier", key) else (f"verifier.{key}={head.num_tokens}",)
     args = (*spec.engine_args, f"--spec-method={head.method}")
-    summary = f"the checkpoint's own {head.method} head, and lookups; --draft-model none starts without it"
+    summary = _head_summary(head.method)
     return DraftChoice(replace(plain, engine_args=args, settings=(*plain.settings, *length)), summary)
 
 
@@ -156,7 +171,8 @@ def _options(engine: EngineConfig, target: LocalModel, size: Footprint, draft: D
     dtype = draft.engine.dtype
     for entry in catalogue.draft_models(engine.model):
         yield DraftOption(entry.model, entry.kind, entry.shape.footprint(dtype, draft_weights(draft)))
-    if dtype == "bfloat16" and size.parameters >= _MIN_SELF_PARAMETERS and not os.path.isdir(SELF):
+    may_copy = size.parameters >= _MIN_SELF_PARAMETERS and not size.recurrent_layers
+    if dtype == "bfloat16" and may_copy and not os.path.isdir(SELF):
         yield DraftOption(SELF, "self", footprint(target, dtype, draft.engine.weights or SELF_WEIGHTS))
 
 

@@ -27,6 +27,7 @@ _DEEPSPEC = "https://github.com/deepseek-ai/DeepSpec#released-checkpoints"
 _SPECULATORS = "https://github.com/vllm-project/speculators#supported-models"
 
 _SIZE = r"(\d+(?:[._]\d+)?)([mb])(?![a-z0-9])"
+_VARIANT = "(?:[-_](?:coder|vl))?"  # these keep the family's tokenizer
 _PUBLISHER = r"(?:[a-z0-9-]+_)?"  # GGUF conversions are often named owner_model
 _CACHED_SNAPSHOT = re.compile(r"models--([^/]+?)--([^/]+)/snapshots/[^/]+$")
 
@@ -189,7 +190,7 @@ def siblings(model: str) -> list[CatalogueDraft]:
     """Return at most two smaller models of the target's family, the smallest first."""
     name = _identify(model)[1].lower()
     for family in _FAMILIES:
-        if match := re.match(rf"{_PUBLISHER}{family.pattern}[-_]{_SIZE}", name):
+        if match := re.match(rf"{_PUBLISHER}{family.pattern}{_VARIANT}[-_]{_SIZE}", name):
             billions = float(match[1].replace("_", ".")) / (1000 if match[2] == "m" else 1)
             words = set(re.split(r"[^a-z0-9]+", name[match.end() :]))
             is_instruct = "base" not in words if family.instruct_by_default else bool(words & {"instruct", "it"})

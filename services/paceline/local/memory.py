@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import cast
 
 from paceline.config.common import EngineConfig
+from paceline.config.draft import HiddenDrafterConfig
+from paceline.drafters.hidden.mtp import config as mtp
 from paceline.drafters.selection import draft_weights
 from paceline.engine.kv_cache.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
 from paceline.engine.loader.footprint import Footprint, footprint
@@ -104,14 +106,21 @@ def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> Memor
     return plan
 
 
+def _hidden_drafter_bytes(hidden: HiddenDrafterConfig) -> int:
+    folder = Path(os.path.expanduser(hidden.checkpoint))
+    if mtp.has_head(folder):
+        return mtp.memory_bytes(folder, hidden.dtype, hidden.context_tokens)
+    size = footprint(LocalModel(folder, ""), hidden.dtype)
+    return size.weights + hidden.context_tokens * size.kv_per_token
+
+
 def _overhead(spec: ClusterSpec, configs: Configurations) -> int:
     """Host memory that the cluster needs apart from its engines."""
     cache = cast(CacheSection, configs.of("cache", {}))
     hidden = configs.draft.hidden
     per_draft = configs.draft.host_cache_bytes
     if spec.drafts and hidden.checkpoint and hidden.device == "cpu":
-        size = footprint(LocalModel(Path(os.path.expanduser(hidden.checkpoint)), ""), hidden.dtype)
-        per_draft += size.weights + hidden.context_tokens * size.kv_per_token
+        per_draft += _hidden_drafter_bytes(hidden)
     return (
         (spec.verifiers + spec.drafts + spec.routers) * _PROCESS_BYTES
         + (spec.verifiers + (spec.drafts if configs.draft.engine else 0)) * _TOKENIZER_BYTES

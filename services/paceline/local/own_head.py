@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from safetensors import SafetensorError, safe_open
-
-from paceline.engine.loader.model_files import CONFIG, INDEX, SAFETENSORS, read_json
-from paceline.types.errors import InvalidRequest
+from paceline.engine.loader.model_files import CONFIG, read_json, stored_tensor_names
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 MTP_TOKENS = 3  # one layer drafts them all, so acceptance falls quickly
@@ -39,22 +35,10 @@ def find_own_head(folder: Path) -> OwnHead | None:
     model_type, block_size = config.get("model_type"), config.get("dspark_block_size")
     if model_type not in (*_MTP_TYPES, *_DSPARK_TYPES):
         return None
-    parts = {part for name in _tensor_names(folder) for part in name.split(".")}
+    parts = {part for name in stored_tensor_names(folder) for part in name.split(".")}
     if "markov_head" in parts:
         if model_type in _DSPARK_TYPES and type(block_size) is int and 1 <= block_size <= MAX_DRAFT_TOKENS:
             return OwnHead("dspark", block_size)
         return None
     has_mtp = "mtp" in parts or ("eh_proj" in parts and config.get("num_nextn_predict_layers"))
     return OwnHead("mtp", MTP_TOKENS) if has_mtp and model_type in _MTP_TYPES else None
-
-
-def _tensor_names(folder: Path) -> Iterable[str]:
-    """A damaged checkpoint has none. The verifier reports what is wrong with it."""
-    try:
-        if (folder / SAFETENSORS).is_file():
-            with safe_open(folder / SAFETENSORS, "numpy") as file:
-                return list(file.keys())
-        weight_map = read_json(folder / INDEX).get("weight_map")
-    except (OSError, SafetensorError, InvalidRequest):
-        return ()
-    return weight_map if isinstance(weight_map, dict) else ()

@@ -9,6 +9,8 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.model_files import CONFIG, read_json
+from paceline.engine.loader.model_types import KNOWN_MODEL_TYPES
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import vocabularies_differ
 
@@ -28,13 +30,20 @@ def fetch_weights(
 ) -> dict[str, resolver.LocalModel]:
     """Download pending weights, unless the native engine cannot run one of the models named in ``native``."""
     for name, model in located.items():
-        if model.pending is not None and name in native:
+        if name in native and (model.pending is not None or not _is_known_family(model)):
             resolver.check_architecture(model, progress)
     fetched = {}
     for name, model in located.items():
         fetched[name] = resolver.fetch_weights(model, progress)
         progress(f"model {name}: on disk")
     return fetched
+
+
+def _is_known_family(model: resolver.LocalModel) -> bool:
+    """The check takes seconds, so a model on disk is spared it if its family is known to run."""
+    if model.gguf is not None:  # its header has been checked
+        return True
+    return str(read_json(model.folder / CONFIG).get("model_type")) in KNOWN_MODEL_TYPES
 
 
 def needs_translation(draft: str, target: str, fetched: Mapping[str, resolver.LocalModel]) -> bool:

@@ -20,7 +20,7 @@ class FeatureChunk:
     session_id: str
     start: int
     features: Tensor  # [N, H], projected, on the CPU
-    tokens: Sequence[int] = ()  # all known tokens of the session; only EAGLE-3 reads them
+    tokens: Sequence[int] = ()  # all known tokens of the session; only EAGLE-3 and MTP read them
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,33 @@ class BlockRequest:
     session_id: str
     anchor: int
     position: int
-    tokens: Sequence[int] = ()  # the session's tokens, at min_context_len up to the anchor; only EAGLE-3 reads them
+    tokens: Sequence[int] = ()  # the session's tokens, at least up to the anchor; only EAGLE-3 and MTP read them
+
+
+class DrafterSizes(Protocol):
+    @property
+    def drafter(self) -> str: ...
+    @property
+    def hidden_size(self) -> int: ...
+    @property
+    def vocab_size(self) -> int: ...
+    @property
+    def draft_tokens(self) -> int: ...
+    @property
+    def block_size(self) -> int:
+        """The KV cache positions that drafting needs beyond the context."""
+
+
+class DrafterNetwork(Protocol):
+    """What session handling needs to know of a network."""
+
+    @property
+    def config(self) -> DrafterSizes: ...
+    @property
+    def dtype(self) -> torch.dtype: ...
+    @property
+    def target_ids(self) -> Tensor:
+        """The draft vocabulary, on the weights' device."""
 
 
 class Drafting(Protocol):

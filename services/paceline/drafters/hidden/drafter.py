@@ -1,4 +1,4 @@
-"""The serving side of the hidden-state drafters ``dspark``, ``dflash`` and ``eagle3``.
+"""The serving side of the hidden-state drafters ``dspark``, ``dflash``, ``eagle3`` and ``mtp``.
 
 A session's KV cache grows with the context features that the verifier sends. Draft tokens never stay in it, so a
 rejection needs no rollback. One pass drafts for a batch of sessions. A draft request whose context is incomplete,
@@ -16,12 +16,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, DrafterNetwork, FeatureChunk
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
-from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend
-from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.logits_processing import DraftProcessors
@@ -47,7 +45,7 @@ class _SessionState:
 
 @dataclass(frozen=True, slots=True)
 class ServedNetwork:
-    network: HiddenDrafter | EagleDrafter
+    network: DrafterNetwork
     backend: DrafterBackend
     projector: str  # fingerprint of the projection that produces the context features
     model_id: str  # reported in proposals

@@ -21,6 +21,8 @@ from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.eagle.paged_backend import PagedEagleBackend
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
+from paceline.drafters.hidden.mtp import config as mtp_config
+from paceline.drafters.hidden.mtp import projector as mtp_projector
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.paged_backend import PagedBackend
@@ -50,6 +52,8 @@ class LoadedDrafter:
 def read_projector(folder: Path) -> Projector:
     """Read only a checkpoint's projector. Raises InvalidRequest or Unsupported."""
     with as_invalid_request(folder, "drafter"):
+        if mtp_config.has_head(folder):
+            return mtp_projector.read_projector(folder)
         config = checkpoint.read_config(folder)
         return _projector(config, checkpoint.read_tensors(folder, _shapes(config)))
 
@@ -92,10 +96,6 @@ def load_drafter(
         step_sampler = None
         if choice.device.type != "cpu" and not isinstance(backend, NativeBackend):
             backend, step_sampler = serve_on_gpu(network, tokens, capture)
-    files = tokenizer_files(target.folder)
-    vocab_size = config.vocab_size
-    eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
-    grammars = make_grammars(files, eos=eos, vocab_size=vocab_size)
     served = ServedNetwork(
         network,
         backend,
@@ -104,8 +104,16 @@ def load_drafter(
         fast=None if kernels is None else choice.backend.sampler,
         step_sampler=step_sampler,
     )
-    processors = DraftProcessors(vocab_size=vocab_size, eos=eos, grammars=grammars)
     description = str(choice) if kernels or choice.fallback else "torch (no kernels for the drafter's dimensions)"
+    return serve(served, target.folder, description)
+
+
+def serve(served: ServedNetwork, target: Path, description: str) -> LoadedDrafter:
+    """Add session handling, with the tokenizer of the target's folder, and warm the drafter up."""
+    files, vocab_size = tokenizer_files(target), served.network.config.vocab_size
+    eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
+    grammars = make_grammars(files, eos=eos, vocab_size=vocab_size)
+    processors = DraftProcessors(vocab_size=vocab_size, eos=eos, grammars=grammars)
     return LoadedDrafter(ContextDrafter(served, processors), files, description, grammars)
 
 

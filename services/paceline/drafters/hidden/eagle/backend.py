@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockRequest, Drafting, FeatureChunk, Span
+from paceline.drafters.hidden.backend import BlockRequest, DrafterNetwork, Drafting, FeatureChunk, Span
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
@@ -52,15 +52,16 @@ class BaseEagleBackend(ABC):
     The network must be in eval mode. ``tokens`` limits the total length of all contexts.
     """
 
-    def __init__(self, network: EagleDrafter, tokens: int) -> None:
-        self._network = network
+    def __init__(self, network: DrafterNetwork, tokens: int) -> None:
+        self._config = network.config
+        self._dtype = network.dtype
         self._device = network.target_ids.device
         self._table = BlockTable(tokens)
         self._contexts: dict[str, _Context] = {}
 
     @property
     def dtype(self) -> torch.dtype:
-        return self._network.dtype
+        return self._dtype
 
     @property
     def min_context_len(self) -> int:
@@ -94,7 +95,7 @@ class BaseEagleBackend(ABC):
         for context in contexts:
             context.num_cached = context.length - 1  # a repeated request recomputes the last row
         hidden = upload(torch.stack([context.features[-1] for context in contexts]), self._device)
-        return _EagleDrafting(self._network.config.draft_tokens, contexts, self._start(requests, hidden))
+        return _EagleDrafting(self._config.draft_tokens, contexts, self._start(requests, hidden))
 
     def _fill_caches(self, pending: Sequence[tuple[_Context, Sequence[int], int]]) -> None:
         """For each (context, tokens, end), compute and cache the context rows before ``end``."""
@@ -104,7 +105,7 @@ class BaseEagleBackend(ABC):
         tokens = [token for context, known, end in pending for token in known[context.num_cached + 1 : end + 1]]
         features = torch.cat([context.uncached_features(end) for context, _, end in pending])
         # A verifier may know more tokens. Any id will do for those, since a wrong one only costs accepted drafts.
-        known_ids = torch.tensor(tokens).clamp_(max=self._network.config.vocab_size - 1)
+        known_ids = torch.tensor(tokens).clamp_(max=self._config.vocab_size - 1)
         spans = [(context.session_id, context.num_cached, end) for context, _, end in pending]
         self._store(spans, upload(known_ids, self._device), upload(features, self._device))
         for context, _, end in pending:
@@ -124,6 +125,7 @@ class EagleBackend(BaseEagleBackend):
 
     def __init__(self, network: EagleDrafter, tokens: int) -> None:
         super().__init__(network, tokens)
+        self._network = network
         self._caches: defaultdict[str, ContextCache] = defaultdict(ContextCache)
 
     def free(self, session_id: str) -> None:

@@ -20,6 +20,7 @@ class PagedEagleBackend(BaseEagleBackend):
 
     def __init__(self, network: EagleDrafter, tokens: int) -> None:
         super().__init__(network, tokens)
+        self._network = network
         self._cache = PagedContextCache(self._table, network.config, 1, self.dtype, self._device)
         self._context_kv = GraphedFunction("the drafter's context update", self._compute_context_kv, self._device)
         self._forward = GraphedFunction("the drafter's forward pass", self._compute_forward, self._device)

@@ -1,0 +1,126 @@
+"""The MTP head: one attention layer of the target's own kind, with the target's embedding and LM head.
+
+Row i takes the target's last hidden state at position i and token i + 1, and predicts token i + 2. Its output then
+stands in for the target's at the next position. The layer runs on an engine, as a model whose embedding mixes both.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from paceline.drafters.hidden.backend import Span
+from paceline.drafters.hidden.mtp.config import PROJECTION_TENSOR, MtpConfig
+from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan
+from paceline.engine.layers.linear import select_outputs
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.loader.hugging_face import load_prediction_layer
+from paceline.engine.loader.model_types import PREDICTION_HEAD
+from paceline.engine.loader.weights import Weights, require_exact_weights
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.probe import GREEDY
+from paceline.engine.torch_engine import TorchEngine
+
+# The LM head is several times as large as the layer. A BPE vocabulary is roughly in order of frequency, and ends with
+# its special tokens, so most text needs only these ends of it.
+COMMON_TOKENS = 96 * 1024
+_SPECIAL_TOKENS = 1024
+_LAST_STATES = HiddenStatesSpec((0,), last=True)
+_NORMS = ("pre_fc_norm_embedding", "pre_fc_norm_hidden")
+
+
+class _MixedEmbedding(nn.Module):
+    """Takes the place of the embedding. ``hidden`` must be set before a step; the engine's own checks use zeros."""
+
+    def __init__(self, embedding: nn.Module, norms: Sequence[nn.Module], projection: nn.Linear) -> None:
+        super().__init__()
+        self.embedding = embedding
+        self.norms = nn.ModuleList(norms)
+        self.projection = projection
+        self.hidden: Tensor | None = None
+
+    @property
+    def weight(self) -> Any:
+        return self.embedding.weight
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        embedded = self.embedding(tokens)
+        given = embedded[0, :0] if self.hidden is None else self.hidden
+        hidden = functional.pad(given, (0, 0, 0, tokens.shape[1] - len(given)))[None]
+        out: Tensor = self.projection(torch.cat((self.norms[0](embedded), self.norms[1](hidden)), -1))
+        return out
+
+
+class MtpNetwork:
+    """Loads the head of a model folder. Raises InvalidRequest if its tensors do not match the configuration."""
+
+    def __init__(
+        self,
+        folder: Path,
+        config: MtpConfig,
+        dtype: torch.dtype,
+        options: TorchOptions,
+        common_tokens: int = COMMON_TOKENS,
+    ) -> None:
+        self.config = config
+        self.dtype = dtype
+        self.target_ids = torch.arange(config.vocab_size, device=options.device)
+        self._rare = range(common_tokens, max(common_tokens, config.vocab_size - _SPECIAL_TOKENS))
+        lazy = torch.device(options.device).type == "cpu"
+        model = load_prediction_layer(folder, dtype=dtype, lazy=lazy)
+        self._input = model.model.embed_tokens = _mixed_embedding(model, Weights(folder), dtype, lazy=lazy)
+        head, ids = model.lm_head, torch.arange(config.vocab_size)
+        model.lm_head = select_outputs(head, torch.cat((ids[: self._rare.start], ids[self._rare.stop :])))
+        self.engine = TorchEngine(model, model_id="mtp", fingerprint="", options=options)
+        self._common_head: nn.Module = model.lm_head
+        if self._rare:
+            rare = select_outputs(head, ids[self._rare.start : self._rare.stop]).to(options.device)
+            self._rare_head = self.engine.prepared.linears.make_head(Matrix((rare.weight,)), None)
+
+    def is_rare(self, token: int) -> bool:
+        return token in self._rare
+
+    def forward(self, spans: Sequence[Span], tokens: Sequence[int], hidden: Tensor) -> Tensor:
+        """Compute and cache the rows of the spans. Their outputs [N, H] are the next step's ``hidden``."""
+        slices, first = [], 0
+        for session_id, start, end in spans:
+            slices.append(
+                Slice(session_id, start, tuple(tokens[first : first + end - start]), 0, GREEDY, 1, hidden=True)
+            )
+            first += end - start
+        self._input.hidden = hidden
+        outputs = self.engine.step(StepPlan(0, tuple(slices), _LAST_STATES)).hidden
+        return torch.cat([output.last for output in outputs if output is not None and output.last is not None])
+
+    def logits(self, hidden: Tensor, *, with_rare: bool) -> Tensor:
+        """[N, H] -> [N, V]. Without the rare tokens, their logits are -inf."""
+        rows = functional.pad(hidden, (0, 0, 0, -len(hidden) % self.engine.info.row_tile))
+        common: Tensor = self._common_head(rows)
+        if not self._rare:
+            return common[: len(hidden)]
+        rare = self._rare_head(rows) if with_rare else common.new_full((len(rows), len(self._rare)), -torch.inf)
+        return torch.cat((common[:, : self._rare.start], rare, common[:, self._rare.start :]), 1)[: len(hidden)]
+
+
+def _mixed_embedding(model: Any, weights: Weights, dtype: torch.dtype, *, lazy: bool) -> _MixedEmbedding:
+    width = model.config.hidden_size
+    norm_names = [f"{PREDICTION_HEAD}{name}.weight" for name in _NORMS]
+    shapes = {PROJECTION_TENSOR: (width, 2 * width), **dict.fromkeys(norm_names, (width,))}
+    found = {name: weights.shapes[name] for name in shapes if name in weights}
+    require_exact_weights(
+        missing=shapes.keys() - found.keys(),
+        mismatched=[(name, shape, shapes[name]) for name, shape in found.items() if shape != shapes[name]],
+        unexpected=(),
+    )
+    projection = nn.Linear(2 * width, width, bias=False, device="meta")
+    weights.install(projection, PROJECTION_TENSOR, dtype, lazy=lazy)
+    norms = [copy.deepcopy(model.model.norm) for _ in norm_names]
+    for norm, name in zip(norms, norm_names, strict=True):
+        norm.weight = nn.Parameter(weights.tensor(name).to(dtype, copy=True), requires_grad=False)
+    return _MixedEmbedding(model.model.embed_tokens, norms, projection)
