@@ -13,6 +13,7 @@ from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint, is_same_model
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json
 from paceline.engine.loader.weights import Weights
 
 from tests.congruence.blocks_kit import gguf_values, random_blocks
@@ -148,7 +149,7 @@ def test_wrong_tensors_are_named(damage, message, tmp_path, capsys):
 def test_data_recorded_for_the_expanded_file_still_belongs_to_it(tmp_path, monkeypatch):
     """Releases up to 82cfeeb expanded the file, and drafters and target caches have that fingerprint."""
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
-    write_quantised(tmp_path / "model.gguf", "llama")
+    write_quantised(tmp_path / "model.gguf", "llama", ("Q4_K", "Q6_K"))
     assert main(["gguf", str(tmp_path / "model.gguf"), str(tmp_path / "released")]) == 0
     model = resolver.resolve(str(tmp_path / "model.gguf"))
     assert model.is_block_quantised
@@ -159,3 +160,24 @@ def test_data_recorded_for_the_expanded_file_still_belongs_to_it(tmp_path, monke
     lines = []
     assert resolver.resolve(str(tmp_path / "model.gguf"), lines.append) == model
     assert not lines  # neither hashed nor converted again
+
+
+def test_data_recorded_for_a_partly_expanded_file_still_belongs_to_it(tmp_path, monkeypatch):
+    """0.3.0 expanded the IQ4_XS tensors, and kept the Q6_K ones."""
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    write_quantised(tmp_path / "model.gguf", "llama", ("IQ4_XS", "Q6_K"))
+    model, released = resolver.resolve(str(tmp_path / "model.gguf")), tmp_path / "released"
+    assert main(["gguf-blocks-0.3", str(tmp_path / "model.gguf"), str(released)]) == 0
+    assert set(read_json(released / CONFIG)[BLOCK_FORMATS].values()) == {"Q6_K"}
+    assert set(read_json(model.folder / CONFIG)[BLOCK_FORMATS].values()) == {"IQ4_XS", "Q6_K"}
+    assert is_same_model(model, fingerprint(released))
+
+
+def test_growth_is_announced_and_counted(tmp_path, monkeypatch):
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    write_quantised(tmp_path / "model.gguf", "llama", ("IQ2_XXS",))
+    lines = []
+    model = resolver.resolve(str(tmp_path / "model.gguf"), lines.append)
+    assert "model.gguf grows from" in lines[-1]
+    size = footprint(model, "bfloat16")
+    assert size.weights == pytest.approx(size.parameters * 148 / 256, rel=0.1)

@@ -14,7 +14,7 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import PORTABLE
-from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.block_formats import FORMATS, GGUF_FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import quantise, round_activations
 from paceline.engine.numerics import numerics_class
@@ -74,11 +74,11 @@ def test_matmuls(portable: list[Kernels], weights: str | None, outputs: int, inp
         torch.testing.assert_close(results[0].double(), expected, rtol=rtol, atol=atol)
 
 
-@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize("name", GGUF_FORMATS)
 def test_gguf_blocks_are_multiplied_with_their_own_values_on_every_variant(portable: list[Kernels], name: str) -> None:
     first = portable[0]
     blocks, rows = random_blocks(name, 70, 512), randn(131, 512, like=first)
-    payload = slice(4, FORMATS[name].gguf_block_bytes - 2)
+    payload = slice(4, GGUF_FORMATS[name].gguf_block_bytes - {"Q2_K": 4, "IQ1_M": 8}.get(name, 2))
     blocks[:2, payload] = 255
     blocks[2:4, payload] = 128  # -128 in Q8_0
     rows[0], rows[1] = 1, -1  # the largest integer sums
@@ -89,7 +89,7 @@ def test_gguf_blocks_are_multiplied_with_their_own_values_on_every_variant(porta
     assert bitwise_equal(results)
     for count in range(1, 12):  # each single tile, and each remainder after full tiles
         assert bitwise_equal([results[0][:count], *(linear(rows[:count]) for linear in linears)]), count
-    expected = round_activations(rows, FORMATS[name].group_size).double() @ gguf_values(name, blocks).double().T
+    expected = round_activations(rows, GGUF_FORMATS[name].group_size).double() @ gguf_values(name, blocks).double().T
     torch.testing.assert_close(
         results[0].double(), expected, rtol=2**-8 * (first.dtype.itemsize == 2) + 1e-5, atol=1e-4
     )

@@ -26,6 +26,7 @@ from paceline.engine.kv_cache.store import LayerShape
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
+from paceline.engine.loader.model_files import EARLIER_BLOCK_TYPES
 from torch import Tensor
 
 from tests.congruence.blocks_kit import random_blocks, stored
@@ -42,7 +43,8 @@ def all_cases() -> list[Case]:
     made = (matmuls, block_matmuls, rows, rotations, layers, windows, injections, draws)
     with_gemma_options = [make(dtype, gemma=True) for dtype in _NAMES for make in (rows, layers)]
     hybrid = [make(dtype) for dtype in _NAMES for make in (recurrences, mixtures)]
-    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options + hybrid
+    small = [block_matmuls(dtype, small=True) for dtype in _NAMES]
+    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options + hybrid + small
 
 
 def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Tensor:
@@ -70,22 +72,23 @@ def matmuls(dtype: torch.dtype) -> Case:
     return case
 
 
-def block_matmuls(dtype: torch.dtype) -> Case:
-    """Matmul in every block format, as one layer whose parts are chained, and with weights that we quantise."""
-    case = Case(f"block products {_NAMES[dtype]}")
+def block_matmuls(dtype: torch.dtype, *, small: bool = False) -> Case:
+    """Matmul in block formats, as one layer whose parts are chained, and with weights that we quantise."""
+    case = Case(f"{'small ' * small}block products {_NAMES[dtype]}")
+    names = [name for name in FORMATS if (name in EARLIER_BLOCK_TYPES) != small]
     outputs, inputs, count = 19, 256, 5
     x = case.given(noise(count, inputs, dtype=dtype, seed=1))
     following = None
-    for name in FORMATS:
+    for name in names:
         part = _linear(
             case, stored(name, random_blocks(name, outputs, inputs, spread=0.5 / 3), dtype), FORMATS[name], None
         )
         part.next = following and following.address
         following = case.structure(part)
-    width = outputs * len(FORMATS)
+    width = outputs * len(names)
     out = case.made(count * width * dtype.itemsize)
     case.call(_name("product", dtype), x, following, None, out, count, inputs, width, THREADS)
-    for name in ("Q8_0", "Q4_1"):
+    for name in () if small else ("Q8_0", "Q4_1"):
         linear = case.structure(_linear(case, noise(37, 36, dtype=dtype, seed=2, spread=0.3), FORMATS[name], None))
         case.call(
             _name("product", dtype), x, linear, None, case.made(count * 37 * dtype.itemsize), count, 36, 37, THREADS

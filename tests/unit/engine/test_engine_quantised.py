@@ -3,7 +3,7 @@
 import gguf
 import pytest
 import torch
-from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.block_formats import FORMATS, GGUF_FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise
 from torch import nn
@@ -65,17 +65,17 @@ def test_zero_constant_and_tiny_groups_stay_finite(weight_format):
     torch.testing.assert_close(quantise(weight, weight_format).dequantised(torch.float32), weight, rtol=0.01, atol=1e-6)
 
 
-@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize("name", GGUF_FORMATS)
 def test_gguf_blocks_keep_their_values(name):
     blocks = random_blocks(name, 7, 512)
     assert gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[name]] == (
-        FORMATS[name].block_size,
-        FORMATS[name].gguf_block_bytes,
+        GGUF_FORMATS[name].block_size,
+        GGUF_FORMATS[name].gguf_block_bytes,
     )
     expected = gguf_values(name, blocks)
     matrix = Matrix((stored(name, blocks[:3], torch.float32), stored(name, blocks[3:], torch.float32)))
     assert torch.equal(matrix.dense(), expected)
-    assert torch.equal(matrix.quantised(FORMATS[name], 2, 5).dequantised(torch.float32), expected[2:5])
+    assert torch.equal(matrix.quantised(GGUF_FORMATS[name], 2, 5).dequantised(torch.float32), expected[2:5])
 
 
 def test_a_stored_matrix_serves_as_the_weight_of_torch_modules():

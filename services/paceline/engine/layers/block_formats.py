@@ -2,6 +2,7 @@
 
 A weight is ``scale * (integer - zero point) + offset``, with a scale and perhaps an offset for each group of inputs.
 In the K formats, a block of groups shares a float16 scale and offset, and each group has integer multipliers of them.
+In formats with a table, the integer selects a value from it. Types without a kernel of their own are recoded to those.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-# Integers [blocks, ...], scales [blocks, 1 or 2] and multipliers [blocks, groups, 1 or 2] from GGUF's bytes.
-_Fields = tuple[Tensor, Tensor, Tensor | None]
+from paceline.engine.layers import block_parsing as parsing
+
+_Parse = Callable[[Tensor], parsing.Fields]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +26,20 @@ class BlockFormat:
     groups_per_block: int
     has_offset: bool
     gguf_block_bytes: int
-    parse: Callable[[Tensor], _Fields]
+    parse: _Parse
+    table: tuple[int, ...] = ()
+
+    @property
+    def is_recoded(self) -> bool:
+        return isinstance(self.parse, parsing.Recoding)
+
+    @property
+    def packed_block_bytes(self) -> int:
+        """Its size in the kernels' layout, which has whole bytes for multipliers, and a recoded type's table."""
+        scale_bytes = 1 if self.name == "MXFP4" else 2
+        multipliers = self.groups_per_block if self.groups_per_block > 1 else 0
+        header_bytes = (1 + self.has_offset) * (scale_bytes + multipliers) + 2 * self.is_recoded
+        return header_bytes + self.block_size * self.bits // 8
 
     @property
     def block_size(self) -> int:
@@ -51,83 +66,69 @@ class BlockQuantised:
 
     format: BlockFormat
     integers: Tensor  # uint8 [out, blocks * block size]
-    scales: Tensor  # float16 [out, blocks, 1 or 2]: the scale, then the offset
+    scales: Tensor  # float16 [out, blocks, 1 or 2]: the scale, then the offset; uint8 exponents in MXFP4
     multipliers: Tensor | None  # int8 [out, blocks, groups, 1 or 2], if a block has several groups
     inputs: int
 
     def dequantised(self, dtype: torch.dtype) -> Tensor:
         outputs = len(self.integers)
-        factors = self.scales.float()
+        factors = _powers_of_two(self.scales) if self.scales.dtype == torch.uint8 else self.scales.float()
+        if self.format.is_recoded:
+            factors = factors * parsing.RECODED_UNIT
         if self.multipliers is not None:
             factors = (factors.unsqueeze(2) * self.multipliers).flatten(1, 2)
-        values = self.integers.view(outputs, -1, self.format.group_size).float()
-        if self.format.has_offset:
-            values.mul_(factors[..., :1]).add_(factors[..., 1:])
+        integers = self.integers.view(outputs, -1, self.format.group_size)
+        if self.format.table:
+            table = torch.tensor(self.format.table, dtype=torch.float32)
+            values = table.index_select(0, integers.flatten().int()).view(integers.shape).mul_(factors)
+        elif self.format.has_offset:
+            values = integers.float().mul_(factors[..., :1]).add_(factors[..., 1:])
         else:
-            values.sub_(self.format.zero_point).mul_(factors)
+            values = integers.float().sub_(self.format.zero_point).mul_(factors)
         return values.view(outputs, -1)[:, : self.inputs].to(dtype)
 
 
-def _as(data: Tensor, dtype: torch.dtype) -> Tensor:
-    """Reinterpret bytes that need not be aligned."""
-    return data.clone(memory_format=torch.contiguous_format).view(dtype)
+def _powers_of_two(exponents: Tensor) -> Tensor:
+    """Return 2^(exponent - 128) in float32, which is half of MXFP4's scale."""
+    wide = exponents.int()
+    return torch.where(wide < 2, wide + 1 << 21, wide - 1 << 23).view(torch.float32)
 
 
-def _bit_fields(data: Tensor, bits: int) -> Tensor:
-    """Unpack the ``bits``-wide integers in bytes [..., n] to [..., 8 / bits, n], least significant first."""
-    words = _as(data, torch.int32)  # four bytes per operation
-    mask = 0x01010101 * ((1 << bits) - 1)
-    return torch.stack([words >> shift & mask for shift in range(0, 8, bits)], -2).view(torch.uint8)
+def _indexed(name: str, groups: int, block_bytes: int, parse: _Parse, table: tuple[int, ...]) -> BlockFormat:
+    return BlockFormat(name, 4, 32, groups, has_offset=False, gguf_block_bytes=block_bytes, parse=parse, table=table)
 
 
-def _with_high_bits(low: Tensor, high: Tensor) -> Tensor:
-    return low.flatten(1).add_(high.flatten(1), alpha=16)
+def _recoded(recoding: parsing.Recoding, block_bytes: int) -> BlockFormat:
+    table = recoding.table + (0,) * (16 - len(recoding.table))
+    name = recoding.type_name
+    return BlockFormat(name, 4, 16, 16, has_offset=False, gguf_block_bytes=block_bytes, parse=recoding, table=table)
 
 
-def _parse_8_bit(blocks: Tensor) -> _Fields:
-    return blocks[:, 2:] ^ 0x80, _as(blocks[:, :2], torch.float16), None
+_IQ4 = (-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113)
+_FP4 = (0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12)  # twice the values
+_RECODED_BLOCK_BYTES = {
+    "Q3_K": 110, "IQ3_S": 110, "IQ3_XXS": 98, "IQ2_S": 82, "IQ2_XS": 74, "IQ2_XXS": 66, "IQ1_M": 56, "IQ1_S": 50,
+    "TQ2_0": 66, "TQ1_0": 54,
+}  # fmt: skip
+_RECODED = {entry.type_name: _recoded(entry, _RECODED_BLOCK_BYTES[entry.type_name]) for entry in parsing.RECODINGS}
 
-
-def _parse_4_bit(blocks: Tensor) -> _Fields:
-    return _bit_fields(blocks[:, -16:], 4), _as(blocks[:, :-16], torch.float16), None
-
-
-def _parse_5_bit(blocks: Tensor) -> _Fields:
-    integers = _with_high_bits(_bit_fields(blocks[:, -16:], 4), _bit_fields(blocks[:, -20:-16], 1).transpose(1, 2))
-    return integers, _as(blocks[:, :-20], torch.float16), None
-
-
-def _parse_k_quant(blocks: Tensor) -> _Fields:
-    """Parse Q4_K or Q5_K blocks: 12 bytes pack eight 6-bit scales and eight 6-bit mins, which are subtracted."""
-    scales = _as(blocks[:, :4], torch.float16)
-    scales[:, 1].neg_()
-    first_half = blocks[:, 4:12].reshape(-1, 2, 4)
-    second_half = _bit_fields(blocks[:, 12:16], 4) | first_half >> 6 << 4
-    multipliers = torch.cat([first_half & 63, second_half], 2).transpose(1, 2)
-    integers = _bit_fields(blocks[:, -128:].reshape(-1, 4, 32), 4)
-    high_bits = blocks[:, 16:-128]
-    if high_bits.shape[1]:
-        integers = _with_high_bits(integers, _bit_fields(high_bits, 1))
-    return integers, scales, multipliers
-
-
-def _parse_q6_k(blocks: Tensor) -> _Fields:
-    low = _bit_fields(blocks[:, :128].reshape(-1, 2, 64), 4)
-    high = _bit_fields(blocks[:, 128:192].reshape(-1, 2, 32), 2)
-    return _with_high_bits(low, high), _as(blocks[:, 208:], torch.float16), blocks[:, 192:208]
-
-
-# The CPU kernels identify a format by its position here.
+# One for each CPU kernel, in their order. The last stands for all recoded types.
 FORMATS = {
     entry.name: entry
     for entry in (
-        BlockFormat("Q8_0", 8, 32, 1, has_offset=False, gguf_block_bytes=34, parse=_parse_8_bit),
-        BlockFormat("Q4_0", 4, 32, 1, has_offset=False, gguf_block_bytes=18, parse=_parse_4_bit),
-        BlockFormat("Q4_1", 4, 32, 1, has_offset=True, gguf_block_bytes=20, parse=_parse_4_bit),
-        BlockFormat("Q5_0", 5, 32, 1, has_offset=False, gguf_block_bytes=22, parse=_parse_5_bit),
-        BlockFormat("Q5_1", 5, 32, 1, has_offset=True, gguf_block_bytes=24, parse=_parse_5_bit),
-        BlockFormat("Q4_K", 4, 32, 8, has_offset=True, gguf_block_bytes=144, parse=_parse_k_quant),
-        BlockFormat("Q5_K", 5, 32, 8, has_offset=True, gguf_block_bytes=176, parse=_parse_k_quant),
-        BlockFormat("Q6_K", 6, 16, 16, has_offset=False, gguf_block_bytes=210, parse=_parse_q6_k),
+        BlockFormat("Q8_0", 8, 32, 1, has_offset=False, gguf_block_bytes=34, parse=parsing.parse_8_bit),
+        BlockFormat("Q4_0", 4, 32, 1, has_offset=False, gguf_block_bytes=18, parse=parsing.parse_4_bit),
+        BlockFormat("Q4_1", 4, 32, 1, has_offset=True, gguf_block_bytes=20, parse=parsing.parse_4_bit),
+        BlockFormat("Q5_0", 5, 32, 1, has_offset=False, gguf_block_bytes=22, parse=parsing.parse_5_bit),
+        BlockFormat("Q5_1", 5, 32, 1, has_offset=True, gguf_block_bytes=24, parse=parsing.parse_5_bit),
+        BlockFormat("Q4_K", 4, 32, 8, has_offset=True, gguf_block_bytes=144, parse=parsing.parse_k_quant),
+        BlockFormat("Q5_K", 5, 32, 8, has_offset=True, gguf_block_bytes=176, parse=parsing.parse_k_quant),
+        BlockFormat("Q6_K", 6, 16, 16, has_offset=False, gguf_block_bytes=210, parse=parsing.parse_q6_k),
+        _indexed("IQ4_NL", 1, 18, parsing.parse_4_bit, _IQ4),
+        _indexed("IQ4_XS", 8, 136, parsing.parse_iq4_xs, _IQ4),
+        _indexed("MXFP4", 1, 17, parsing.parse_mxfp4, _FP4),
+        BlockFormat("Q2_K", 2, 16, 16, has_offset=True, gguf_block_bytes=84, parse=parsing.parse_q2_k),
+        _RECODED["Q3_K"],
     )
 }
+GGUF_FORMATS = FORMATS | _RECODED

@@ -1,6 +1,6 @@
 """Format conversions. They run in a subprocess so that the caller need not import transformers.
 
-python -m paceline.engine.loader.convert gguf-blocks|gguf SOURCE.gguf TARGET_FOLDER
+python -m paceline.engine.loader.convert gguf-blocks|gguf-blocks-0.3|gguf SOURCE.gguf TARGET_FOLDER
 python -m paceline.engine.loader.convert pickled SOURCE_FOLDER TARGET_FOLDER
 python -m paceline.engine.loader.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,21 +18,24 @@ import torch
 from safetensors.torch import save_file
 from transformers import AutoTokenizer
 
+from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.loader import reference, resolver
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import convert_blocks
 from paceline.engine.loader.gguf_header import read_header
 from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.model_files import INDEX, copy_metadata, pickled_files
+from paceline.engine.loader.model_files import EARLIER_BLOCK_TYPES, INDEX, copy_metadata, pickled_files
 from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
-def convert_gguf(source: Path, target: Path, *, expand: bool = True) -> None:
-    """Convert a GGUF model to a safetensors folder. Without ``expand``, quantised matrices stay as they are."""
+def convert_gguf(
+    source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = GGUF_FORMATS
+) -> None:
+    """Convert a GGUF model to a safetensors folder. Without ``expand``, matrices of the ``kept_types`` stay so."""
     shards = resolver.gguf_shards(source)
     header = read_header(shards)
     with as_invalid_request(source):
-        if not convert_blocks(header, target, expand=expand):
+        if not convert_blocks(header, target, () if expand else kept_types):
             read_gguf(shards, target.parent).save_pretrained(target)
         for name, content in gguf_tokenizer_files(header.metadata).items():
             (target / name).parent.mkdir(exist_ok=True)
@@ -60,6 +63,7 @@ def main(arguments: list[str]) -> int:
     converters: dict[str, Callable[[Path, Path], None]] = {
         "gguf": convert_gguf,
         "gguf-blocks": partial(convert_gguf, expand=False),
+        "gguf-blocks-0.3": partial(convert_gguf, expand=False, kept_types=EARLIER_BLOCK_TYPES),
         "pickled": convert_pickled,
         "tokenizer": convert_tokenizer,
     }

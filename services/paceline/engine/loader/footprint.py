@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.engine.loader.model_files import CONFIG, NUM_PARAMETERS, read_json, weight_files
+from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, weight_files
 from paceline.engine.loader.resolver import LocalModel
 
 _QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.67}  # per weight, with scales
@@ -40,7 +40,8 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     weight_bytes = bytes_per_value(dtype, quantisation)
     if NUM_PARAMETERS in config:  # a quantised GGUF file
         parameters = _dimension(config, NUM_PARAMETERS, default=1)
-        weight_bytes = _QUANTISED_BYTES.get(quantisation, _PACKING_OVERHEAD * file_bytes(model) / parameters)
+        packed_bytes = _PACKING_OVERHEAD * file_bytes(model) + _dimension(config, GROWTH_BYTES, default=0)
+        weight_bytes = _QUANTISED_BYTES.get(quantisation, packed_bytes / parameters)
     nested = config.get("text_config") or config.get("transformer_layer_config")
     config = nested if isinstance(nested, dict) else config
     layers = _dimension(config, "num_hidden_layers", "n_layer", "num_layers", default=32)

@@ -1,7 +1,7 @@
 """Converts a quantised GGUF model to a safetensors folder that keeps the file's blocks, a few tensors at a time.
 
 Tensors get transformers' names and row order, and experts are stored one by one. A matrix in one of
-``block_formats.FORMATS`` is copied byte for byte; one in another quantised format is expanded to bfloat16.
+``GGUF_FORMATS`` is copied byte for byte; one in another quantised format is expanded to bfloat16.
 Unquantised models that transformers cannot read from GGUF are converted here too.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.layers.experts import split_experts
 from paceline.engine.loader import gguf as reading
 from paceline.engine.loader.gguf_header import Header, TensorEntry
@@ -27,6 +27,7 @@ from paceline.engine.loader.gguf_tensors import GgufTensors, head_shapes
 from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
+    GROWTH_BYTES,
     HYBRID_ARCHITECTURES,
     INDEX,
     NUM_PARAMETERS,
@@ -38,14 +39,14 @@ from paceline.engine.loader.weights import empty_model
 _SHARD_BYTES = 128 << 20
 
 
-def convert_blocks(header: Header, target: Path, *, expand: bool) -> bool:
+def convert_blocks(header: Header, target: Path, kept_types: Collection[str]) -> bool:
     """Write the weights and configuration, or return False if that is left to ``read_gguf``.
 
-    With ``expand``, nothing stays quantised.
+    Only tensors of the ``kept_types`` stay quantised.
     """
     config, architecture = reading.read_config(header), header.metadata["general.architecture"]
-    quantised = not expand and any(tensor.type_name in FORMATS for tensor in header.tensors.values())
-    keep_blocks = quantised or (reading.has_experts(config) and not expand)
+    quantised = any(tensor.type_name in kept_types for tensor in header.tensors.values())
+    keep_blocks = quantised or (reading.has_experts(config) and bool(kept_types))
     is_only_read_here = architecture in reading.LLAMA_VARIANTS | HYBRID_ARCHITECTURES and not reading.has_experts(
         config
     )
@@ -56,7 +57,8 @@ def convert_blocks(header: Header, target: Path, *, expand: bool) -> bool:
     shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
     shapes |= head_shapes(header, config, shapes)
     tensors = GgufTensors(header, config, shapes)
-    formats = {name: tensors.entry(name).type_name for name in shapes if quantised and _has_kernel(tensors.entry(name))}
+    kept = {name: entry for name in shapes if _stays_quantised(entry := tensors.entry(name), kept_types)}
+    formats = {name: entry.type_name for name, entry in kept.items()}
     target.mkdir()
     _write_shards(target, ((name, _convert(tensors, name, as_blocks=name in formats)) for name in shapes))
     model.config.architectures = [type(model).__name__]
@@ -64,14 +66,24 @@ def convert_blocks(header: Header, target: Path, *, expand: bool) -> bool:
     extra: dict[str, Any] = {"dtype": str(reading.expanded_dtype(header)).removeprefix("torch.")}
     if keep_blocks:
         extra = {BLOCK_FORMATS: formats, NUM_PARAMETERS: sum(map(math.prod, shapes.values()))}
+    if growth := sum(map(_growth_bytes, kept.values())):
+        extra[GROWTH_BYTES] = growth
     if tiled := list(filter(tensors.has_tiled_inputs, formats)):
         extra[TILED_INPUTS] = tiled
     (target / CONFIG).write_text(json.dumps(read_json(target / CONFIG) | extra, indent=2))
     return True
 
 
-def _has_kernel(tensor: TensorEntry) -> bool:
-    return tensor.type_name in FORMATS and len(tensor.shape) > 1 and "ffn_gate_inp" not in tensor.name
+def _stays_quantised(tensor: TensorEntry, kept_types: Collection[str]) -> bool:
+    return tensor.type_name in kept_types and len(tensor.shape) > 1 and "ffn_gate_inp" not in tensor.name
+
+
+def _growth_bytes(tensor: TensorEntry) -> int:
+    """Types of 4 bits and more gain a few per cent at most, which ``footprint`` allows for."""
+    block_format = GGUF_FORMATS[tensor.type_name]
+    if not block_format.is_recoded and block_format.bits >= 4:
+        return 0
+    return tensor.num_bytes // block_format.gguf_block_bytes * block_format.packed_block_bytes - tensor.num_bytes
 
 
 def _convert(tensors: GgufTensors, name: str, *, as_blocks: bool) -> Tensor:

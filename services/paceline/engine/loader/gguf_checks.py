@@ -24,7 +24,7 @@ _CACHE_FOLDER = re.compile(r"gguf(-blocks)?-[0-9a-f]{32}")
 _FAULTY_TOKENIZER = re.compile('"type": ?"Metaspace"|"<ï½ľ[^"]+ï½ľ>"'.encode())
 
 
-def check_header(files: Sequence[Path]) -> None:
+def check_header(files: Sequence[Path]) -> Header:
     """Raise InvalidRequest or Unsupported if the header of these shards shows that they cannot be served."""
     header = read_header(files)
     config = build_config(header.metadata, tied=False)
@@ -32,6 +32,7 @@ def check_header(files: Sequence[Path]) -> None:
     read_sampling(header.metadata)
     read_chat_templates(header.metadata)
     _check_tensors(header, config["vocab_size"])
+    return header
 
 
 def _check_tensors(header: Header, vocab_size: int) -> None:

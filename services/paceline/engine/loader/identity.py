@@ -35,8 +35,8 @@ def fingerprint(folder: Path, layers: int | None = None, scheme: object = None) 
 def is_same_model(model: resolver.LocalModel, recorded: str, schemes: Collection[object] = (None,)) -> bool:
     """Whether stored data with the fingerprint ``recorded`` was made with this model, in one of the quantisations.
 
-    Earlier releases expanded a quantised GGUF file, and recorded the fingerprint of the result. It is expanded again
-    only if nothing else matches.
+    Earlier releases expanded some or all tensors of a GGUF file, and recorded the fingerprint of the result. That is
+    repeated only if nothing else matches.
     """
 
     def matches(folder: Path) -> bool:
@@ -45,7 +45,7 @@ def is_same_model(model: resolver.LocalModel, recorded: str, schemes: Collection
     if matches(model.folder):
         return True
     try:
-        return matches(resolver.expanded(model).folder)
+        return any(matches(earlier.folder) for earlier in resolver.earlier_conversions(model))
     except InvalidRequest:  # then no earlier release could load it
         return False
 

@@ -26,7 +26,10 @@ PICKLED_INDEX = "pytorch_model.bin.index.json"
 # Keys of config.json in a folder converted from a quantised GGUF file, whose uint8 tensors hold the file's blocks.
 BLOCK_FORMATS = "_block_formats"  # by tensor
 NUM_PARAMETERS = "_num_parameters"
+GROWTH_BYTES = "_growth_bytes"  # that the tensors of small types gain in memory
 TILED_INPUTS = "_tiled_inputs"  # the matrices whose inputs are value heads in llama.cpp's order
+# The only types that 0.3.0 kept in blocks. It expanded the others, so files with those had another fingerprint.
+EARLIER_BLOCK_TYPES = frozenset({"Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q4_K", "Q5_K", "Q6_K"})
 FROM_GGUF = "_from_gguf"  # a key of tokenizer_config.json, which the conversions of releases up to 58cdeba lack
 HYBRID_ARCHITECTURES = frozenset({"lfm2", "qwen35", "qwen35moe", "qwen3next"})  # in GGUF; they have recurrent layers
 GGUF_ARCHITECTURES = (

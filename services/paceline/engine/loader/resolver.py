@@ -22,15 +22,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import gguf_checks, hub
 from paceline.engine.loader.adapter import AdapterConfig, is_adapter, read_adapter
 from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
+    EARLIER_BLOCK_TYPES,
     GGUF_SHARD,
+    GROWTH_BYTES,
     metadata_files,
     pickled_files,
     read_json,
+    weight_files,
 )
 from paceline.runtime.interpreter import module_command
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
@@ -48,7 +52,8 @@ GENERAL_ADAPTER = Path(__file__).parents[2] / "drafters" / "shipped" / f"{DEMO_M
 _LAYERS = "@layers="
 _COUNT = re.compile(r"[1-9][0-9]{0,5}")
 # Versions of convert.py's outputs. Changing one invalidates the cached conversions of that kind.
-_CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-blocks": "4"}
+_CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-blocks": "5", "gguf-blocks-0.3": "4"}
+_MIN_ANNOUNCED_GROWTH = 1.02
 _EXIT_INVALID_MODEL = 3
 _LOCK_TIMEOUT_S = 1800.0
 _TOOL_TIMEOUT_S = 1800.0
@@ -162,9 +167,19 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
         return _merged(parsed, adapter, progress)
     if (gguf := _gguf_file(parsed.base, progress, memory_bytes)) is not None:
         folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
+        _announce_growth(gguf, folder, progress)
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
     folder, pending = _folder_of(parsed.base, progress)
     return LocalModel(folder, parsed.model_id, parsed.layers, sampling, pending)
+
+
+def _announce_growth(gguf: Path, folder: Path, progress: Progress) -> None:
+    config = read_json(folder / CONFIG)
+    stored = sum(path.stat().st_size for path in gguf_shards(gguf))
+    served = sum(path.stat().st_size for path in weight_files(folder)) + config.get(GROWTH_BYTES, 0)
+    if served > _MIN_ANNOUNCED_GROWTH * stored:
+        sizes = f"from {format_bytes(stored)} to {format_bytes(served)}"
+        progress(f"warning: {gguf.name} grows {sizes} in memory, because some of its tensors need a wider format")
 
 
 def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalModel:
@@ -182,6 +197,14 @@ def expanded(model: LocalModel, progress: Progress | None = None) -> LocalModel:
     if model.gguf is None:
         raise InvalidRequest("model", expected="the GGUF file that this folder was made from", got=str(model.folder))
     return replace(model, folder=_converted("gguf", model.gguf, gguf_shards(model.gguf), progress or _ignore))
+
+
+def earlier_conversions(model: LocalModel) -> Iterator[LocalModel]:
+    """Convert a GGUF model as earlier releases did, the latest first. Raises InvalidRequest if they could not."""
+    types = read_json(model.folder / CONFIG).get(BLOCK_FORMATS, {}).values()
+    if model.gguf is not None and not EARLIER_BLOCK_TYPES.issuperset(types):
+        yield replace(model, folder=_converted("gguf-blocks-0.3", model.gguf, gguf_shards(model.gguf), _ignore))
+    yield expanded(model)
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
@@ -372,10 +395,13 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
     """Convert to safetensors. The result is cached under a hash of ``files``, which must be all the inputs."""
 
     def hash_files() -> str:
+        version = _CONVERSIONS[kind]
         if kind != "pickled":  # checked here, so that later starts skip it
-            gguf_checks.check_header(files)
+            types = {tensor.type_name for tensor in gguf_checks.check_header(files).tensors.values()}
+            if kind == "gguf-blocks" and types <= {*EARLIER_BLOCK_TYPES, "F32", "F16", "BF16"}:
+                version = _CONVERSIONS["gguf-blocks-0.3"]  # the result is the same, so its cached copy stays valid
         progress(f"hashing {source.name}")
-        digest = hashlib.sha256(_CONVERSIONS[kind].encode())
+        digest = hashlib.sha256(version.encode())
         for file in files:
             with file.open("rb") as stream:
                 digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())

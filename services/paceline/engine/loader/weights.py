@@ -21,7 +21,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from paceline.engine.layers.block_formats import FORMATS, BlockFormat
+from paceline.engine.layers.block_formats import GGUF_FORMATS, BlockFormat
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json, weight_files
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
@@ -220,7 +220,7 @@ def _read_block_formats(folder: Path, locations: Mapping[str, _TensorLocation]) 
     names = read_json(folder / CONFIG).get(BLOCK_FORMATS, {}) if (folder / CONFIG).is_file() else {}
     formats = {}
     for name, format_name in names.items() if isinstance(names, dict) else [(BLOCK_FORMATS, names)]:
-        found, location = FORMATS.get(str(format_name)), locations.get(name)
+        found, location = GGUF_FORMATS.get(str(format_name)), locations.get(name)
         is_bytes = location is not None and location.dtype == torch.uint8 and len(location.shape) == 2
         if found is None or location is None or not is_bytes or location.shape[1] % found.gguf_block_bytes:
             raise InvalidRequest("model", expected=f"whole {format_name} blocks in {name}", got=str(folder))

@@ -73,15 +73,12 @@ class PackedLayout:
     def _panel_bytes(self) -> int:
         if not isinstance(self.format, BlockFormat):
             return PANEL * self.inputs * (1 if self.format else self.dtype.itemsize)
-        groups = self.format.groups_per_block
-        header_bytes = (1 + self.format.has_offset) * (2 + (groups if groups > 1 else 0))
-        num_blocks = -(-self.inputs // self.format.block_size)
-        return PANEL * num_blocks * (header_bytes + self.format.block_size * self.format.bits // 8)
+        return PANEL * -(-self.inputs // self.format.block_size) * self.format.packed_block_bytes
 
     def arguments(self, address: int, bias_address: int | None = None) -> LinearArguments:
         """Return the kernels' struct for packed bytes at ``address``, which the caller must keep alive."""
         scales = address + self._num_panels * self._panel_bytes if self.format == PER_OUTPUT_INT8 else None
-        number = 1 + list(FORMATS).index(self.format.name) if isinstance(self.format, BlockFormat) else 0
+        number = _kernel_number(self.format) if isinstance(self.format, BlockFormat) else 0
         return LinearArguments(address, scales, bias_address, number, self.outputs, None)
 
     def pack(self, matrix: Matrix, out: Tensor) -> None:
@@ -99,6 +96,10 @@ class PackedLayout:
                 packed = _pack_int8_pairs(integers) if self.pairs else integers.view(torch.uint8).transpose(1, 2)
                 target.view(packed.shape).copy_(packed)
                 scales[start : start + PANEL * len(target)] = _panels(quantised.scales).flatten()
+
+
+def _kernel_number(block_format: BlockFormat) -> int:
+    return len(FORMATS) if block_format.is_recoded else 1 + list(FORMATS).index(block_format.name)
 
 
 def _panels(rows: Tensor) -> Tensor:
@@ -132,6 +133,9 @@ def _pack_blocks(weights: BlockQuantised, out: Tensor) -> None:
     shape = (len(out), PANEL, num_blocks, block_format.groups_per_block, -1)
     quads = _panels(weights.integers).view(torch.int32).view(shape).movedim(1, -1).contiguous()
     fields = [_panels(part).movedim(1, -1) for part in (weights.scales, weights.multipliers) if part is not None]
+    if block_format.is_recoded:
+        table = torch.tensor([value + 128 for value in block_format.table], dtype=torch.uint8)
+        fields.append(table.repeat(len(out), num_blocks, _CACHE_LINE_BYTES // len(table)))
     fields.append(_bit_planes(quads, block_format.bits))
     parts = [field.contiguous().view(torch.uint8).flatten(2) for field in fields]
     torch.cat(parts, 2, out=out.view(len(out), num_blocks, -1))
@@ -141,6 +145,9 @@ def _bit_planes(quads: Tensor, bits: int) -> Tensor:
     """Compress int32 [..., quads, 32], which has one weight per byte, to [..., planes, 32]."""
     if bits == 8:
         return quads
+    if bits == 2:
+        first, second, third, fourth = quads.unbind(-2)
+        return (first | second << 2 | third << 4 | fourth << 6).unsqueeze(-2)
     low = quads & _LOW_NIBBLES
     planes = low[..., 0::2, :] | low[..., 1::2, :] << 4
     if bits == 4:
