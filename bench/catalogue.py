@@ -84,7 +84,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "traces": Run("tests.acceptance.traces", "Jaeger and Phoenix return per-token provenance", "traces"),
         "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),
         "vocabularies": Run("tests.acceptance.vocabularies", "GGUF vocabularies give llama.cpp's ids", "vocabularies"),
-        "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of hybrid models give llama.cpp's logits"),
+        "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of recent families give llama.cpp's logits"),
         "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", "arm"),
         "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", "wheel-test"),
         "images": Run("tools.images", "Package sizes and SBOMs of the container images", "images"),

@@ -1,6 +1,6 @@
-"""Compares logits with llama.cpp's for tiny random models with recurrent layers, in files that its own tools made.
+"""Compares logits with llama.cpp's for tiny random models of recent families, in files that its own tools made.
 
-Each model has two value heads for each key head, and Qwen's have an MTP head. After several prefixes of one text, the
+Qwen's models have two value heads for each key head, and an MTP head. After several prefixes of one text, the
 log probabilities of llama.cpp's likeliest tokens are compared with ours.
 
 Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M, where the two
@@ -26,9 +26,10 @@ from bench.lib.report import benchmark_run
 from bench.native_peers.llama_cpp.gguf_files import converted
 from bench.native_peers.llama_cpp.programs import LLAMA_CPP
 from bench.native_peers.llama_cpp.server import llama_server
+from tests.congruence import gemma4_and_gpt_oss, hybrids
 from tests.congruence.engine_tiny import random_tokens
-from tests.congruence.hybrids import ALIGNED, FAMILIES, Head, hybrid_model, save
 
+FAMILIES = (*hybrids.FAMILIES, *gemma4_and_gpt_oss.FAMILIES)
 BARS = {"F16": 0.02, "Q4_K_M": 0.1}
 TOKENS = random_tokens(1, 200, 100_000)
 PREFIXES = (1, 2, 5, 40, 130, 200)
@@ -37,17 +38,16 @@ TOP_TOKENS = 50
 
 def save_family(family, folder):
     # The converter refuses a tokenizer that it does not know.
-    metadata = read_header([LLAMA_CPP.source() / "models" / "ggml-vocab-qwen35.gguf"]).metadata
-    files = gguf_tokenizer_files(metadata)
-    # Older builds of llama.cpp assume this pattern of layers.
-    kinds = [*["linear_attention"] * 3, "full_attention"]
-    sizes = ALIGNED | {
-        "vocab_size": len(metadata["tokenizer.ggml.tokens"]),
-        "num_hidden_layers": len(kinds),
-        "layer_types": kinds,
-    }
-    model = hybrid_model(family, sizes)
-    return save(model, folder, None if family == "lfm2" else Head(model), files)
+    vocabulary = "gemma-4" if family.startswith("gemma4") else "qwen35"
+    metadata = read_header([LLAMA_CPP.source() / "models" / f"ggml-vocab-{vocabulary}.gguf"]).metadata
+    files, vocab_size = gguf_tokenizer_files(metadata), len(metadata["tokenizer.ggml.tokens"])
+    if family in gemma4_and_gpt_oss.FAMILIES:
+        gemma4_and_gpt_oss.save_model(family, folder, gemma4_and_gpt_oss.ALIGNED | {"vocab_size": vocab_size}, files)
+        return folder
+    kinds = [*["linear_attention"] * 3, "full_attention"]  # older builds of llama.cpp assume this pattern
+    sizes = hybrids.ALIGNED | {"vocab_size": vocab_size, "num_hidden_layers": len(kinds), "layer_types": kinds}
+    model = hybrids.hybrid_model(family, sizes)
+    return hybrids.save(model, folder, None if family == "lfm2" else hybrids.Head(model), files)
 
 
 async def relative_error(file):

@@ -31,7 +31,7 @@ def random_blocks(name, outputs, inputs, seed=0, spread=0.15):
 
 def _with_spread(name, blocks, spread, source):
     if name == "MXFP4":
-        blocks[:, 0] = blocks[:, 0] % 3 + 128 + round(math.log2(spread / 12))
+        blocks[:, 0] = blocks[:, 0] % 3 + round(128 + math.log2(spread / 12))
         return torch.from_numpy(blocks)
     _set_scales(name, blocks, [1.0] * len(blocks))
     peak = float(gguf_values(name, torch.from_numpy(blocks)).abs().max())

@@ -216,7 +216,7 @@ def test_longrope_uses_its_long_frequencies_only_when_configured_for_a_long_cont
         (transformers.OlmoeConfig(**COMMON, num_experts=4, num_experts_per_tok=2), "Olmoe"),
         (transformers.MixtralConfig(**COMMON, hidden_act="gelu"), "GELU"),
         (transformers.LlamaConfig(**COMMON, rope_parameters={"rope_type": "dynamic", "factor": 2.0}), "dynamic"),
-        (transformers.GptOssConfig(**COMMON, num_local_experts=4, head_dim=16), "needs attention sinks, which"),
+        (transformers.GptOssConfig(**COMMON, num_local_experts=4, head_dim=16, swiglu_limit=9.0), "limit 9.0, which"),
         (transformers.GraniteMoeHybridConfig(**COMMON, mamba_n_heads=4), "needs Mamba2 layers, which"),
     ],
 )

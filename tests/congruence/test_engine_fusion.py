@@ -70,11 +70,11 @@ def test_a_fully_fused_model_gives_transformers_logits_and_hidden_states(family)
 
 
 @pytest.mark.parametrize(("softcap", "deterministic"), [(3.0, True), (None, False)])
-def test_gemma3_keeps_its_fused_layers_if_torch_caps_the_logits_or_runs_the_matmuls(softcap, deterministic):
+def test_gemma3_is_fused_with_capped_logits_and_keeps_its_layers_if_torch_runs_the_matmuls(softcap, deterministic):
     model = model_with_random_norms(transformers.Gemma3TextConfig(**_GEMMA3, final_logit_softcapping=softcap))
     expected = model(torch.tensor([TOKENS])).logits[0]
     engine = engine_of(model, deterministic=deterministic)
-    assert (engine.prepared.num_fused_layers, engine.prepared.fused_model) == (3, None)
+    assert (engine.prepared.num_fused_layers, engine.prepared.portable) == (3, deterministic)
     torch.testing.assert_close(logits_of(engine), expected, atol=1e-4, rtol=0)
 
 

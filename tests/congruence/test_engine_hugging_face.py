@@ -104,7 +104,7 @@ def test_greedy_output_matches_transformers_generate(arch: str, native: bool) ->
         ),
         (
             transformers.BloomConfig(vocab_size=VOCAB, hidden_size=32, n_layer=2, n_head=2),
-            "0 of 2 layers",
+            "needs 2 layers that bypass",
         ),
         (
             transformers.LlamaConfig(
@@ -122,7 +122,7 @@ def test_greedy_output_matches_transformers_generate(arch: str, native: bool) ->
                 vocab_size=VOCAB, hidden_size=32, num_hidden_layers=1, num_attention_heads=2, head_dim=16,
                 intermediate_size=32, layer_types=["chunked_attention"],
             ),
-            "layer_types: .*chunked_attention",
+            "needs layers of the type chunked_attention",
         ),
     ],
 )  # fmt: skip

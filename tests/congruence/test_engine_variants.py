@@ -117,8 +117,8 @@ def test_extreme_magnitudes(portable: list[Kernels], spread: float) -> None:
     rows[1, :3] = torch.tensor([0.0, -0.0, 3e38])
     for activation in native.Activation:
         assert bitwise_equal([kernels.gate(rows, activation) for kernels in portable])
-    for offset in (False, True):
-        assert bitwise_equal([kernels.norm(rows[1:], rows[1], 1e-5, unit_offset=offset) for kernels in portable])
+    for kind in native.NormKind:
+        assert bitwise_equal([kernels.norm(rows[1:], rows[1], 1e-5, kind) for kernels in portable])
 
 
 def test_rotary_embedding(portable: list[Kernels]) -> None:

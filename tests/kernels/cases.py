@@ -8,21 +8,25 @@ from dataclasses import dataclass
 
 import torch
 from paceline.engine.backends.cpu.attention import layer_arguments
+from paceline.engine.backends.cpu.fused import workspace_width
 from paceline.engine.backends.cpu.native import (
-    Activation,
     DecoderArguments,
     ExpertsArguments,
     InjectedArguments,
     InputArguments,
+    KvSource,
     LayerArguments,
+    LayerInputArguments,
     LinearArguments,
     NormArguments,
+    NormKind,
     RecurrenceArguments,
     StepArguments,
 )
 from paceline.engine.backends.cpu.packing import PackedLayout
 from paceline.engine.kv_cache.state_store import RecurrentShape
 from paceline.engine.kv_cache.store import LayerShape
+from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
@@ -43,8 +47,9 @@ def all_cases() -> list[Case]:
     made = (matmuls, block_matmuls, rows, rotations, layers, windows, injections, draws)
     with_gemma_options = [make(dtype, gemma=True) for dtype in _NAMES for make in (rows, layers)]
     hybrid = [make(dtype) for dtype in _NAMES for make in (recurrences, mixtures)]
+    extended = [extended_layers(dtype) for dtype in _NAMES]
     small = [block_matmuls(dtype, small=True) for dtype in _NAMES]
-    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options + hybrid + small
+    return [make(dtype) for dtype in _NAMES for make in made] + with_gemma_options + hybrid + small + extended
 
 
 def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Tensor:
@@ -163,7 +168,7 @@ def _add_gemma_options(case: Case, decoder: DecoderArguments, layer: int, dtype:
         for index, width in enumerate((attention.key_dim, attention.key_dim, decoder.width, decoder.width))
     )
     attention.window = 0 if layer else 9
-    decoder.activation, decoder.rotary_table = Activation.GELU_TANH, layer
+    decoder.activation, decoder.rotary_offset = Activation.GELU_TANH, layer * attention.key_dim
 
 
 def windows(dtype: torch.dtype) -> Case:
@@ -287,6 +292,49 @@ def mixtures(dtype: torch.dtype) -> Case:
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (33, 34))
     scratch = case.scratch(count * (2 * width + 6 * dim + 3 * inner) * size)
     case.call(_name("layers", dtype), decoder, 1, step, case.changed(x), cos, sin, scratch, count)
+    return case
+
+
+def extended_layers(dtype: torch.dtype) -> Case:
+    """Two layers with the options of Gemma 4 and gpt-oss; the second uses the first one's keys. Then a soft cap."""
+    case = Case(f"extended layers {_NAMES[dtype]}")
+    width, inner, dim, count, size = 12, 8, 8, 3, dtype.itemsize
+
+    def linear(outputs: int, inputs: int, seed: int, spread: float = 0.3) -> LinearArguments:
+        return _linear(case, noise(outputs, inputs, dtype=dtype, seed=seed, spread=spread), INT8, None)
+
+    def norms(width: int, *seeds: int) -> list[NormArguments]:
+        weights = (case.given(noise(width, dtype=dtype, seed=seed)) for seed in seeds)
+        return [NormArguments(weight.address, EPS, NormKind.ROUNDED_ONCE) for weight in weights]
+
+    def floats(length: int) -> int:
+        return case.given(noise(length, dtype=torch.float32, seed=length)).address
+
+    gate_ups = case.structure(*(linear(2 * inner, width, seed, spread=2.0) for seed in range(3)))  # beyond the clamp
+    downs = case.structure(*(linear(width, inner, 10 + seed) for seed in range(3)))
+    experts = ExpertsArguments(
+        3, 2, inner, gate_ups.address, downs.address, Activation.CLAMPED_SWISH, linear(3, width, 20), 1, floats(3),
+        *norms(width, 21, 22, 23, 24),
+    )  # fmt: skip
+    values = case.given(noise(count, 2 * inner, dtype=dtype, seed=25))
+    layer_input = LayerInputArguments(
+        inner, values.address, 2 * inner, linear(inner, width, 26), linear(width, inner, 27), *norms(width, 28)
+    )
+    pages, decoders = _pages(case, dtype, 2, layers=1, kv_heads=1, dim=dim), []
+    for source in (KvSource.KEYS_AS_VALUES, KvSource.EARLIER_LAYER):
+        attention = pages.layer(0, heads=2)
+        attention.kv_source, attention.sinks, (attention.value_norm,) = source, floats(2), norms(dim, 30)
+        shapes = (((4 - source) * dim, width), (width, 2 * dim), (2 * inner, width), (width, inner))
+        linears = [linear(*shape, 31) for shape in shapes]
+        parts = (*linears, *norms(width, 32, 33), width, inner, *norms(width, 34, 35))
+        decoders.append(DecoderArguments(attention, *parts, output_scale=0.75))
+    decoders[0].experts, decoders[1].layer_input = experts, layer_input
+    step = _step(case, tiles=[(0, count, 2, 0)], pages=[1, 0, 0, 0])
+    cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (36, 37))
+    scratch = case.scratch(count * max(map(workspace_width, decoders)) * size)
+    x = case.changed(noise(count, width, dtype=dtype, seed=38))
+    case.call(_name("layers", dtype), case.structure(*decoders), 2, step, x, cos, sin, scratch, count)
+    case.call(_name("soft_cap", dtype), case.changed(noise(37, dtype=dtype, seed=39, spread=40.0)), 37, 30.0, THREADS)
     return case
 
 

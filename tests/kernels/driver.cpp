@@ -41,6 +41,7 @@ struct Injected;
     void paceline_product_##NAME(const T*, const Linear*, const T*, T*, long, long, long, long);                    \
     void paceline_norm_##NAME(const T*, const Norm*, T*, long, long, long);                                         \
     void paceline_gate_##NAME(const T*, T*, long, long, Activation, long);                                          \
+    void paceline_soft_cap_##NAME(T*, long, double, long);                                                          \
     void paceline_rotary_##NAME(const int64_t*, const float*, double, T*, T*, long, long);                          \
     void paceline_attend_##NAME(const Layer*, const Step*, const Inputs*);                                          \
     void paceline_recur_##NAME(const Recurrence*, const Step*, const T*, T*);                                       \
@@ -99,7 +100,7 @@ template <class... Types> Function taking(void (*function)(Types...)) {
         "paceline_" #NAME "_bfloat16", taking(paceline_##NAME##_bfloat16)          \
     }
 
-const std::map<std::string, Function> FUNCTIONS = {BOTH(product), BOTH(norm),   BOTH(gate),   BOTH(rotary),
+const std::map<std::string, Function> FUNCTIONS = {BOTH(product), BOTH(norm),   BOTH(gate),   BOTH(rotary), BOTH(soft_cap),
                                                    BOTH(attend),  BOTH(layers), BOTH(inject), BOTH(draw),
                                                    BOTH(recur),   BOTH(experts)};
 

@@ -137,7 +137,7 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
     min_tiles = -(-2 * torch.get_num_threads() // min(shape.kv_heads for shape in trace.shapes if shape != NO_KV))
     layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, backend.ragged, min_tiles)
     num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
-    pack_experts(model, linears, backend.swiglu)
+    pack_experts(model, linears, backend.gate)
     replace_linears(model, linears)
     fused_model = backend.fuse_model(model, trace, layout)
     if fused_model is not None:

@@ -43,7 +43,8 @@ LONG_SPAN = 2048  # torch's CUDA reductions switch kernels, and so their order o
 _FULL = "full_attention"  # transformers' layer types
 _WINDOW = "sliding_attention"
 _HANDLED = {"scaling", "sliding_window", "softcap"}
-_OPTION_NAMES = {"s_aux": "attention sinks", "attention_mask": "an attention mask of its own"}
+_SINKS = "s_aux"  # handled too, but a weight
+_OPTION_NAMES = {"attention_mask": "an attention mask of its own"}
 _IGNORED = {  # arguments that cannot affect causal attention without dropout or transformers' cache
     "cache_position", "dropout", "is_causal", "layer_idx", "max_length_k", "max_length_q", "output_attentions",
     "output_hidden_states", "output_router_logits", "position_embeddings", "position_ids", "return_dict", "use_cache",
@@ -69,23 +70,22 @@ class ShapeProbe:
     def attend(
         self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
     ) -> Tensor:
-        extra = {name for name, option in options.items() if option is not None} - _HANDLED - _IGNORED
+        extra = {name for name, option in options.items() if option is not None} - {*_HANDLED, _SINKS, *_IGNORED}
         if extra:
             raise UnsupportedModel(
                 " and ".join(_OPTION_NAMES.get(name, f"attention with {name}") for name in sorted(extra))
             )
         if options.get("is_causal") is False or getattr(module, "is_causal", True) is False:
             raise UnsupportedModel("attention that is not causal")
-        if layer in self._shapes:
-            raise UnsupportedModel(f"attention twice in layer {layer}")
+        own = getattr(module, "layer_idx", layer)
+        if own in self._shapes:
+            raise UnsupportedModel(f"attention twice in layer {own}")
         if key.shape[3] % 2:
             # Query tiles would not all start on a cache line, which changes the reduction order.
             raise UnsupportedModel(f"an odd head dimension, {key.shape[3]}")
-        self._shapes[layer] = LayerShape(key.shape[1], key.shape[3], value.shape[3])
-        self.options[layer] = {name: options.get(name) for name in _HANDLED}
-        attended = functional.scaled_dot_product_attention(
-            query.float(), key.float(), value.float(), is_causal=True, scale=options.get("scaling"), enable_gqa=True
-        )
+        self._shapes[own] = LayerShape(key.shape[1], key.shape[3], value.shape[3]) if own == layer else NO_KV
+        self.options[own] = {name: options.get(name) for name in _HANDLED}
+        attended = _plain_attention(query.float(), key.float(), value.float(), options)
         return attended.transpose(1, 2).to(query.dtype)
 
     def shapes(self, config: Any) -> list[LayerShape]:
@@ -107,12 +107,26 @@ class ShapeProbe:
         return [self._shapes[layer] for layer in range(layers)]
 
 
+def _plain_attention(query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]) -> Tensor:
+    attend = partial(functional.scaled_dot_product_attention, scale=options.get("scaling"), enable_gqa=True)
+    if (sinks := options.get(_SINKS)) is None:
+        return attend(query, key, value, is_causal=True)
+    # A sink is one more position, whose key and value are zero.
+    _, heads, rows, _ = query.shape
+    mask = query.new_full((heads, rows, rows + 1), -torch.inf).triu(1)
+    mask[..., -1] = sinks[:, None]
+    key, value = (functional.pad(part, (0, 0, 0, 1)) for part in (key, value))
+    return attend(query, key, value, attn_mask=mask[None])
+
+
 @dataclass(frozen=True, slots=True)
 class LayerTrace:
     positions: Tensor  # int64 [1, N]
     inputs: Tensor
     position_embeddings: tuple[Tensor, Tensor]
     output: Tensor
+    layer_input: Tensor | None = None  # Gemma 4's per-layer embedding
+    shared_kv: tuple[Tensor, Tensor] | None = None  # those of the layer's type that Gemma 4 shares
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +137,7 @@ class ModelTrace:
     attention_options: dict[int, dict[str, Any]]
     layers: dict[int, LayerTrace]  # omits layers that are not called as Llama's are
     verdicts: dict[str, bool] = field(default_factory=dict)
-    recurrent_shapes: Sequence[RecurrentShape] = ()  # of the layers whose shape is NO_KV
+    recurrent_shapes: Sequence[RecurrentShape] = ()  # in the order of their layers
 
     def verify(self, name: str, check: Callable[[], bool]) -> bool:
         """Run a check, unless its verdict is known."""
@@ -153,11 +167,13 @@ def trace_model(model: Any, device: torch.device) -> ModelTrace:
     positions = rows * (context - 1) // (TRACE_ROWS - 1)
     layers: dict[int, LayerTrace] = {}
 
-    def record(index: int, _layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
+    def record(index: int, layer: Any, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
         inputs = args[0] if args else kwargs.get("hidden_states")
         embeddings = kwargs.get("position_embeddings")
         if isinstance(inputs, Tensor) and isinstance(output, Tensor) and isinstance(embeddings, tuple):
-            layers[index] = LayerTrace(positions, inputs.clone(), embeddings, output.clone())
+            layer_input = args[1] if hasattr(layer, "per_layer_input_gate") else None
+            shared = kwargs["shared_kv_states"].get(config.layer_types[index]) if "shared_kv_states" in kwargs else None
+            layers[index] = LayerTrace(positions, inputs.clone(), embeddings, output.clone(), layer_input, shared)
 
     probe = ShapeProbe()
     with ExitStack() as hooks, as_invalid_request(type(model).__name__), use_attention(probe):

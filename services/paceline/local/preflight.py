@@ -43,7 +43,8 @@ def _is_known_family(model: resolver.LocalModel) -> bool:
     """The check takes seconds, so a model on disk is spared it if its family is known to run."""
     if model.gguf is not None:  # its header has been checked
         return True
-    return str(read_json(model.folder / CONFIG).get("model_type")) in KNOWN_MODEL_TYPES
+    model_type = read_json(model.folder / CONFIG).get("model_type")
+    return not isinstance(model_type, str) or model_type in KNOWN_MODEL_TYPES  # the loader reports a missing one
 
 
 def needs_translation(draft: str, target: str, fetched: Mapping[str, resolver.LocalModel]) -> bool:

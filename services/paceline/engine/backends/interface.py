@@ -16,6 +16,7 @@ from paceline.engine.batch import Batch, Layout
 from paceline.engine.interface import DraftSequence, DraftStepper
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import Linear, LinearOptions, Linears
 from paceline.engine.probe import ModelTrace
@@ -63,8 +64,8 @@ class KernelBackend(Protocol):
     def rms_norm(self, rows: Tensor, weight: Tensor, eps: float) -> Tensor:
         """Apply Llama's RMSNorm to contiguous rows [N, width]."""
 
-    def swiglu(self, gate_up: Tensor) -> Tensor:
-        """Compute silu(gate) · up from their concatenation, contiguous [N, 2 * width]."""
+    def gate(self, gate_up: Tensor, activation: Activation) -> Tensor:
+        """Compute activation(gate) · up from their concatenation, contiguous [N, 2 * width]."""
 
     def fuse_layers(self, model: Any, trace: ModelTrace, linears: Linears, layout: Layout) -> int:
         """Replace decoder layers by fused ones where possible, and return how many were replaced."""

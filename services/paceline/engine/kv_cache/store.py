@@ -35,7 +35,7 @@ class LayerShape:
         return self.kv_heads * (self.key_dim + self.value_dim)
 
 
-NO_KV = LayerShape(0, 0, 0)  # of a recurrent layer
+NO_KV = LayerShape(0, 0, 0)  # of a recurrent layer, or one that uses another's keys and values
 
 
 class KVStore:

@@ -27,7 +27,7 @@ class AttentionBackend(Protocol):
     ) -> Tensor:
         """Map query [1, heads, N, dim] and key, value [1, kv_heads, N, dim] to [1, N, heads, value_dim].
 
-        Padding rows of the result are zero.
+        ``layer`` is the module's ``kv_layer``. Padding rows of the result are zero.
         """
 
 
@@ -48,9 +48,16 @@ def attention_function(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Tensor | None, **options: Any
 ) -> tuple[Tensor, None]:
     """The function that Hugging Face attention modules call."""
-    layer = int(module.layer_idx)  # type: ignore[arg-type]  # nn.Module attributes are untyped
-    attention = current_attention.get()
+    attention, layer = current_attention.get(), kv_layer(module)
     return attention.attend(layer, module, query, key, value, attention_mask=attention_mask, **options), None
+
+
+def kv_layer(module: Any) -> int:
+    """Return the layer whose keys and values an attention module uses. Gemma 4's last layers use earlier ones."""
+    if not getattr(module, "is_kv_shared_layer", False):
+        return int(module.layer_idx)
+    kinds = module.config.layer_types[: module.config.num_hidden_layers - module.config.num_kv_shared_layers]
+    return max(index for index, kind in enumerate(kinds) if kind == module.config.layer_types[module.layer_idx])
 
 
 def register() -> None:

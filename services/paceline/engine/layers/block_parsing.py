@@ -133,7 +133,8 @@ def _iq1_m_scale_bytes(blocks: Tensor) -> Tensor:
 
 
 def _ternary(type_name: str) -> Recoding:
-    return Recoding(type_name, (-8, 0, 8), lambda blocks: torch.ones_like(blocks[:, :1]), lambda blocks: blocks[:, -2:])
+    table = (-8, 0, 8, 16)  # two bits can hold a fourth value
+    return Recoding(type_name, table, lambda blocks: torch.ones_like(blocks[:, :1]), lambda blocks: blocks[:, -2:])
 
 
 _IQ1, _IQ2 = _signed(1, 7, 9), _signed(8, 25, 43)

@@ -82,11 +82,6 @@ def select_outputs(linear: nn.Linear, outputs: Tensor) -> nn.Linear:
     return selected
 
 
-def is_silu(activation: nn.Module) -> bool:
-    """Whether a module is torch's or transformers' SiLU."""
-    return type(activation).__name__ in {"SiLU", "SiLUActivation"}
-
-
 def weight_matrices(model: nn.Module) -> list[Weight]:
     return [weight for weight, _ in filter(None, map(linear_weights, model.modules()))]
 

@@ -9,8 +9,12 @@ from typing import Any
 from paceline.engine.loader.model_types import PREDICTION_HEAD, may_have_prediction_head
 from paceline.types.errors import InvalidRequest
 
-_MULTIMODAL = {"gemma3", "mistral3", "qwen3_vl", "qwen3_5", "qwen3_5_moe"}
 _VISION = re.compile(r"(model\.)?(vision_tower|multi_modal_projector|visual)\.")
+_VISION_AND_AUDIO = re.compile(r"(model\.)?((vision|audio)_tower|embed_(vision|audio)|vision_embedder)\.")
+_MULTIMODAL = {  # their tensors that are left out
+    **dict.fromkeys(("gemma3", "mistral3", "qwen3_vl", "qwen3_5", "qwen3_5_moe"), _VISION),
+    **dict.fromkeys(("gemma4", "gemma4_unified"), _VISION_AND_AUDIO),
+}
 _TEXT_PREFIX = re.compile(r"^(language_model\.model|model\.language_model)\.|^language_model\.(?=lm_head)")
 _MIXTRAL_NAMES = {".block_sparse_moe.": ".mlp.", ".w1.": ".gate_proj.", ".w3.": ".up_proj.", ".w2.": ".down_proj."}
 
@@ -47,8 +51,8 @@ def tensor_names(model_type: object, stored_names: Iterable[str]) -> dict[str, s
         name = stored
         if stored.startswith(PREDICTION_HEAD) and may_have_prediction_head(model_type):
             continue
-        if model_type in _MULTIMODAL:
-            if _VISION.match(stored):
+        if left_out := _MULTIMODAL.get(str(model_type)):
+            if left_out.match(stored):
                 continue
             name = _TEXT_PREFIX.sub(lambda match: "model." if match[1] else "", stored)
         if model_type == "mixtral":

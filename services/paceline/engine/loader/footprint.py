@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, weight_files
+from paceline.engine.loader.model_types import has_mxfp4_experts
 from paceline.engine.loader.resolver import LocalModel
 
 _QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.67}  # per weight, with scales
+_MXFP4_BYTES = 17 / 32
 _PACKING_OVERHEAD = 1.03  # the kernels keep 6-bit multipliers in whole bytes
 
 
@@ -62,15 +64,20 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     expert_width = _dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)
     expert_layers = layers - min(layers, _dimension(config, "first_k_dense_replace", default=0))
     expert_parameters = expert_layers * experts * 3 * hidden * expert_width
+    if has_mxfp4_experts(config):
+        parameters += expert_parameters * (1 - _MXFP4_BYTES / 2)
+        weight_bytes = _QUANTISED_BYTES.get(quantisation, file_bytes(model) / parameters)
+    kv_layers = max(1, num_layers - recurrent_layers - _dimension(config, "num_kv_shared_layers", default=0))
+    used_experts = _dimension(config, "num_experts_per_tok", "top_k_experts", default=experts)
     return Footprint(
         weights=int(parameters * num_layers / layers * weight_bytes),
-        kv_per_token=(num_layers - recurrent_layers) * kv_width * item_bytes,
+        kv_per_token=kv_layers * kv_width * item_bytes,
         features_per_token=hidden * item_bytes,
         layers=num_layers,
         recurrent_layers=recurrent_layers,
         parameters=int(parameters * num_layers / layers),
         expert_share=min(expert_parameters, parameters) / max(1, parameters),
-        active_expert_share=min(experts, _dimension(config, "num_experts_per_tok", default=experts)) / max(1, experts),
+        active_expert_share=min(experts, used_experts) / max(1, experts),
     )
 
 

@@ -19,8 +19,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, GgufConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
 from paceline.engine.loader.gguf_header import Header, TensorEntry, read_header
-from paceline.engine.loader.gguf_settings import build_config
-from paceline.engine.loader.model_files import HYBRID_ARCHITECTURES
+from paceline.engine.loader.gguf_settings import USE_SAFETENSORS, build_config
+from paceline.engine.loader.model_files import MIXED_ARCHITECTURES
 from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
 from paceline.types.errors import Unsupported
 
@@ -73,15 +73,30 @@ def map_tensor(tensor: TensorEntry) -> np.ndarray[Any, Any]:
 
 
 def read_config(header: Header) -> Any:
-    arguments = build_config(header.metadata, tied=_HEAD not in header.tensors)
-    if (
-        header.metadata["general.architecture"] in LLAMA_VARIANTS | HYBRID_ARCHITECTURES
-    ):  # the defaults suit one vocabulary
+    architecture, tensors = header.metadata["general.architecture"], header.tensors
+    arguments = build_config(header.metadata, tied=_HEAD not in tensors)
+    if architecture in LLAMA_VARIANTS | MIXED_ARCHITECTURES:  # the defaults suit one vocabulary
         arguments = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id")) | arguments
+    factors = torch.tensor(map_tensor(tensors[ROPE_FACTORS])) if ROPE_FACTORS in tensors else None
+    if architecture == "gemma4":
+        return AutoConfig.for_model(**_complete_gemma4(arguments, header, factors))
     config: Any = AutoConfig.for_model(**arguments)
-    if ROPE_FACTORS in header.tensors:
-        config.rope_parameters = _scaled_rope(config, torch.tensor(map_tensor(header.tensors[ROPE_FACTORS])))
+    if factors is not None:
+        config.rope_parameters = _scaled_rope(config, factors)
     return config
+
+
+def _complete_gemma4(arguments: dict[str, Any], header: Header, factors: torch.Tensor | None) -> dict[str, Any]:
+    """Add the settings that only the tensors show. Huge RoPE factors stop the dimensions that are not rotated."""
+    if factors is None or not torch.equal(factors == 1, torch.arange(len(factors)) < (factors < 1e20).sum()):
+        raise Unsupported(ROPE_FACTORS, got="factors that are not Gemma 4's", hint=USE_SAFETENSORS)
+    ropes, first_full = arguments["rope_parameters"], arguments["layer_types"].index("full_attention")
+    proportional = {"rope_type": "proportional", "partial_rotary_factor": int((factors == 1).sum()) / len(factors)}
+    return arguments | {
+        "rope_parameters": ropes | {"full_attention": ropes["full_attention"] | proportional},
+        "attention_k_eq_v": not any(f"blk.{first_full}.attn_{kind}.weight" in header.tensors for kind in ("v", "qkv")),
+        "vocab_size_per_layer_input": arguments["vocab_size"],
+    }
 
 
 def _read(header: Header, path: Path) -> Any:
@@ -113,7 +128,8 @@ def expanded_dtype(header: Header) -> torch.dtype:
 
 
 def has_experts(config: Any) -> bool:
-    return config.model_type in {"mixtral", "qwen3_moe", "qwen3_5_moe_text"}
+    is_mixture = config.model_type in {"mixtral", "qwen3_moe", "qwen3_5_moe_text", "gpt_oss"}
+    return is_mixture or getattr(config, "enable_moe_block", False)
 
 
 def gguf_names(names: Iterable[str], architecture: str, layers: int) -> dict[str, str]:

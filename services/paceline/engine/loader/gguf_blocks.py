@@ -28,8 +28,8 @@ from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
     GROWTH_BYTES,
-    HYBRID_ARCHITECTURES,
     INDEX,
+    MIXED_ARCHITECTURES,
     NUM_PARAMETERS,
     TILED_INPUTS,
     read_json,
@@ -47,14 +47,14 @@ def convert_blocks(header: Header, target: Path, kept_types: Collection[str]) ->
     config, architecture = reading.read_config(header), header.metadata["general.architecture"]
     quantised = any(tensor.type_name in kept_types for tensor in header.tensors.values())
     keep_blocks = quantised or (reading.has_experts(config) and bool(kept_types))
-    is_only_read_here = architecture in reading.LLAMA_VARIANTS | HYBRID_ARCHITECTURES and not reading.has_experts(
-        config
-    )
+    is_unknown_to_transformers = architecture in reading.LLAMA_VARIANTS | MIXED_ARCHITECTURES
+    is_only_read_here = is_unknown_to_transformers and not reading.has_experts(config)
     if architecture == "gpt2" or not (keep_blocks or is_only_read_here):  # GPT-2's matrices are transposed
         return False
     model = empty_model(config, header.tensor_sizes)
     split_experts(model)
     shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+    shapes |= {name: tuple(buffer.shape) for name, buffer in model.named_buffers() if name.endswith("layer_scalar")}
     shapes |= head_shapes(header, config, shapes)
     tensors = GgufTensors(header, config, shapes)
     kept = {name: entry for name in shapes if _stays_quantised(entry := tensors.entry(name), kept_types)}

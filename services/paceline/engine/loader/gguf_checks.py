@@ -9,12 +9,13 @@ from pathlib import Path
 from paceline.engine.loader.gguf_header import Header, read_header
 from paceline.engine.loader.gguf_settings import USE_SAFETENSORS, build_config, read_chat_templates, read_sampling
 from paceline.engine.loader.gguf_vocabulary import read_vocabulary
-from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF, HYBRID_ARCHITECTURES
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, FROM_GGUF, MIXED_ARCHITECTURES
 from paceline.text.tokenizer_config import CONFIG_FILE
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _EMBEDDING = "token_embd.weight"
 _OUTSIDE_LAYERS = {"token_embd", "position_embd", "output_norm", "token_embd_norm", "output", "rope_freqs"}
+_OUTSIDE_LAYERS |= {"per_layer_token_embd", "per_layer_model_proj", "per_layer_proj_norm"}
 _LAYER_TENSOR = re.compile(r"blk\.([0-9]{1,9})\.(.+)")
 _WITH_BIASES = {"qwen2", "gpt2"}
 _DECAY_RATES = "ssm_a"  # the only tensor whose name has no suffix
@@ -53,7 +54,7 @@ def _check_tensors(header: Header, vocab_size: int) -> None:
     head_layers = header.metadata.get(f"{architecture}.nextn_predict_layers", 0)  # some files omit their tensors
     if len(layers) not in (header.metadata[key], header.metadata[key] - head_layers):
         raise InvalidRequest(key, expected=f"the {len(layers)} layers that have tensors", got=header.metadata[key])
-    if architecture in HYBRID_ARCHITECTURES:
+    if architecture in MIXED_ARCHITECTURES:
         return
     kinds = set[str]().union(*layers.values())
     for index in range(len(layers)):
@@ -62,8 +63,8 @@ def _check_tensors(header: Header, vocab_size: int) -> None:
 
 
 def _has_known_suffix(architecture: str, suffix: str) -> bool:
-    if architecture in HYBRID_ARCHITECTURES:
-        return suffix in ("weight", "bias", _DECAY_RATES)
+    if architecture in MIXED_ARCHITECTURES:
+        return suffix in ("weight", "bias", "scale", _DECAY_RATES)
     return suffix == "weight" or (suffix == "bias" and architecture in _WITH_BIASES)
 
 

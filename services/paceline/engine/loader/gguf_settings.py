@@ -69,6 +69,11 @@ class Settings:
             raise InvalidRequest(self.prefix + name, expected=f"a value for each of {layers} layers", got=values)
         return None if values is None else list(values)
 
+    def sizes(self, name: str, layers: int) -> list[int]:
+        """Return each layer's value of a setting that may be given once."""
+        values = self.per_layer(name, layers) if isinstance(self.get(name), list) else None
+        return values or [self.size(name)] * layers
+
     def names(self) -> list[str]:
         return sorted(self._values)
 
@@ -166,14 +171,12 @@ def _experts(settings: Settings, shared_width: int = 0) -> dict[str, Any]:
     return {"num_local_experts": count, "num_experts_per_tok": used}
 
 
-def _decoder(
-    settings: Settings, *, kv_heads: int = 0, inner: int | None = None, rotates_all: bool = True
-) -> dict[str, Any]:
+def _decoder(settings: Settings, *, kv_heads: int = 0, inner: int = 0, rotates_all: bool = True) -> dict[str, Any]:
     """Read the settings common to all architectures with rotary embeddings and RMSNorm.
 
     Args:
         kv_heads: replaces the file's count, unless it is 0.
-        inner: the intermediate size, if the file has none.
+        inner: likewise for the intermediate size.
         rotates_all: the rotary embedding covers the whole head.
     """
     heads = settings.size("attention.head_count")
@@ -182,6 +185,7 @@ def _decoder(
     settings.expect("attention.value_length", head_dim)
     if rotates_all:
         settings.expect("rope.dimension_count", head_dim)
+    settings.get("feed_forward_length")
     settings.expect("attention.causal", value=True)
     context = settings.size("context_length")
     return {
@@ -189,7 +193,7 @@ def _decoder(
         "max_position_embeddings": context,
         "num_hidden_layers": settings.size("block_count"),
         "hidden_size": width,
-        "intermediate_size": settings.number("feed_forward_length", inner),
+        "intermediate_size": inner or settings.number("feed_forward_length"),
         "num_attention_heads": heads,
         "num_key_value_heads": kv_heads or settings.size("attention.head_count_kv", heads),
         "head_dim": head_dim,
@@ -214,9 +218,12 @@ def _rope(settings: Settings, context: int) -> dict[str, Any]:
 
 
 def _yarn_options(settings: Settings) -> dict[str, Any]:
-    settings.expect("rope.scaling.yarn_truncate", value=True)
     betas = {name: settings.number(f"rope.scaling.yarn_{name}", 0) for name in ("beta_fast", "beta_slow")}
-    return {name: value for name, value in betas.items() if value}
+    options = {name: value for name, value in betas.items() if value}
+    if settings.prefix == "gpt-oss.":  # its first files lack the setting
+        return options | {"truncate": settings.flag("rope.scaling.yarn_truncate", default=False)}
+    settings.expect("rope.scaling.yarn_truncate", value=True)
+    return options
 
 
 def _mistral3(settings: Settings) -> dict[str, Any]:
@@ -288,6 +295,47 @@ def _gemma3(settings: Settings) -> dict[str, Any]:
     return {**common, "model_type": "gemma3_text", "rope_parameters": ropes, "final_logit_softcapping": cap}
 
 
+def _gemma4(settings: Settings) -> dict[str, Any]:
+    """The file's tensors decide the rest; see ``gguf.read_config``."""
+    layers = settings.size("block_count")
+    is_sliding = settings.per_layer("attention.sliding_window_pattern", layers) or []
+    if set(is_sliding) != {False, True}:
+        field = f"{settings.prefix}attention.sliding_window_pattern"
+        raise InvalidRequest(field, expected="layers with and without a window", got=is_sliding)
+    kv_heads, inner = (settings.sizes(name, layers) for name in ("attention.head_count_kv", "feed_forward_length"))
+    common = _decoder(settings, kv_heads=kv_heads[is_sliding.index(True)], inner=inner[0])
+    head_dim = settings.size("attention.key_length_swa")
+    for name in ("attention.value_length_swa", "rope.dimension_count_swa"):
+        settings.expect(name, head_dim)
+    full_layers = {"head_dim": common["head_dim"], "num_key_value_heads": kv_heads[is_sliding.index(False)]}
+    local = {"rope_type": "default", "rope_theta": settings.number("rope.freq_base_swa", _DEFAULT_THETA)}
+    experts, used = settings.number("expert_count", 0), settings.number("expert_used_count", 0)
+    return {
+        **common,
+        "model_type": "gemma4_text",
+        "head_dim": head_dim,
+        "layer_types": ["sliding_attention" if flag else "full_attention" for flag in is_sliding],
+        "per_layer_config": {layer: full_layers for layer, flag in enumerate(is_sliding) if not flag},
+        "rope_parameters": {"full_attention": common["rope_parameters"], "sliding_attention": local},
+        "sliding_window": settings.size("attention.sliding_window"),
+        "final_logit_softcapping": settings.number("final_logit_softcapping", 0) or None,
+        "num_kv_shared_layers": settings.number("attention.shared_kv_layers", 0),
+        "use_double_wide_mlp": inner[-1] != inner[0],
+        "hidden_size_per_layer_input": settings.number("embedding_length_per_layer_input"),
+        "enable_moe_block": bool(experts),
+        "num_experts": experts or None,
+        "top_k_experts": used or None,
+        "moe_intermediate_size": settings.number("expert_feed_forward_length", 0) or None,
+    }
+
+
+def _gpt_oss(settings: Settings) -> dict[str, Any]:
+    common = _decoder(settings, inner=settings.size("expert_feed_forward_length"))
+    settings.expect("rope.freq_base_swa", common["rope_parameters"]["rope_theta"])
+    window = settings.size("attention.sliding_window")
+    return {**common, **_experts(settings), "model_type": "gpt_oss", "sliding_window": window}
+
+
 def _lfm2(settings: Settings) -> dict[str, Any]:
     layers = settings.size("block_count")
     kv_heads = settings.per_layer("attention.head_count_kv", layers) or [0]  # 0 for a convolution
@@ -302,7 +350,7 @@ def _lfm2(settings: Settings) -> dict[str, Any]:
     }
 
 
-def _qwen35(settings: Settings, inner: int | None = None) -> dict[str, Any]:
+def _qwen35(settings: Settings, inner: int = 0) -> dict[str, Any]:
     common = _decoder(settings, inner=inner, rotates_all=False)
     stored_layers = common["num_hidden_layers"]
     layers = stored_layers - settings.number("nextn_predict_layers", 0)
@@ -366,6 +414,8 @@ _ARCHITECTURES: dict[str, Callable[[Settings], dict[str, Any]]] = {
     "phi3": _phi3,
     "gemma2": _gemma2,
     "gemma3": _gemma3,
+    "gemma4": _gemma4,
+    "gpt-oss": _gpt_oss,
     "gpt2": _gpt2,
     "lfm2": _lfm2,
     "qwen35": _qwen35,

@@ -15,7 +15,7 @@ from paceline.engine.loader.gguf_header import Header, TensorEntry
 from paceline.engine.loader.weights import is_dropped_layer, require_exact_weights
 
 _LAYER = re.compile(r"model\.layers\.(\d+)\.(.+)")
-_EXPERT = re.compile(r"mlp\.experts\.(\d+)\.(gate|up|down)_proj\.weight")
+_EXPERT = re.compile(r"(?:mlp\.)?experts\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
 _ROTATED = {"attn_q.weight": "num_attention_heads", "attn_k.weight": "num_key_value_heads"}
 _TILED_ARCHITECTURES = ("qwen35", "qwen35moe")
 _WITH_UNIT_OFFSET = ("gemma2", "gemma3", "qwen3next", *_TILED_ARCHITECTURES)
@@ -32,6 +32,22 @@ _QWEN_NAMES = {
     "linear_attn.norm.weight": "ssm_norm.weight",
     "linear_attn.out_proj.weight": "ssm_out.weight",
 }
+_GPT_OSS_NAMES = {
+    "post_attention_layernorm.weight": "post_attention_norm.weight",
+    "self_attn.sinks": "attn_sinks.weight",
+}
+_GEMMA4_NAMES = {
+    "layer_scalar": "layer_output_scale.weight",
+    "router.proj.weight": "ffn_gate_inp.weight",
+    "router.scale": "ffn_gate_inp.scale",
+    "router.per_expert_scale": "ffn_down_exps.scale",
+}
+_OWN_NAMES = {
+    **dict.fromkeys(("qwen3next", *_TILED_ARCHITECTURES), _QWEN_NAMES),
+    "gpt-oss": _GPT_OSS_NAMES,
+    "gemma4": _GEMMA4_NAMES,
+}
+_KV_KINDS = ("attn_k.weight", "attn_v.weight", "attn_k_norm.weight")  # stored even for layers that use earlier ones
 _HEAD_LAYER = "mtp.layers.0."
 _HEAD_PROJECTION = "mtp.fc.weight"
 _HEAD_NAMES = {
@@ -81,8 +97,12 @@ class GgufTensors:
                 for name, shape in found.items()
                 if _squeeze(shape) != _squeeze(shapes[name])
             ],
-            unexpected=self._entries.keys() - {reading.ROPE_FACTORS, *wanted},
+            unexpected=self._entries.keys() - {reading.ROPE_FACTORS, *wanted, *self._unused_names()},
         )
+
+    def _unused_names(self) -> list[str]:
+        layers, shared = self._config.num_hidden_layers, getattr(self._config, "num_kv_shared_layers", 0)
+        return [f"blk.{layer}.{kind}" for layer in range(layers - shared, layers) for kind in _KV_KINDS]
 
     def entry(self, name: str) -> TensorEntry:
         return self._entries[self._names[name]]
@@ -147,14 +167,14 @@ class GgufTensors:
 
     def _decoder_names(self, wanted: Collection[str]) -> dict[str, str]:
         names = reading.gguf_names(wanted, self._architecture, self._config.num_hidden_layers + 1)
-        is_qwen_hybrid = self._architecture in ("qwen3next", *_TILED_ARCHITECTURES)
+        own_names = _OWN_NAMES.get(self._architecture, {})
         for name in wanted:
             if (layer := _LAYER.fullmatch(name)) is None:
                 continue
             if expert := _EXPERT.fullmatch(layer[2]):
-                names[name] = f"blk.{layer[1]}.ffn_{expert[2]}_exps.weight[{expert[1]}]"
-            elif is_qwen_hybrid and layer[2] in _QWEN_NAMES:
-                names[name] = f"blk.{layer[1]}.{_QWEN_NAMES[layer[2]]}"
+                names[name] = f"blk.{layer[1]}.ffn_{expert[2]}_exps.{expert[3]}[{expert[1]}]"
+            elif layer[2] in own_names:
+                names[name] = f"blk.{layer[1]}.{own_names[layer[2]]}"
         return names
 
 
@@ -183,8 +203,8 @@ def _swap_axes(rows: Tensor, outer: int, first: int, second: int) -> Tensor:
 
 
 def _unstack(tensor: TensorEntry) -> Iterator[TensorEntry]:
-    """Yield the matrix of each expert, or any other tensor as it is."""
-    if not _kind(tensor).endswith("_exps.weight") or len(tensor.shape) < 3:
+    """Yield the matrix or bias of each expert, or any other tensor as it is."""
+    if (_kind(tensor).rpartition("_")[2], len(tensor.shape)) not in (("exps.weight", 3), ("exps.bias", 2)):
         yield tensor
         return
     size = tensor.num_bytes // tensor.shape[0]

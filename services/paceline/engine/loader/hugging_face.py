@@ -15,7 +15,8 @@ from paceline.engine.layers.experts import expert_shapes, fused_experts, split_e
 from paceline.engine.layers.recurrent import tile_value_heads
 from paceline.engine.loader import families
 from paceline.engine.loader.model_files import CONFIG, TILED_INPUTS, read_eos_token_ids, read_json
-from paceline.engine.loader.model_types import PREDICTION_HEAD
+from paceline.engine.loader.model_types import PREDICTION_HEAD, has_mxfp4_experts
+from paceline.engine.loader.mxfp4 import Mxfp4Weights
 from paceline.engine.loader.weights import (
     Weights,
     as_invalid_request,
@@ -39,7 +40,8 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None, l
         Unsupported: the weights are in an unknown format, or transformers has no causal language model for them.
         InvalidRequest: the weights do not match the configuration.
     """
-    config, weights = load_config(folder), Weights(folder)
+    config = load_config(folder)
+    weights = Mxfp4Weights(folder) if has_mxfp4_experts(read_json(folder / CONFIG)) else Weights(folder)
     total_layers = config.get_text_config().num_hidden_layers
     truncate(config, layers)
     all_names = families.tensor_names(read_json(folder / CONFIG).get("model_type"), weights.shapes)
@@ -95,6 +97,10 @@ def _load(
     split_experts(model)
     for name, module in _replaced_modules(model, {name: stand_ins[name] for name in matrices}, experts):
         weights.install(module, names[name], dtype, lazy=lazy)
+    for name in experts:
+        if name.endswith(".bias"):
+            bias = nn.Parameter(weights.tensor(names[name]).to(dtype, copy=True), requires_grad=False)
+            model.get_submodule(name.removesuffix(".bias")).bias = bias
     model.generation_config.eos_token_id = read_eos_token_ids(folder)
     return model
 
@@ -173,14 +179,14 @@ def check_truncation(total_layers: int, layers: int) -> None:
 
 
 def load_config(folder: Path) -> Any:
-    """Raises Unsupported unless it is that of an unquantised causal language model that transformers defines."""
+    """Raises Unsupported unless it is that of a causal language model of transformers, in a format that we read."""
     import transformers  # noqa: PLC0415  # takes seconds
     from transformers.utils import logging  # noqa: PLC0415
 
     logging.set_verbosity_error()  # type: ignore[no-untyped-call]  # it would list every truncated layer
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     settings = read_json(folder / CONFIG)
-    if settings.get("quantization_config") is not None:
+    if settings.get("quantization_config") is not None and not has_mxfp4_experts(settings):
         hint = "use a GGUF file, or the bfloat16 version with engine.weights; on a GPU use --engine vllm"
         raise Unsupported("model", got="quantised weights", hint=hint)
     for key in _REDIRECTING_KEYS:
@@ -189,6 +195,8 @@ def load_config(folder: Path) -> Any:
     with as_invalid_request(folder):
         stored: Any = transformers.AutoConfig.from_pretrained(str(folder), trust_remote_code=False)
         config = families.text_config(stored)
+    if has_mxfp4_experts(settings):
+        del config.quantization_config  # or transformers would expand the experts
     if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise Unsupported("model", got=config.model_type, hint="use a causal language model")
     for name in stored.architectures or ():

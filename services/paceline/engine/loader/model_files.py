@@ -31,10 +31,11 @@ TILED_INPUTS = "_tiled_inputs"  # the matrices whose inputs are value heads in l
 # The only types that 0.3.0 kept in blocks. It expanded the others, so files with those had another fingerprint.
 EARLIER_BLOCK_TYPES = frozenset({"Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q4_K", "Q5_K", "Q6_K"})
 FROM_GGUF = "_from_gguf"  # a key of tokenizer_config.json, which the conversions of releases up to 58cdeba lack
-HYBRID_ARCHITECTURES = frozenset({"lfm2", "qwen35", "qwen35moe", "qwen3next"})  # in GGUF; they have recurrent layers
+# In GGUF. They have several kinds of layer, and transformers does not read them for us.
+MIXED_ARCHITECTURES = frozenset({"gemma4", "gpt-oss", "lfm2", "qwen35", "qwen35moe", "qwen3next"})
 GGUF_ARCHITECTURES = (
     "llama", "mistral3", "smollm3", "granite", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2",
-    *sorted(HYBRID_ARCHITECTURES),
+    *sorted(MIXED_ARCHITECTURES),
 )  # fmt: skip
 GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
 # Everything but the weights: configuration, tokenizer and chat templates.

@@ -205,12 +205,12 @@ class Weights:
 
     def install(self, module: nn.Module, name: str, dtype: torch.dtype, *, lazy: bool) -> None:
         """Make a matrix the weight of a linear layer or embedding. If ``lazy``, it is never held in another form."""
-        matrix, location = self.matrix(name, dtype), self._locations[name]
-        is_embedding = isinstance(module, nn.Embedding)
-        if lazy and is_embedding and location.num_bytes > MAX_MAPPED_EMBEDDING_BYTES:
-            reader = _RowReader(location)
+        matrix = self.matrix(name, dtype)
+        table = self._locations[name] if isinstance(module, nn.Embedding) else None
+        if lazy and table and table.num_bytes > MAX_MAPPED_EMBEDDING_BYTES:
+            reader = _RowReader(table)
             StoredMatrix(matrix.shape, dtype, matrix.read_rows, matrix.block_format, reader).install(module)
-        elif not lazy or (is_embedding and location.dtype == dtype):
+        elif not lazy or (table and table.dtype == dtype):
             module.weight = nn.Parameter(matrix.dense(), requires_grad=False)
         else:
             matrix.install(module)

@@ -54,7 +54,11 @@ class NativeAttention:
             query.stride(2), query.stride(1), key.stride(2), key.stride(1), value.stride(2), value.stride(1),
             None, None, None, out.data_ptr(),
         )  # fmt: skip
-        self._run(layer, layer_arguments(self.store.shapes[layer], heads, options), inputs)
+        arguments = layer_arguments(self.store.shapes[layer], heads, options)
+        if (sinks := options.get("s_aux")) is not None:
+            sinks = sinks.float()
+            arguments.sinks = sinks.data_ptr()
+        self._run(layer, arguments, inputs)
         return out.view(1, rows, heads, -1)
 
     def attend_with_rope(self, layer: int, arguments: LayerArguments, qkv: Tensor, cos: Tensor, sin: Tensor) -> Tensor:

@@ -29,6 +29,7 @@ from paceline.engine.backends.torch.linear import simulate_quantisation, torch_l
 from paceline.engine.batch import Batch, Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.linear import LinearOptions, Linears, MakeLinear, has_block_weights, inputs_divisible
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.probe import ModelTrace
@@ -74,8 +75,8 @@ class CpuBackend:
     def _experts(self, experts: Any, name: str, make: MakeLinear) -> NativeExperts:
         return NativeExperts(experts, name, self._kernels, make)
 
-    def swiglu(self, gate_up: Tensor) -> Tensor:
-        return self._kernels.gate(gate_up)
+    def gate(self, gate_up: Tensor, activation: Activation) -> Tensor:
+        return self._kernels.gate(gate_up, activation)
 
     def attention(self, batch: Batch, store: KVStore) -> NativeAttention:
         return NativeAttention(self._kernels, batch, store)

@@ -45,7 +45,7 @@ class DraftBuffers:
         self._options = _array(ctypes.c_double * 4, max_rows)
         self._pages = _array(ctypes.c_int64, 0)
         layer = decoders[0]
-        rotary_width = (1 + max(decoder.rotary_table for decoder in decoders)) * layer.attention.key_dim
+        rotary_width = max(decoder.rotary_offset + decoder.attention.key_dim for decoder in decoders)
         widths = {
             "states": layer.width,
             "cos": rotary_width,

@@ -34,6 +34,7 @@ class NativeExperts(nn.Module):
             inner=experts[0].down_proj.in_features,
             gate_up_projs=ctypes.addressof(self._gate_up_projs),
             down_projs=ctypes.addressof(self._down_projs),
+            activation=experts[0].activation,
         )
 
     def _pack(self, make: MakeLinear, name: str, *modules: nn.Linear) -> LinearArguments:

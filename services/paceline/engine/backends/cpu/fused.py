@@ -1,30 +1,40 @@
 """Llama-shaped decoder layers on the CPU kernels. ``fusion`` decides when they may replace a model's own.
 
 A fused layer runs: norm, one matmul for q, k and v, RoPE and attention, output matmul, norm, one matmul for gate and
-up, activation(gate) · up, down matmul. ``layer_parts`` lists its options.
+up, activation(gate) · up, down matmul. ``layer_formula`` lists its options.
 """
 
 from __future__ import annotations
 
 import ctypes
 import weakref
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv, layer_arguments
 from paceline.engine.backends.cpu.experts import NativeExperts
-from paceline.engine.backends.cpu.layer_parts import AttentionParts, LayerParts, has_unit_offset, norm_eps
+from paceline.engine.backends.cpu.layer_formula import (
+    AttentionParts,
+    LayerParts,
+    MixtureParts,
+    Rotation,
+    norm_eps,
+    norm_kind,
+    with_both_halves,
+)
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments, NormArguments
 from paceline.engine.backends.cpu.recurrence import bind_states, recurrence_arguments, recurrence_weights
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.attention import current_attention
+from paceline.engine.layers.attention import current_attention, kv_layer
 from paceline.engine.layers.linear import Linear, MakeLinear, merge_linears
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.recurrent import RecurrentLayer
 from paceline.engine.models.taps import LayerStack
+
+T = TypeVar("T")
 
 
 class FusedLayer(nn.Module):
@@ -33,7 +43,7 @@ class FusedLayer(nn.Module):
     Args:
         index: the layer's number.
         options: those of its attention.
-        make: creates the linear layers. A mixture of experts needs native ones.
+        make: creates the linear layers. See ``LayerParts.needs_native_linears``.
     """
 
     def __init__(
@@ -41,11 +51,15 @@ class FusedLayer(nn.Module):
     ) -> None:
         super().__init__()
         self.norm_type = type(parts.norms[0])
+        self.rotary_dim = 0
         self._kernels = kernels
+        self._is_stacked_only = parts.needs_native_linears
+        self._referenced: list[Any] = []  # the arguments point into these
+        width = parts.mixer.out_proj.out_features
         self._norms, self._output_norms = (
             [FusedNorm(norm, kernels) for norm in norms] for norms in (parts.norms, parts.output_norms)
         )
-        decoder = self._decoder = DecoderArguments(width=parts.mixer.out_proj.out_features)
+        decoder = self._decoder = DecoderArguments(width=width)
         decoder.attention_norm, decoder.mlp_norm = (norm.arguments for norm in self._norms)
         if self._output_norms:
             decoder.attention_output_norm, decoder.mlp_output_norm = (norm.arguments for norm in self._output_norms)
@@ -65,41 +79,72 @@ class FusedLayer(nn.Module):
             decoder.activation = parts.mlp.activation
         if parts.mixture is not None:
             self._add_mixture(parts.mixture, name, make)
+        if parts.layer_input:
+            self._add_layer_input(parts.layer_input, name, make)
+        if parts.output_scale is not None:
+            decoder.output_scale = float(parts.output_scale)
+
+    def _keep(self, owner: T) -> T:
+        self._referenced.append(owner)
+        return owner
+
+    def _norm_arguments(self, norm: Any, weight: Tensor | None = None) -> NormArguments:
+        return self._keep(FusedNorm(norm, self._kernels, weight)).arguments
 
     def _add_attention(self, parts: AttentionParts, options: dict[str, Any]) -> None:
-        self._cache_index = int(parts.module.layer_idx)
-        self._head_norms = [FusedNorm(norm, self._kernels) for norm in parts.head_norms]
+        self._cache_index = kv_layer(parts.module)
+        self.rotary_dim = parts.rotary_dim
         arguments = layer_arguments(parts.shape, parts.heads, options)
         arguments.unrotated_dims = parts.shape.key_dim - parts.rotary_dim
         arguments.output_gate = parts.has_gate
-        if parts.head_norms:
-            arguments.query_norm, arguments.key_norm = (norm.arguments for norm in self._head_norms)
+        arguments.kv_source = parts.kv_source
+        ones = torch.ones(parts.shape.key_dim, dtype=self._kernels.dtype)
+        for field, norm in zip(("query_norm", "key_norm", "value_norm"), parts.head_norms, strict=False):
+            setattr(arguments, field, self._norm_arguments(norm, getattr(norm, "weight", ones)))
+        if parts.sinks is not None:
+            arguments.sinks = self._keep(parts.sinks.detach().float()).data_ptr()
         self._decoder.attention = arguments
 
     def _add_recurrence(self, layer: RecurrentLayer) -> None:
         self._cache_index = layer.index
-        self._recurrence_weights = recurrence_weights(layer)  # the arguments point into them
+        self._keep(recurrence_weights(layer))
         self._decoder.recurrence = recurrence_arguments(layer)
 
-    def _add_mixture(self, mixture: Any, name: str, make: MakeLinear) -> None:
-        experts = NativeExperts(mixture.experts, f"{name} experts", self._kernels, make)
-        gates = [mixture.gate, *([mixture.shared_expert_gate] if self._decoder.inner else [])]
+    def _add_mixture(self, parts: MixtureParts, name: str, make: MakeLinear) -> None:
+        self._experts = NativeExperts(parts.experts, f"{name} experts", self._kernels, make)
+        arguments, router = self._experts.arguments, parts.router
+        if parts.block is not None:
+            gates = [router, *([parts.block.shared_expert_gate] if self._decoder.inner else [])]
+            arguments.used = router.top_k
+        else:
+            gates = [router.proj]
+            arguments.used = router.config.top_k_experts
+            arguments.scales = self._keep(router.per_expert_scale.detach().float()).data_ptr()
+            arguments.router_norm = self._norm_arguments(router.norm, router.scale * router.scalar_root_size)
+            norms = map(self._norm_arguments, parts.norms)
+            arguments.input_norm, arguments.shared_output_norm, arguments.output_norm = norms
         # Never quantised, because a small error there changes the choice of experts.
-        weights = Matrix(tuple(gate.weight for gate in gates)).dense()
-        router = NativeLinear(weights, None, kernels=self._kernels, temporary=True)
-        self._mixture = nn.ModuleList([experts, router])  # the arguments point into them
-        arguments = experts.arguments
-        arguments.router = router.arguments
-        arguments.used = mixture.gate.top_k
-        arguments.normalises = getattr(mixture.gate, "norm_topk_prob", True)
+        weights, bias = Matrix(tuple(gate.weight for gate in gates)).dense(), getattr(router, "bias", None)
+        arguments.router = self._keep(NativeLinear(weights, bias, kernels=self._kernels, temporary=True)).arguments
+        arguments.normalises = getattr(router, "norm_topk_prob", True)
         self._decoder.experts = arguments
 
-    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
+    def _add_layer_input(self, modules: list[Any], name: str, make: MakeLinear) -> None:
+        gate, projection, norm = modules
+        arguments = self._decoder.layer_input
+        arguments.width = gate.out_features
+        arguments.gate_proj = self._keep(merge_linears(make, f"{name} input gate", gate)).arguments
+        arguments.out_proj = self._keep(merge_linears(make, f"{name} input projection", projection)).arguments
+        arguments.norm = self._norm_arguments(norm)
+
+    def forward(
+        self, hidden_states: Tensor, layer_input: Tensor | None = None, *, position_embeddings: Rotation, **_: Any
+    ) -> Tensor:
         """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, rotary_dim]."""
         decoder, linears = self._decoder, self._linears
-        if decoder.experts.count:
-            stacked: Tensor = FusedStack([self], self._kernels)(hidden_states, position_embeddings=position_embeddings)
-            return stacked
+        if self._is_stacked_only:
+            stack = FusedStack([self], self._kernels)
+            return stack.forward(hidden_states, layer_input, position_embeddings=position_embeddings)
         attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         rows = hidden_states[0]
@@ -107,7 +152,7 @@ class FusedLayer(nn.Module):
         if decoder.recurrence.channels:
             mixed = attention.recur_with(self._cache_index, decoder.recurrence, projected)
         else:
-            cos, sin = (part.contiguous() for part in position_embeddings)
+            cos, sin = (part.contiguous() for part in with_both_halves(position_embeddings, self.rotary_dim))
             mixed = attention.attend_with_rope(self._cache_index, decoder.attention, projected, cos, sin)
         rows = self._add_projection(0, linears["o_proj"], mixed, rows)
         inner = self._kernels.gate(linears["gate_up_proj"](self._norms[1](rows)), decoder.activation)
@@ -137,35 +182,46 @@ class FusedLayer(nn.Module):
 
 
 class FusedNorm(nn.Module):
-    """An RMSNorm over [..., N, H]. Its ``arguments`` are valid while it lives."""
+    """An RMSNorm over [..., N, H], optionally with another weight. Its ``arguments`` are valid while it lives."""
 
-    def __init__(self, norm: Any, kernels: Kernels) -> None:
+    def __init__(self, norm: Any, kernels: Kernels, weight: Tensor | None = None) -> None:
         super().__init__()
-        self._weight = norm.weight.detach()
-        self.arguments = NormArguments(self._weight.data_ptr(), norm_eps(norm), has_unit_offset(norm))
+        self._weight = (norm.weight if weight is None else weight).detach()
+        self._kind = norm_kind(norm)
+        self.arguments = NormArguments(self._weight.data_ptr(), norm_eps(norm), self._kind)
         self._kernels = kernels
 
     def forward(self, hidden_states: Tensor) -> Tensor:
-        rows, norm = hidden_states.flatten(0, -2).contiguous(), self.arguments
-        return self._kernels.norm(rows, self._weight, norm.eps, unit_offset=norm.unit_offset).view_as(hidden_states)
+        rows = hidden_states.flatten(0, -2).contiguous()
+        return self._kernels.norm(rows, self._weight, self.arguments.eps, self._kind).view_as(hidden_states)
 
 
 class FusedRotary(nn.Module):
-    """The rotary tables of a stack. Each has fixed frequencies [rotary_dim / 2], and a factor for cosines and sines."""
+    """The rotary tables of a stack. Each has fixed frequencies [rotary_dim / 2], and a factor for cosines and sines.
+
+    Attributes:
+        frequencies: those of all tables, one after another.
+        dims: each table's rotary_dim.
+    """
 
     def __init__(self, frequencies: list[Tensor], scalings: list[float], kernels: Kernels) -> None:
         super().__init__()
-        self.frequencies = torch.stack(frequencies).detach().to(torch.float32)
+        self.frequencies = torch.cat(frequencies).detach().to(torch.float32)
         self.scalings = torch.tensor(scalings, dtype=torch.float64)
-        self._tables = list(zip(self.frequencies, scalings, strict=True))
+        self.dims = [2 * len(table) for table in frequencies]
+        self._tables = list(zip(torch.split(self.frequencies, list(map(len, frequencies))), scalings, strict=True))
         self._kernels = kernels
 
-    def forward(self, _states: Tensor, position_ids: Tensor, layer_type: str = "") -> tuple[Tensor, Tensor]:
-        """Return cosines and sines, [tables, N, rotary_dim]."""
-        del layer_type  # the stack has layers of every type
+    def rotations(self, position_ids: Tensor) -> list[Rotation]:
+        """Return each table's cosines and sines, [N, rotary_dim]."""
         positions = position_ids.flatten(0, -2)[0]  # a multimodal model has several axes, which are equal for text
-        cos, sin = zip(*(self._kernels.rotary(positions.contiguous(), *table) for table in self._tables), strict=True)
-        return torch.stack(cos), torch.stack(sin)
+        return [self._kernels.rotary(positions.contiguous(), *table) for table in self._tables]
+
+    def forward(self, _states: Tensor, position_ids: Tensor, layer_type: str = "") -> Rotation:
+        """Return the cosines and the sines of all tables, flattened."""
+        del layer_type  # the stack has layers of every type
+        cos, sin = zip(*self.rotations(position_ids), strict=True)
+        return torch.cat([part.flatten() for part in cos]), torch.cat([part.flatten() for part in sin])
 
 
 class FusedStack(LayerStack):
@@ -177,15 +233,22 @@ class FusedStack(LayerStack):
         self._layers = layers  # ``decoders`` point into their weights
         self._kernels = kernels
         self.decoders = (DecoderArguments * len(decoders))(*decoders)
+        self._rotary_dim = max(layer.rotary_dim for layer in layers)
         self._workspace_width = max(map(workspace_width, decoders))
         self._bound: weakref.ref[KVStore] | None = None  # weak, so that a scratch cache can be freed
 
-    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
+    def forward(
+        self, hidden_states: Tensor, layer_inputs: Tensor | None = None, *, position_embeddings: Rotation, **_: Any
+    ) -> Tensor:
+        """``layer_inputs`` are the per-layer embeddings of all layers, [1, N, layers * width]."""
         attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         self.bind(attention.store)
         rows = hidden_states[0].clone()
-        cos, sin = (part.contiguous() for part in position_embeddings)
+        cos, sin = (part.contiguous() for part in with_both_halves(position_embeddings, self._rotary_dim))
+        if layer_inputs is not None:
+            layer_inputs = layer_inputs.contiguous()
+            self._bind_inputs(layer_inputs)
         workspace = rows.new_empty(len(rows), self._workspace_width)
         # The native call is split after every layer whose output is recorded.
         ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
@@ -205,6 +268,13 @@ class FusedStack(LayerStack):
             if self.recorder is not None:
                 self.recorder.record(end - 1, rows)
         return rows[None]
+
+    def _bind_inputs(self, values: Tensor) -> None:
+        width = self.decoders[0].layer_input.width
+        assert values.shape[-1] == len(self.decoders) * width, values.shape  # the kernels check no bounds
+        for index, decoder in enumerate(self.decoders):
+            decoder.layer_input.values = values.data_ptr() + index * width * values.element_size()
+            decoder.layer_input.row_stride = values.shape[-1]
 
     def bind(self, store: KVStore) -> None:
         if self._bound is not None and self._bound() is store:
@@ -233,4 +303,5 @@ def workspace_width(decoder: DecoderArguments) -> int:
     attention, recurrence = decoder.attention, decoder.recurrence
     mixer = ((3 + attention.output_gate) * attention.heads + 2 * attention.kv_heads) * attention.key_dim
     mixer += recurrence.inputs + 2 * recurrence.outputs
-    return int((2 if decoder.experts.count else 1) * decoder.width + mixer + 3 * decoder.inner)
+    widths = 5 if decoder.experts.router_norm.weight else 2 if decoder.experts.count else 1
+    return int(widths * decoder.width + mixer + 3 * decoder.inner + decoder.layer_input.width)

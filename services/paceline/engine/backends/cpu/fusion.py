@@ -1,15 +1,15 @@
 """Replaces the parts of a model that match Llama's by their fused versions.
 
-A layer counts as Llama-shaped if it has the modules of ``layer_parts``, and their formula reproduces its output bitwise
-at positions across the whole context. Other layers stay as transformers runs them, because their differences may be
-small or appear only late in the context.
+A layer counts as Llama-shaped if it has the modules of ``layer_parts``, and ``layer_formula`` reproduces its output
+bitwise at positions across the whole context. Other layers stay as transformers runs them, because their differences
+may be small or appear only late in the context.
 """
 
 from __future__ import annotations
 
 import ctypes
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, TypeVar
 
@@ -20,13 +20,14 @@ from paceline.engine import probe
 from paceline.engine.backends.cpu.attention import NativeAttention
 from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
 from paceline.engine.backends.cpu.fused import FusedLayer, FusedNorm, FusedRotary, FusedStack
-from paceline.engine.backends.cpu.layer_parts import AttentionParts, LayerParts, find_parts
+from paceline.engine.backends.cpu.layer_formula import AttentionParts, LayerParts, with_both_halves
+from paceline.engine.backends.cpu.layer_parts import find_parts
 from paceline.engine.backends.cpu.native import Kernels, ModelArguments
 from paceline.engine.batch import Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.attention import use_attention
-from paceline.engine.layers.linear import Linears, MakeLinear
+from paceline.engine.layers.attention import attention_function, use_attention
+from paceline.engine.layers.linear import Linears
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.models import llama
 from paceline.engine.models.taps import decoder_layers
@@ -49,6 +50,8 @@ class NativeModel:
         self._stack: FusedStack = decoder.layers[0]
         self._norm: FusedNorm = getattr(decoder, _final_norm_name(decoder))
         self._head = model.get_output_embeddings()
+        self._decoder = decoder
+        self.logit_cap: float | None = getattr(model.config.get_text_config(), "final_logit_softcapping", None)
 
     def rotary_fingerprint(self) -> str:
         data = self._rotary.frequencies.numpy().tobytes() + self._rotary.scalings.numpy().tobytes()
@@ -59,16 +62,21 @@ class NativeModel:
 
     def hidden_states(self, tokens: Tensor, positions: Tensor) -> Tensor:
         rotation = self._rotary(self._embedding.weight, positions)
-        states: Tensor = self._norm(self._stack(self._embedding(tokens), position_embeddings=rotation))
+        embedded, decoder, layer_inputs = self._embedding(tokens), self._decoder, None
+        if _has_layer_inputs(decoder):
+            layer_inputs = decoder.project_per_layer_inputs(embedded, decoder.get_per_layer_inputs(tokens))
+        states: Tensor = self._norm(self._stack(embedded, layer_inputs, position_embeddings=rotation))
         return states
 
     def logits(self, states: Tensor, rows: Tensor) -> Tensor:
         logits: Tensor = self._head(states[0].index_select(0, rows))
+        if self.logit_cap:
+            self._kernels.soft_cap(logits, self.logit_cap)
         return logits
 
     def draft_stepper(self, table: BlockTable, store: KVStore, max_rows: int) -> NativeDraftStepper | None:
         scale = _embedding_scale(self._embedding)
-        if scale is None:
+        if scale is None or self.logit_cap or _has_layer_inputs(self._decoder) or len(set(self._rotary.dims)) > 1:
             return None
         if self._embedding_table is None:
             self._embedding_table = Matrix((self._embedding.weight,)).dense().contiguous()
@@ -83,45 +91,48 @@ class NativeModel:
             frequencies=self._rotary.frequencies.data_ptr(),
             scalings=self._rotary.scalings.data_ptr(),
             num_rotary_tables=len(self._rotary.scalings),
-            num_frequencies=self._rotary.frequencies.shape[1],
+            num_frequencies=self._rotary.dims[0] // 2,
         )
         return NativeDraftStepper(model, self._stack, self._kernels, table, store, max_rows=max_rows)
 
 
 def fuse_layers(kernels: Kernels, model: Any, trace: probe.ModelTrace, linears: Linears, layout: Layout) -> int:
     layers = decoder_layers(model)
+    fusers: Iterable[Callable[[], FusedLayer] | None] = (
+        _verify_layer(kernels, layers[index], index, trace, linears=linears, layout=layout)
+        for index in range(min(len(layers), len(trace.shapes)))
+    )
+    if getattr(model.config.get_text_config(), "num_kv_shared_layers", 0):
+        fusers = list(fusers)
+        if not all(fusers):  # an unfused layer could not get the keys and values of a fused one
+            return 0
     num_fused = 0
-    for index in range(min(len(layers), len(trace.shapes))):
-        fused = _fuse_layer(kernels, layers[index], index, trace, linears=linears, layout=layout)
-        if fused is not None:
-            layers[index] = fused
+    for index, fuse in enumerate(fusers):
+        if fuse is not None:
+            layers[index] = fuse()
             num_fused += 1
     return num_fused
 
 
-def _fuse_layer(
+def _verify_layer(
     kernels: Kernels, layer: Any, index: int, trace: probe.ModelTrace, *, linears: Linears, layout: Layout
-) -> FusedLayer | None:
+) -> Callable[[], FusedLayer] | None:
+    """Return what fuses the layer, or None if the result would differ from it."""
     shape, options, recorded = trace.shapes[index], trace.attention_options[index], trace.layers.get(index)
-    parts = find_parts(layer, shape)
-    if parts is None or (parts.mixture is not None and linears.make_experts is None):
+    parts = find_parts(layer, trace.shapes)
+    if parts is None or (parts.needs_native_linears and linears.make_experts is None):
         return None
 
     @cache
-    def fuse(make: MakeLinear) -> FusedLayer:
-        return FusedLayer(index, parts, options, kernels, make)
+    def fuse() -> FusedLayer:
+        return FusedLayer(index, parts, options, kernels, linears.make_layer)
 
     def kernels_agree() -> bool:
         assert recorded is not None
-        attention, num_rows = _scratch_attention(kernels, trace, layout)
-        inputs, cos, sin = (
-            nn.functional.pad(rows, (0, 0, 0, num_rows - probe.TRACE_ROWS))
-            for rows in (recorded.inputs, *recorded.position_embeddings)
-        )
-        unquantised = fuse(linears.make if linears.quantises else linears.make_layer)  # or its error could hide a fault
-        with use_attention(attention):
-            output = unquantised(inputs, position_embeddings=(cos, sin))
-        close = _within_rounding(output[:, : probe.TRACE_ROWS], recorded, has_output_norms=bool(parts.output_norms))
+        # Not quantised, or that error could hide a fault.
+        fused = FusedLayer(index, parts, options, kernels, linears.make) if linears.quantises else fuse()
+        output = _replay(fused, parts, recorded, *_scratch_attention(kernels, trace, layout))
+        close = _within_rounding(output, recorded, has_output_norms=bool(parts.output_norms))
         # Where two experts score almost alike, rounding may choose the other.
         return bool(close.all() if parts.mixture is None else close.float().mean() >= _MIN_SAME_ROUTING)
 
@@ -131,7 +142,24 @@ def _fuse_layer(
         # Expanding all experts is slow, so one layer stands for those of its kind.
         return kernels_agree() if parts.mixture is None else trace.verify(f"experts after {shape}", kernels_agree)
 
-    return fuse(linears.make_layer) if trace.verify(f"layer {index}", reproduces_the_layer) else None
+    return fuse if trace.verify(f"layer {index}", reproduces_the_layer) else None
+
+
+def _replay(
+    fused: FusedLayer, parts: LayerParts, recorded: probe.LayerTrace, attention: NativeAttention, num_rows: int
+) -> Tensor:
+    def padded(rows: Tensor) -> Tensor:
+        return nn.functional.pad(rows, (0, 0, 0, num_rows - probe.TRACE_ROWS))
+
+    mixer = parts.mixer
+    layer_input = None if recorded.layer_input is None else padded(recorded.layer_input)
+    with use_attention(attention):
+        if isinstance(mixer, AttentionParts) and recorded.shared_kv is not None:
+            key, value = map(padded, recorded.shared_kv)
+            attention_function(mixer.module, key, key, value, None)  # stores them, as the earlier layer would have
+        rotation = tuple(map(padded, recorded.position_embeddings))
+        output: Tensor = fused(padded(recorded.inputs), layer_input, position_embeddings=rotation)
+    return output[:, : probe.TRACE_ROWS]
 
 
 def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: Layout) -> NativeModel | None:
@@ -144,13 +172,15 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
     has_known_norm = type(getattr(decoder, norm_name, None)) is layers[0].norm_type
     rotary = _fused_rotary(model, trace, kernels) if has_known_norm else None
     if rotary is None:
-        if trace.verify("one rotation", lambda: _share_rotation(trace)):
+        if not _has_layer_inputs(decoder) and trace.verify("one rotation", lambda: _share_rotation(trace)):
             decoder.layers = nn.ModuleList([stack])
         return None
     decoder.rotary_emb, layer_tables = rotary
     for arguments, table in zip(stack.decoders, layer_tables, strict=True):
-        arguments.rotary_table = table
+        arguments.rotary_offset = sum(decoder.rotary_emb.dims[:table])
     decoder.layers = nn.ModuleList([stack])
+    if _has_layer_inputs(decoder):
+        _fuse_layer_inputs(decoder, kernels)
     setattr(decoder, norm_name, FusedNorm(getattr(decoder, norm_name), kernels))
     fused = NativeModel(model, kernels)
 
@@ -161,9 +191,23 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
         tokens = (5 + 17 * positions) % model.config.get_text_config().vocab_size
         with use_attention(attention):
             expected = model(input_ids=tokens, position_ids=positions, use_cache=False).logits[0]
-            return torch.equal(expected, fused.logits(fused.hidden_states(tokens, positions), positions[0]))
+            ours = fused.logits(fused.hidden_states(tokens, positions), positions[0])
+        if fused.logit_cap:  # tanh is rounded differently
+            return torch.allclose(expected, ours, 4 * torch.finfo(ours.dtype).eps, 1e-6 * fused.logit_cap)
+        return torch.equal(expected, ours)
 
     return fused if trace.verify("model", reproduces_the_model) else None
+
+
+def _has_layer_inputs(decoder: nn.Module) -> bool:
+    return hasattr(decoder, "embed_tokens_per_layer")
+
+
+def _fuse_layer_inputs(decoder: Any, kernels: Kernels) -> None:
+    """Give the per-layer embeddings of all layers to the first, which is the stack."""
+    decoder.per_layer_projection_norm = FusedNorm(decoder.per_layer_projection_norm, kernels)
+    project = decoder.project_per_layer_inputs
+    decoder.project_per_layer_inputs = lambda *inputs: project(*inputs).flatten(2).unsqueeze(2)
 
 
 def _final_norm_name(decoder: nn.Module) -> str:
@@ -189,12 +233,13 @@ def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout
 
 def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], recorded: probe.LayerTrace) -> bool:
     rotary_dim = parts.mixer.rotary_dim if isinstance(parts.mixer, AttentionParts) else 0
-    if options.get("softcap") is not None or rotary_dim not in (0, recorded.position_embeddings[0].shape[-1]):
+    cos, _ = with_both_halves(recorded.position_embeddings, rotary_dim)
+    if options.get("softcap") is not None or rotary_dim not in (0, cos.shape[-1]):
         return False
     if type(layer) is llama.Layer:  # its forward method is the formula
         return True
     with use_attention(probe.ShapeProbe()):  # the attention that the trace was recorded with
-        return torch.equal(parts.compute(recorded.inputs, recorded.position_embeddings, **options), recorded.output)
+        return torch.equal(parts.compute(recorded, **options), recorded.output)
 
 
 def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_norms: bool) -> Tensor:
@@ -218,7 +263,7 @@ def _fused_rotary(model: Any, trace: probe.ModelTrace, kernels: Kernels) -> tupl
     prefixes = sorted(set(layer_prefixes))
     frequencies: list[Any] = [getattr(original, f"{prefix}inv_freq", None) for prefix in prefixes]
     scalings: list[Any] = [getattr(original, f"{prefix}attention_scaling", None) for prefix in prefixes]
-    if not all(isinstance(table, Tensor) and table.shape == frequencies[0].shape for table in frequencies):
+    if not all(isinstance(table, Tensor) and table.dim() == 1 for table in frequencies):
         return None
     if not all(isinstance(scaling, float | int) for scaling in scalings):
         return None
@@ -226,9 +271,9 @@ def _fused_rotary(model: Any, trace: probe.ModelTrace, kernels: Kernels) -> tupl
     tolerance = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
 
     def matches(index: int) -> bool:
-        recorded = trace.layers[index]
-        ours = (part[layer_tables[index], None] for part in rotary(recorded.inputs, recorded.positions))
-        pairs = zip(ours, recorded.position_embeddings, strict=True)
+        recorded, table = trace.layers[index], layer_tables[index]
+        ours = (part[None] for part in rotary.rotations(recorded.positions)[table])
+        pairs = zip(ours, with_both_halves(recorded.position_embeddings, rotary.dims[table]), strict=True)
         return all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, tolerance) for a, b in pairs)
 
     verified = trace.verify("rotary", lambda: all(map(matches, range(len(layer_tables)))))

@@ -23,6 +23,7 @@ from paceline.engine.backends.cpu.team import ThreadTeam
 from paceline.engine.backends.cpu.variants import AMX, NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
 from paceline.engine.hardware import processor
+from paceline.engine.layers.activations import Activation
 from paceline.engine.loader import resolver
 from paceline.types.errors import InvalidRequest, Unavailable
 
@@ -31,17 +32,26 @@ KERNELS_ENV = "PACELINE_KERNELS"
 MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
 
 
-class Activation(IntEnum):
-    """``Activation`` of kernels.h."""
+class NormKind(IntEnum):
+    """``NormKind`` of kernels.h."""
 
-    SILU = 0
-    GELU_TANH = 1
+    ROUNDED_TWICE = 0  # Llama's
+    UNIT_OFFSET = 1  # that of Gemma 3 and Qwen3.5
+    ROUNDED_ONCE = 2  # that of Gemma 4 and gpt-oss
+
+
+class KvSource(IntEnum):
+    """``KvSource`` of kernels.h."""
+
+    KEYS_AND_VALUES = 0
+    KEYS_AS_VALUES = 1
+    EARLIER_LAYER = 2
 
 
 class NormArguments(ctypes.Structure):
     """``Norm`` of kernels.h."""
 
-    _fields_ = [("weight", ctypes.c_void_p), ("eps", ctypes.c_double), ("unit_offset", ctypes.c_long)]
+    _fields_ = [("weight", ctypes.c_void_p), ("eps", ctypes.c_double), ("kind", ctypes.c_long)]
 
 
 class LayerArguments(ctypes.Structure):
@@ -54,6 +64,7 @@ class LayerArguments(ctypes.Structure):
         ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
         ("query_norm", NormArguments), ("key_norm", NormArguments),
         ("non_causal", ctypes.c_long), ("unrotated_dims", ctypes.c_long), ("output_gate", ctypes.c_long),
+        ("value_norm", NormArguments), ("kv_source", ctypes.c_long), ("sinks", ctypes.c_void_p),
     ]  # fmt: skip
 
 
@@ -87,7 +98,18 @@ class ExpertsArguments(ctypes.Structure):
     _fields_ = [
         ("count", ctypes.c_long), ("used", ctypes.c_long), ("inner", ctypes.c_long),
         ("gate_up_projs", ctypes.c_void_p), ("down_projs", ctypes.c_void_p), ("activation", ctypes.c_long),
-        ("router", LinearArguments), ("normalises", ctypes.c_long),
+        ("router", LinearArguments), ("normalises", ctypes.c_long), ("scales", ctypes.c_void_p),
+        ("router_norm", NormArguments), ("input_norm", NormArguments),
+        ("shared_output_norm", NormArguments), ("output_norm", NormArguments),
+    ]  # fmt: skip
+
+
+class LayerInputArguments(ctypes.Structure):
+    """``LayerInput`` of kernels.h."""
+
+    _fields_ = [
+        ("width", ctypes.c_long), ("values", ctypes.c_void_p), ("row_stride", ctypes.c_long),
+        ("gate_proj", LinearArguments), ("out_proj", LinearArguments), ("norm", NormArguments),
     ]  # fmt: skip
 
 
@@ -101,8 +123,9 @@ class DecoderArguments(ctypes.Structure):
         ("attention_norm", NormArguments), ("mlp_norm", NormArguments),
         ("width", ctypes.c_long), ("inner", ctypes.c_long),
         ("attention_output_norm", NormArguments), ("mlp_output_norm", NormArguments),
-        ("activation", ctypes.c_long), ("rotary_table", ctypes.c_long),
+        ("activation", ctypes.c_long), ("rotary_offset", ctypes.c_long),
         ("recurrence", RecurrenceArguments), ("experts", ExpertsArguments),
+        ("layer_input", LayerInputArguments), ("output_scale", ctypes.c_double),
     ]  # fmt: skip
 
 
@@ -183,6 +206,7 @@ class Kernels:
         pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
         self._norm = _function(library, f"norm_{name}", *[pointer] * 3, *[long] * 3)
         self._gate = _function(library, f"gate_{name}", pointer, pointer, *[long] * 4)
+        self._soft_cap = _function(library, f"soft_cap_{name}", pointer, long, double, long)
         self._rotary = _function(library, f"rotary_{name}", pointer, pointer, double, pointer, pointer, long, long)
         self._sample = {key: _function(library, f"draw_{_NAMES[key]}", *[pointer] * 4, *[long] * 3) for key in _NAMES}
         self._matmul = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
@@ -219,9 +243,9 @@ class Kernels:
             out.data_ptr(), rows.shape[0], rows.shape[1], out.shape[1], torch.get_num_threads(),
         )  # fmt: skip
 
-    def norm(self, rows: Tensor, weight: Tensor, eps: float, *, unit_offset: bool = False) -> Tensor:
-        """Llama's RMSNorm of rows [N, width], or with ``unit_offset`` Gemma's."""
-        out, norm = torch.empty_like(rows), NormArguments(weight.data_ptr(), eps, unit_offset)
+    def norm(self, rows: Tensor, weight: Tensor, eps: float, kind: NormKind = NormKind.ROUNDED_TWICE) -> Tensor:
+        """RMSNorm of rows [N, width]."""
+        out, norm = torch.empty_like(rows), NormArguments(weight.data_ptr(), eps, kind)
         self._norm(rows.data_ptr(), ctypes.addressof(norm), out.data_ptr(), *rows.shape, torch.get_num_threads())
         return out
 
@@ -231,6 +255,10 @@ class Kernels:
         out = gate_up.new_empty(rows, width)
         self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, activation, torch.get_num_threads())
         return out
+
+    def soft_cap(self, logits: Tensor, limit: float) -> None:
+        """Replace each logit by tanh(logit / limit) · limit."""
+        self._soft_cap(logits.data_ptr(), logits.numel(), limit, torch.get_num_threads())
 
     def rotary(self, positions: Tensor, frequencies: Tensor, scaling: float) -> tuple[Tensor, Tensor]:
         """Rotary cosines and sines, times ``scaling``, each [N, dim].

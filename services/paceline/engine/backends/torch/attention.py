@@ -48,15 +48,14 @@ class TorchAttention:
                 bucket,
                 by_row,
                 scaling=query.shape[-1] ** -0.5 if scaling is None else scaling,
-                softcap=options.get("softcap"),
-                window=options.get("sliding_window"),
+                options=options,
             )
             # Padding repeats a tile's last row, so duplicate indices write identical values.
             out.index_copy_(0, bucket.rows, attended.to(out.dtype))
         return out.view(1, -1, heads, width)
 
     def _attend_bucket(
-        self, layer: int, bucket: Bucket, query: Tensor, *, scaling: float, softcap: float | None, window: int | None
+        self, layer: int, bucket: Bucket, query: Tensor, *, scaling: float, options: dict[str, Any]
     ) -> Tensor:
         """query: [N, heads, dim] → float32 [tiles * query_tile, heads * value_dim]."""
         shape = self._store.shapes[layer]
@@ -66,13 +65,19 @@ class TorchAttention:
         keys = self._store.gather(self._store.keys[layer], bucket.pages, block=KV_BLOCK, heads=shape.kv_heads)
         scores = _scores(query.index_select(0, bucket.rows), keys, dims, scaling)  # [T, B, H, G, t, 128]
         del keys
-        if softcap is not None:
+        if (softcap := options.get("softcap")) is not None:
             scores = scores.div_(softcap).tanh_().mul_(softcap)
-        scores.add_(bucket.mask(window))
-        weights = scores.sub_(scores.amax((1, 5), keepdim=True)).exp_()
+        scores.add_(bucket.mask(options.get("sliding_window")))
+        peaks = scores.amax((1, 5), keepdim=True)
+        weights = scores.sub_(peaks).exp_()
+        denominators = tree_sum(weights.sum(-1, keepdim=True))
+        if (sinks := options.get("s_aux")) is not None:  # a score of each head that has no value
+            # As wide as a block, so that torch computes every row with vector instructions.
+            excess = (sinks.float().view(shape.kv_heads, groups, 1, 1) - peaks[:, 0]).repeat(1, 1, 1, 1, KV_BLOCK)
+            denominators = denominators + excess.exp_()[..., :1]
         values = self._store.gather(self._store.values[layer], bucket.pages, block=KV_BLOCK, heads=shape.kv_heads)
         partial = torch.bmm(weights.view(-1, groups * tile, KV_BLOCK), values.view(-1, KV_BLOCK, shape.value_dim))
-        total = tree_sum(partial.view(*dims, shape.value_dim)) / tree_sum(weights.sum(-1, keepdim=True))
+        total = tree_sum(partial.view(*dims, shape.value_dim)) / denominators
         return total.permute(0, 3, 1, 2, 4).reshape(tiles * tile, -1)  # [T, H, G, t, D] → [T * t, H * G * D]
 
 

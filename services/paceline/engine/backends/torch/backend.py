@@ -7,13 +7,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import functional
 
 from paceline.engine.backends.interface import DrafterKernels, FallbackReason, FusedModel
 from paceline.engine.backends.torch.attention import TorchAttention
 from paceline.engine.backends.torch.linear import torch_linears
 from paceline.engine.batch import KV_BLOCK, Batch, Layout
 from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import LinearOptions, Linears
 from paceline.engine.layers.projection import rms_norm
@@ -36,9 +36,8 @@ class TorchBackend:
     def linears(self, _model: Any, options: LinearOptions) -> Linears:
         return torch_linears(self._dtype, self._device, options)
 
-    def swiglu(self, gate_up: Tensor) -> Tensor:
-        gate, up = gate_up.chunk(2, 1)
-        return functional.silu(gate) * up
+    def gate(self, gate_up: Tensor, activation: Activation) -> Tensor:
+        return activation.apply(*gate_up.chunk(2, 1))
 
     def attention(self, batch: Batch, store: KVStore) -> AttentionBackend:
         return TorchAttention(batch, store)

@@ -1,8 +1,29 @@
-// RMSNorm and the gated activations. Intermediate results are rounded wherever torch rounds them.
+// RMSNorm, the gated activations and the soft cap of logits. Intermediate results are rounded wherever torch rounds them.
 #include "kernels.h"
 
-// Both activations are x · sigmoid(z). For GELU, (1 + tanh(u)) / 2 = sigmoid(2u), with u = sqrt(2 / pi) (x + 0.044715 x³).
+namespace {
+
+constexpr float SWISH_FACTOR = 1.702f, SWISH_LIMIT = 7.0f;
+
+// gpt-oss clamps both inputs, and adds 1 to `up`. A NaN stays one.
+template <class T> void clamped_gate_row(const T* gate, const T* up, long width, T* out) {
+    const Reg limit = broadcast(SWISH_LIMIT);
+    for (long at = 0; at < width; at += LANES) {
+        Vector x = load(gate + at, width - at), y = load(up + at, width - at);
+        FOR_EACH_REGISTER {
+            x.part[i] = x.part[i] > limit ? limit : x.part[i];
+            y.part[i] = y.part[i] > limit ? limit : y.part[i] < -limit ? -limit : y.part[i];
+        }
+        const Vector open = vector(1.0f) / (vector(1.0f) + exp(rounded<T>(x * vector(-SWISH_FACTOR))));
+        store(out + at, width - at, rounded<T>(y + vector(1.0f)) * rounded<T>(x * rounded<T>(open)));
+    }
+}
+
+}  // namespace
+
+// The other activations are x · sigmoid(z). For GELU, (1 + tanh(u)) / 2 = sigmoid(2u), with u = sqrt(2 / pi) (x + 0.044715 x³).
 template <class T> void gate_row(const T* gate, const T* up, long width, T* out, Activation activation) {
+    if (activation == CLAMPED_SWISH) return clamped_gate_row(gate, up, width, out);
     for (long i = 0; i < width; i += LANES) {
         const Vector x = load(gate + i, width - i);
         const Vector z = activation == SILU ? x : vector(1.59576912f) * fma(vector(0.044715f) * x, x * x, x);
@@ -20,7 +41,8 @@ template <class T> void norm_row(const T* x, const Norm& n, long width, T* out) 
     const Vector scale = vector(1.0f / std::sqrt(sum(squares) / float(width) + float(n.eps)));
     for (long i = 0; i < width; i += LANES) {
         const Vector y = load(x + i, width - i) * scale, weight = load((const T*)n.weight + i, width - i);
-        store(out + i, width - i, n.unit_offset ? (vector(1.0f) + weight) * y : weight * rounded<T>(y));
+        const Vector factor = n.kind == UNIT_OFFSET ? vector(1.0f) + weight : weight;
+        store(out + i, width - i, factor * (n.kind == ROUNDED_TWICE ? rounded<T>(y) : y));
     }
 }
 
@@ -48,6 +70,18 @@ template <class T> void gate_on_team(const T* gate_up, T* out, long rows, long w
     run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { gate(team, gate_up, out, rows, width, activation); });
 }
 
+template <class T> void soft_cap(T* x, long count, double limit, long threads) {
+    const Vector cap = vector(float(limit)), one = vector(1.0f);
+    run_on_team(threads, [&](Barrier& team) {
+#pragma omp for schedule(static) nowait
+        for (long i = 0; i < count; i += LANES) {
+            const Vector u = rounded<T>(load(x + i, count - i) / cap);
+            store(x + i, count - i, rounded<T>(one - vector(2.0f) / (exp(u + u) + one)) * cap);
+        }
+        team.wait();
+    });
+}
+
 }  // namespace
 
 // For the other files.
@@ -69,6 +103,10 @@ void paceline_norm_float32(const float* x, const Norm* n, float* out, long rows,
 void paceline_norm_bfloat16(const bf16* x, const Norm* n, bf16* out, long rows, long width, long threads) {
     norm_on_team(x, *n, out, rows, width, threads);
 }
+
+// x = tanh(x / limit) · limit.
+void paceline_soft_cap_float32(float* x, long count, double limit, long threads) { soft_cap(x, count, limit, threads); }
+void paceline_soft_cap_bfloat16(bf16* x, long count, double limit, long threads) { soft_cap(x, count, limit, threads); }
 
 // gate_up: [rows, 2 * width], gate then up; out: [rows, width] = activation(gate) · up.
 void paceline_gate_float32(const float* gate_up, float* out, long rows, long width, Activation activation, long threads) {

@@ -72,7 +72,8 @@ template <class T> struct Tile {
         const Element** queries = thread_scratch<const Element*>(count);
         std::fill(sums, scores, 0.0f);
         for (long q = 0; q < count; q++) {
-            max_scores[q] = -INFINITY, totals[q] = 0.0f;
+            max_scores[q] = l.sinks ? l.sinks[head * groups + q % groups] : -INFINITY;
+            totals[q] = l.sinks ? 1.0f : 0.0f;
             queries[q] = elements(query(row_of(q / groups), head * groups + q % groups), q, count);
         }
         // All rows read the same keys and values in [shared_begin, shared_end).

@@ -112,17 +112,19 @@ template <class T> void route(const Experts& e, const T* logits, int64_t* chosen
         total = sum(all);
     }
     for (long j = 0; j < e.used; j++) weights[j] /= total;
+    for (long j = 0; e.scales && j < e.used; j++) weights[j] *= e.scales[chosen[j]];
 }
 
 }  // namespace
 
 template <class T>
-void add_experts(Barrier& team, const Experts& e, const T* x, const T* shared, T* residual, long rows, long width) {
+void add_experts(Barrier& team, const Experts& e, const T* routed, const T* x, const T* shared, T* residual, long rows,
+                 long width) {
     const long scores = e.count + (shared != nullptr), choices = rows * e.used;
     auto* chosen = team_scratch<PanelShare, int64_t>(team, 2 * choices + rows * scores);
     float* weights = (float*)(chosen + choices);
     T* logits = (T*)(chosen + 2 * choices);
-    matmul<T>(team, x, e.router, nullptr, logits, rows, width, scores);
+    matmul<T>(team, routed, e.router, nullptr, logits, rows, width, scores);
 #pragma omp for schedule(static) nowait
     for (long r = 0; r < rows; r++) route(e, logits + r * scores, chosen + r * e.used, weights + r * e.used);
     team.wait();
@@ -137,8 +139,8 @@ void add_experts(Barrier& team, const Experts& e, const T* x, const T* shared, T
 }
 
 // For layers.cpp.
-template void add_experts(Barrier&, const Experts&, const float*, const float*, float*, long, long);
-template void add_experts(Barrier&, const Experts&, const bf16*, const bf16*, bf16*, long, long);
+template void add_experts(Barrier&, const Experts&, const float*, const float*, const float*, float*, long, long);
+template void add_experts(Barrier&, const Experts&, const bf16*, const bf16*, const bf16*, bf16*, long, long);
 
 namespace {
 

@@ -7,14 +7,20 @@
 #include "vectors.h"
 
 extern "C" {
-// RMSNorm. With y = x / sqrt(mean(x²) + eps), Llama's is weight · round(y), and Gemma's is (1 + weight) · y in float32.
+// With y = x / sqrt(mean(x²) + eps) in float32: weight · round(y), (1 + weight) · y, and weight · y.
+enum NormKind : long { ROUNDED_TWICE, UNIT_OFFSET, ROUNDED_ONCE };
+
+// RMSNorm.
 struct Norm {
     const void* weight;  // null if an optional norm is absent
     double eps;
-    long unit_offset;  // selects Gemma's
+    NormKind kind;
 };
 
-enum Activation : long { SILU, GELU_TANH };
+enum Activation : long { SILU, GELU_TANH, CLAMPED_SWISH };
+
+// What a layer projects besides its queries. The number of parts is 2 less this.
+enum KvSource : long { KEYS_AND_VALUES, KEYS_AS_VALUES, EARLIER_LAYER };
 
 // One attention layer. Its part of a KV page starts at pages + page * page_stride, in elements.
 struct Layer {
@@ -27,6 +33,9 @@ struct Layer {
     long non_causal;  // each row attends to all rows of its tile
     long unrotated_dims;  // the last dimensions of each head, which RoPE leaves alone; the others are its rotary_dim
     long output_gate;     // each query is followed by as many values, whose sigmoids multiply its head's output
+    Norm value_norm;      // optional
+    KvSource kv_source;   // with EARLIER_LAYER, `pages` are that layer's, and are only read
+    const float* sinks;   // optional [heads]; a score that joins the softmax, and has no value
 };
 
 // One recurrent layer; see recurrent.cpp, and ``RecurrentShape`` for the sizes. Strides count elements.
@@ -80,6 +89,18 @@ struct Experts {
     Activation activation;
     Linear router;    // the experts' logits, and then that of the shared expert's gate if there is one
     long normalises;  // a row's weights add up to 1
+    const float* scales;  // optional [count]; they multiply those weights
+    // Only in Gemma 4, whose router and experts have their own inputs, and whose MLP and experts have their own outputs.
+    Norm router_norm, input_norm, shared_output_norm, output_norm;
+};
+
+// Gemma 4's per-layer embedding: x += norm(out_proj(activation(gate_proj(x)) · values)).
+struct LayerInput {
+    long width;          // 0 if there is none
+    const void* values;  // of the step's rows
+    long row_stride;
+    Linear gate_proj, out_proj;
+    Norm norm;
 };
 
 struct Decoder {
@@ -89,9 +110,11 @@ struct Decoder {
     long width, inner;  // hidden size, intermediate size
     Norm attention_output_norm, mlp_output_norm;  // optional; before the residual is added
     Activation activation;
-    long rotary_table;  // index into the stack's cosines and sines
+    long rotary_offset;  // the sum of the dimensions of the rotary tables before its own
     Recurrence recurrence;  // replaces the attention if it has channels; qkv_proj then computes its inputs
     Experts experts;        // if there are any, the MLP is the shared expert, or is absent if `inner` is 0
+    LayerInput layer_input;
+    double output_scale;  // multiplies the layer's output, unless it is 0; needs the output norms
 };
 
 // One layer's attention operands. Head h of row r starts at r * row stride + h * head stride.
@@ -115,9 +138,11 @@ void matmul(Barrier& team, const T* x, const Linear& l, const T* residual, T* ou
 template <class T>
 void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out, long rows, long k, long width,
                   Activation activation);
-// Adds the experts' output for x, and the gated output of the shared expert unless that is null, to `residual`.
+// Adds the experts' output for x, and the gated output of the shared expert unless that is null, to `residual`. The
+// router reads `routed`.
 template <class T>
-void add_experts(Barrier& team, const Experts& e, const T* x, const T* shared, T* residual, long rows, long width);
+void add_experts(Barrier& team, const Experts& e, const T* routed, const T* x, const T* shared, T* residual, long rows,
+                 long width);
 template <class T> void norm(Barrier& team, const T* x, const Norm& n, T* out, long rows, long width);
 template <class T> void gate(Barrier& team, const T* gate_up, T* out, long rows, long width, Activation activation);
 template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in);

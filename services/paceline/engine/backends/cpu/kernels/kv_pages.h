@@ -62,8 +62,7 @@ template <class T> T* values_of(const Layer& l, long page, long head) {
     return keys_of<T>(l, page, head) + PAGE * l.key_dim;
 }
 
-// Writes a row's K and V for one KV head, and rotates the queries of that head's group.
-template <class T> void write_row(const Layer& l, const Inputs& in, long row, long page, long offset, long h) {
+template <class T> void write_key_and_value(const Layer& l, const Inputs& in, long row, long page, long offset, long h) {
     T rotated_key[MAX_HEAD_DIM];
     const T* key = (const T*)in.key + row * in.key_row + h * in.key_head;
     if (in.cos) {
@@ -73,7 +72,16 @@ template <class T> void write_row(const Layer& l, const Inputs& in, long row, lo
     T* keys = keys_of<T>(l, page, h) + offset * UNIT<T>;
     for (long d = 0; d < l.key_dim; d += UNIT<T>) std::memcpy(keys + d * PAGE, key + d, UNIT<T> * sizeof(T));
     const T* value = (const T*)in.value + row * in.value_row + h * in.value_head;
-    std::memcpy(values_of<T>(l, page, h) + offset * l.value_dim, value, l.value_dim * sizeof(T));
+    T* stored = values_of<T>(l, page, h) + offset * l.value_dim;
+    if (l.value_norm.weight)
+        norm_row(value, l.value_norm, l.value_dim, stored);
+    else
+        std::memcpy(stored, value, l.value_dim * sizeof(T));
+}
+
+// Writes a row's K and V for one KV head, and rotates the queries of that head's group.
+template <class T> void write_row(const Layer& l, const Inputs& in, long row, long page, long offset, long h) {
+    if (l.kv_source != EARLIER_LAYER) write_key_and_value<T>(l, in, row, page, offset, h);
     const long groups = l.heads / l.kv_heads;
     for (long q = h * groups; in.rotated && q < (h + 1) * groups; q++)
         norm_and_rotate(l, (const T*)in.query + row * in.query_row + q * in.query_head, l.query_norm, in, row,
