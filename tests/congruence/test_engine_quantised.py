@@ -74,7 +74,7 @@ def test_weight_packing_preserves_every_element(weight_format) -> None:
 def test_the_largest_products_do_not_overflow_their_16_bit_sums(name, byte):
     block_format, blocks = FORMATS[name], random_blocks(name, 32, 256)
     size = block_format.block_size * block_format.bits // 8
-    integers = slice(size) if name == "Q6_K" else slice(-size, None)
+    integers = {"Q6_K": slice(size), "Q3_K": slice(96), "Q2_K": slice(16, 80)}.get(name, slice(-size, None))
     blocks.view(-1, block_format.gguf_block_bytes)[:, integers] = byte
     rows = torch.tensor([[1, 1, 1, 1], [-1, -1, -1, -1], [1, 1, -1, -1], [-1, 0, 1, 1]]).repeat(1, 64)
     linear = NativeLinear(Matrix((stored(name, blocks, torch.bfloat16),)), None, kernels=kernels_or_skip())
@@ -146,7 +146,7 @@ def test_quantised_layers_run_as_a_fused_stack() -> None:
     assert engine.info.numerics["fused_layers"] == "2"
     (stack,) = engine._model.model.layers
     assert type(stack) is FusedStack
-    layer, head = stack._layers[0]._down_proj, engine._model.lm_head
+    layer, head = stack._layers[0]._linears["down_proj"], engine._model.lm_head
     assert isinstance(layer, NativeLinear)
     assert [list(FORMATS)[linear.arguments.block_format - 1] for linear in (layer, head)] == ["Q4_1", "Q8_0"]
     stacked = prefill_logits(engine)

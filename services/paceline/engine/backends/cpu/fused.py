@@ -68,10 +68,9 @@ class FusedLayer(nn.Module):
         else:
             self._add_recurrence(parts.mixer)
         name = f"layer {index}"
-        self._linears = {  # by their fields in ``DecoderArguments``
-            "qkv_proj": merge_linears(make, f"{name} qkv", *parts.mixer.in_projs),
-            "o_proj": merge_linears(make, f"{name} output", parts.mixer.out_proj),
-        }
+        self._linears: Any = nn.ModuleDict()  # by their fields in ``DecoderArguments``
+        self._linears["qkv_proj"] = merge_linears(make, f"{name} qkv", *parts.mixer.in_projs)
+        self._linears["o_proj"] = merge_linears(make, f"{name} output", parts.mixer.out_proj)
         if parts.mlp is not None:
             self._linears["gate_up_proj"] = merge_linears(make, f"{name} gate_up", *parts.mlp.gate_up)
             self._linears["down_proj"] = merge_linears(make, f"{name} down", parts.mlp.down)
@@ -133,8 +132,10 @@ class FusedLayer(nn.Module):
         gate, projection, norm = modules
         arguments = self._decoder.layer_input
         arguments.width = gate.out_features
-        arguments.gate_proj = self._keep(merge_linears(make, f"{name} input gate", gate)).arguments
-        arguments.out_proj = self._keep(merge_linears(make, f"{name} input projection", projection)).arguments
+        self._input_gate = merge_linears(make, f"{name} input gate", gate)
+        self._input_projection = merge_linears(make, f"{name} input projection", projection)
+        arguments.gate_proj = self._input_gate.arguments
+        arguments.out_proj = self._input_projection.arguments
         arguments.norm = self._norm_arguments(norm)
 
     def forward(
