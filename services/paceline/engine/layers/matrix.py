@@ -85,6 +85,12 @@ class StoredMatrix:
         rows = self._gather_rows(flat) if self._gather_rows else self._table.index_select(0, flat)
         return self._convert(rows).view(*ids.shape, -1)
 
+    def _multiply(self, rows: Tensor, bias: Tensor | None) -> Tensor:
+        """A linear layer in float32, because torch's bfloat16 matmul is very slow without instructions for it."""
+        wide, chunks = rows.float(), row_chunks(self.shape[0], self.shape[1])
+        out = torch.cat([functional.linear(wide, self.dense(start, stop).float()) for start, stop in chunks], -1)
+        return (out if bias is None else out + bias).to(rows.dtype)
+
     @classmethod
     def __torch_function__(
         cls, function: Callable[..., Any], _types: object, args: Sequence[Any] = (), kwargs: Any = None
@@ -92,6 +98,9 @@ class StoredMatrix:
         if function is functional.embedding:
             ids, table = args[:2]
             return cls._look_up(table, ids)
+        if function is functional.linear and len(args) == 3 and args[0].dtype == torch.bfloat16:
+            rows, weight, bias = args
+            return cls._multiply(weight, rows, bias)
         return function(*(arg.dense() if isinstance(arg, cls) else arg for arg in args), **(kwargs or {}))
 
 

@@ -24,7 +24,15 @@ from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import convert_blocks
 from paceline.engine.loader.gguf_header import read_header
 from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.model_files import EARLIER_BLOCK_TYPES, INDEX, copy_metadata, pickled_files
+from paceline.engine.loader.model_files import (
+    CONFIG,
+    EARLIER_BLOCK_TYPES,
+    INDEX,
+    copy_metadata,
+    pickled_files,
+    read_json,
+)
+from paceline.engine.loader.model_types import OWN_MODEL_TYPES
 from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
@@ -74,7 +82,8 @@ def main(arguments: list[str]) -> int:
 
     def run() -> None:
         converters[kind](source, target)
-        if kind != "tokenizer":  # cache reference logits for the default dtype while transformers is imported
+        # These load without transformers, so cache their reference logits while it is imported.
+        if kind != "tokenizer" and read_json(target / CONFIG).get("model_type") in OWN_MODEL_TYPES:
             reference.cached(target, dtype=torch.bfloat16, layers=None)
 
     return resolver.exit_code(run)

@@ -12,6 +12,7 @@ KNOWN_MODEL_TYPES = frozenset({
     "qwen3_5_moe_text", "qwen3_5_text", "qwen3_moe", "qwen3_next", "qwen3_vl", "smollm3",
     "gemma4", "gemma4_text", "gemma4_unified", "gemma4_unified_text", "gpt_oss",
 })  # fmt: skip
+OWN_MODEL_TYPES = ("llama", "smollm3")  # ``models.llama`` defines them
 PREDICTION_HEAD = "mtp."  # begins the names of its tensors in Qwen's hybrids
 
 
