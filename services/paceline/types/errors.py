@@ -90,14 +90,16 @@ class Unsupported(InvalidRequest):
 
     def __init__(self, field: str, *, got: object, hint: str = DEFAULT_HINT) -> None:
         super().__init__(field, expected="a supported value", got=got, hint=hint)
-        self.args = (f"{self.field}: {quoted(got)} is not supported; {hint}",)
 
     def renamed(self, field: str) -> InvalidRequest:
         return Unsupported(field, got=self.got, hint=self.hint)
 
 
 class UnsupportedModel(Unsupported):
-    """A model needs something that the native engine lacks. ``got`` names that in a user's terms."""
+    """A model needs something that the native engine lacks. ``got`` names that in a user's terms.
+
+    Only loading raises it, so its message need not have the form that a router parses.
+    """
 
     def __init__(self, needs: str, *, name: str = "this model") -> None:
         super().__init__("model", got=needs, hint="on a GPU, try --engine vllm")
