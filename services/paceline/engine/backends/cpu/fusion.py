@@ -132,7 +132,7 @@ def _verify_layer(
         # Not quantised, or that error could hide a fault.
         fused = FusedLayer(index, parts, options, kernels, linears.make) if linears.quantises else fuse()
         output = _replay(fused, parts, recorded, *_scratch_attention(kernels, trace, layout))
-        close = _within_rounding(output, recorded, has_output_norms=bool(parts.output_norms))
+        close = _within_rounding(output, recorded, parts)
         # Where two experts score almost alike, rounding may choose the other.
         return bool(close.all() if parts.mixture is None else close.float().mean() >= _MIN_SAME_ROUTING)
 
@@ -242,14 +242,16 @@ def _follows_formula(layer: Any, parts: LayerParts, options: dict[str, Any], rec
         return torch.equal(parts.compute(recorded, **options), recorded.output)
 
 
-def _within_rounding(output: Tensor, recorded: probe.LayerTrace, *, has_output_norms: bool) -> Tensor:
+def _within_rounding(output: Tensor, recorded: probe.LayerTrace, parts: LayerParts) -> Tensor:
     """Return for each row whether it is within its own rounding error, plus a small fraction of the layer's update."""
     expected = recorded.output.float()
     squared_update = (expected - recorded.inputs.float()).square()
     update_rms = squared_update.mean().sqrt()
-    if has_output_norms:  # a large weight in one of them multiplies its channel's error too
+    if parts.output_norms:  # a large weight in one of them multiplies its channel's error too
         update_rms = update_rms + squared_update.mean(dim=1).sqrt()
     output_tolerance, update_tolerance = (1e-5, 1e-4) if recorded.output.dtype == torch.float32 else (2**-7, 0.1)
+    if parts.output_scale is not None:  # the residual is rounded up to four times instead of twice
+        output_tolerance *= 2
     allowed = expected.abs() * output_tolerance + update_rms * update_tolerance
     return ((output.float() - expected).abs() <= allowed).all(-1)
 
