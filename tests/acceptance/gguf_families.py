@@ -3,8 +3,8 @@
 Qwen's models have two value heads for each key head, and an MTP head. After several prefixes of one text, the
 log probabilities of llama.cpp's likeliest tokens are compared with ours.
 
-Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M, where the two
-programs round activations differently. One misplaced tensor gives about 1.
+Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M and MXFP4, where
+the two programs round activations differently. One misplaced tensor gives about 1.
 """
 
 import asyncio
@@ -42,7 +42,10 @@ def save_family(family, folder):
     metadata = read_header([LLAMA_CPP.source() / "models" / f"ggml-vocab-{vocabulary}.gguf"]).metadata
     files, vocab_size = gguf_tokenizer_files(metadata), len(metadata["tokenizer.ggml.tokens"])
     if family in gemma4_and_gpt_oss.FAMILIES:
-        gemma4_and_gpt_oss.save_model(family, folder, gemma4_and_gpt_oss.ALIGNED | {"vocab_size": vocab_size}, files)
+        sizes = gemma4_and_gpt_oss.ALIGNED | {"vocab_size": vocab_size}
+        if family.startswith("gpt_oss"):  # llama.cpp rounds YaRN's bounds even where the original does not
+            sizes["rope_parameters"] = gemma4_and_gpt_oss.YARN | {"truncate": True}
+        gemma4_and_gpt_oss.save_model(family, folder, sizes, files)
         return folder
     kinds = [*["linear_attention"] * 3, "full_attention"]  # older builds of llama.cpp assume this pattern
     sizes = hybrids.ALIGNED | {"vocab_size": vocab_size, "num_hidden_layers": len(kinds), "layer_types": kinds}
@@ -72,7 +75,8 @@ def main():
         met = True
         for family in arguments.families:
             folder = save_family(family, Path(directory) / family)
-            for gguf_type, bar in BARS.items():
+            # Experts that are published in MXFP4 stay so, and cannot be quantised again.
+            for gguf_type, bar in ({"F16": BARS["Q4_K_M"]} if family.endswith("mxfp4") else BARS).items():
                 file = converted(str(folder), gguf_type)
                 met &= stats.at_most(f"{family}, {gguf_type}, relative error", asyncio.run(relative_error(file)), bar)
                 if has_head(resolver.fetch(file)) != has_head(folder):

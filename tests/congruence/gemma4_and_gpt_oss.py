@@ -14,6 +14,7 @@ from tests.congruence.engine_tiny import COMMON
 
 SIZES = {**COMMON, "hidden_size": 64, "intermediate_size": 96, "head_dim": 16, "sliding_window": 20}
 ALIGNED = {**SIZES, "hidden_size": 256, "intermediate_size": 256, "head_dim": 64, "initializer_range": 0.05}
+YARN = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_position_embeddings": 32}
 FAMILIES = ("gemma4_small", "gemma4_moe", "gemma4_unified", "gpt_oss", "gpt_oss_mxfp4")
 _VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 _VISION |= {"num_key_value_heads": 2, "head_dim": 8, "position_embedding_size": 4}
@@ -21,8 +22,8 @@ _VISION |= {"num_key_value_heads": 2, "head_dim": 8, "position_embedding_size": 
 
 def config_of(family, sizes=SIZES):
     if family.startswith("gpt_oss"):
-        rope = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "original_max_position_embeddings": 32}
-        return transformers.GptOssConfig(**sizes, num_local_experts=6, num_experts_per_tok=2, rope_parameters=rope)
+        settings = {"rope_parameters": dict(YARN), **sizes}
+        return transformers.GptOssConfig(**settings, num_local_experts=6, num_experts_per_tok=2)
     pattern = ["sliding_attention", "full_attention"]
     text = {**sizes, "global_head_dim": 2 * sizes["head_dim"], "final_logit_softcapping": 3.0, "layer_types": pattern}
     if family == "gemma4_small":  # like E2B
