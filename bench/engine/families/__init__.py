@@ -1,0 +1,1 @@
+"""Recent model families in their real shapes, with random weights."""
