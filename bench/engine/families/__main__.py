@@ -20,7 +20,7 @@ import httpx
 from bench.engine.families.random_files import random_file
 from bench.engine.families.shapes import MODELS
 from bench.lib import stats
-from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, base_parser
+from bench.lib.arguments import NO_PREFIX_CACHING, base_parser
 from bench.lib.checkout import ROOT, paceline_up
 from bench.lib.idle_memory import resident_bytes
 from bench.lib.report import benchmark_run
@@ -81,7 +81,7 @@ def main() -> int:
     options = base_parser(__doc__)
     options.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS), help="(default: all)")
     options.add_argument("--threads", type=int, default=2, help="CPU threads per engine (default: 2)")
-    options.add_argument("--repeats", type=int, default=SampleSize(4, 2), help="of each case (default: %(default)s)")
+    options.add_argument("--repeats", type=int, default=5, help="of each case (default: 5)")
     with benchmark_run(options) as arguments:
         print(f"llama.cpp: {LLAMA_CPP.origin()}")
         met = [asyncio.run(_measure(model, arguments)) for model in arguments.models]
