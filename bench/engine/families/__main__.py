@@ -21,8 +21,9 @@ from bench.engine.families.random_files import random_file
 from bench.engine.families.shapes import MODELS
 from bench.lib import stats
 from bench.lib.arguments import NO_PREFIX_CACHING, base_parser
-from bench.lib.checkout import ROOT, paceline_up
+from bench.lib.checkout import paceline_up
 from bench.lib.idle_memory import resident_bytes
+from bench.lib.machine import ROOT
 from bench.lib.report import benchmark_run
 from bench.native_peers.llama_cpp.programs import LLAMA_CPP
 from bench.native_peers.llama_cpp.server import llama_server
