@@ -119,7 +119,7 @@ class StateTable:
         return version.position // PAGE
 
     def begin(self, session_id: str, start: int, end: int, committed: int) -> None:
-        """Plan a slice [start, end), whose rows from position ``committed`` on may be rolled back."""
+        """Choose the slots for a step over positions [start, end). Tokens from ``committed`` on are drafts."""
         committed = max(min(committed, end), end - LOG_ROWS)
         with self._lock:
             session = self._sessions[session_id]

@@ -39,7 +39,7 @@ from paceline.engine.loader.weights import as_invalid_request, load_pickled
 def convert_gguf(
     source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = GGUF_FORMATS
 ) -> None:
-    """Convert a GGUF model to a safetensors folder. Without ``expand``, matrices of the ``kept_types`` stay so."""
+    """Convert a GGUF model to a safetensors folder. Without ``expand``, the ``kept_types`` stay quantised."""
     shards = resolver.gguf_shards(source)
     header = read_header(shards)
     with as_invalid_request(source):
@@ -82,7 +82,7 @@ def main(arguments: list[str]) -> int:
 
     def run() -> None:
         converters[kind](source, target)
-        # These load without transformers, so cache their reference logits while it is imported.
+        # Llama models load without transformers, so cache their reference logits while it is imported.
         if kind != "tokenizer" and read_json(target / CONFIG).get("model_type") in OWN_MODEL_TYPES:
             reference.cached(target, dtype=torch.bfloat16, layers=None)
 

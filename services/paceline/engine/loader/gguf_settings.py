@@ -296,7 +296,7 @@ def _gemma3(settings: Settings) -> dict[str, Any]:
 
 
 def _gemma4(settings: Settings) -> dict[str, Any]:
-    """The file's tensors decide the rest; see ``gguf.read_config``."""
+    """The metadata lacks ``attention_k_eq_v`` and the rotary share; ``gguf.read_config`` infers them from tensors."""
     layers = settings.size("block_count")
     is_sliding = settings.per_layer("attention.sliding_window_pattern", layers) or []
     if set(is_sliding) != {False, True}:
@@ -378,7 +378,7 @@ def _qwen35(settings: Settings, inner: int = 0) -> dict[str, Any]:
 
 
 def _qwen35_moe(settings: Settings) -> dict[str, Any]:
-    """Also for Qwen3-Next, which differs only in the order of rows that the converter has changed."""
+    """Qwen3-Next loads as this model too, because llama.cpp's converter regroups its projections the same way."""
     inner, shared = settings.size("expert_feed_forward_length"), settings.size("expert_shared_feed_forward_length")
     common, experts = _qwen35(settings, inner), _experts(settings, shared)
     return {

@@ -117,7 +117,7 @@ class LayerParts:
 
     @property
     def needs_native_linears(self) -> bool:
-        """Whether it has options that only the kernels' own loop over layers implements."""
+        """Experts and Gemma 4's additions run only in the C++ layer loop, which cannot call torch's linear layers."""
         return self.mixture is not None or self.output_scale is not None
 
     def compute(self, traced: LayerTrace, **options: Any) -> Tensor:
