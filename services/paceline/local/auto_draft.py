@@ -1,4 +1,4 @@
-"""Resolves ``--draft-model auto`` to the checkpoint's own head, or the best usable draft of the catalogue."""
+"""Resolves ``--draft-model auto`` to the checkpoint's own head, a published drafter or the best usable draft model."""
 
 from __future__ import annotations
 
@@ -14,22 +14,26 @@ from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
-from paceline.engine.loader import hub, resolver
+from paceline.engine.loader import resolver
 from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
 from paceline.local.adapted_drafts import find_adapted
+from paceline.local.draft_downloads import Fetcher, Unusable
 from paceline.local.draft_ranking import DraftOption, RankedDraft, estimate, rank_drafts
 from paceline.local.memory import has_room_for_draft
-from paceline.local.own_head import find_own_head
+from paceline.local.own_head import MTP_TOKENS, OwnHead, find_own_head
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
 from paceline.local.vllm_launch import configures_head
 from paceline.types.errors import PacelineError
+from paceline.types.messages import HEAD
 from paceline.types.workers import AUTO
 
 _MIN_SELF_PARAMETERS = 10**9  # a smaller model changes too much at 4 bits
 _SHIPPED_SUMMARY = "the shipped drafter, which was trained for this model"
+_NO_ROOM = "it would leave too little memory for the KV caches"
+_PUBLISHED_KINDS = ("dspark", "eagle3")  # every target with a DFlash drafter has a DSpark one, which is accepted more
 _DESCRIPTIONS: dict[catalogue.DraftKind, str] = {
     "sibling": "a smaller model of the target's family",
     "general": "a small general model",
@@ -43,6 +47,7 @@ class DraftChoice:
     summary: str  # the choice and its reason
     fetched: Mapping[str, LocalModel] = field(default_factory=dict)
     catalogue_model: str = ""  # the chosen draft model without any adaptation on this machine
+    on_trial: str = ""  # the name of a drafter whose acceptance rate has to show that it works
 
 
 def is_choice_open(spec: ClusterSpec) -> bool:
@@ -77,25 +82,54 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
     plain = replace(without_draft_model(spec), draft_weights=spec.draft_weights)
     if target is None:
         return DraftChoice(plain, "lookups only, since no model predicts a fake one")
+    fetcher = _fetcher(spec, progress)
     if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
-        return _choose_head(spec, target) or _lookups(
+        return _choose_vllm_head(spec, target, fetcher, progress) or _lookups(
             spec, "a draft model is estimated to gain little for most targets on a GPU"
         )
     if target.layers is not None:
         return _lookups(spec, "no model predicts a truncated one")
-    return _choose_hidden_drafter(spec, target) or _best_draft_model(spec, target, available, progress)
+    hidden = _choose_hidden_drafter(spec, target, available, fetcher, progress)
+    return hidden or _best_draft_model(spec, target, available, fetcher, progress)
 
 
-def _choose_hidden_drafter(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
-    if spec.drafter_checkpoint is not None or Configurations(spec).overrides("draft", "hidden.checkpoint"):
+def choose_draft_model(spec: ClusterSpec, target: LocalModel, available: int, progress: Progress) -> DraftChoice:
+    """As ``choose_draft`` on a CPU, but pass over hidden-state drafters."""
+    return _best_draft_model(spec, target, available, _fetcher(spec, progress), progress)
+
+
+def _fetcher(spec: ClusterSpec, progress: Progress) -> Fetcher:
+    is_local = os.path.exists(os.path.expanduser(Configurations(spec).verifier.engine.model))
+    return Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
+
+
+def _choose_hidden_drafter(
+    spec: ClusterSpec, target: LocalModel, available: int, fetcher: Fetcher, progress: Progress
+) -> DraftChoice | None:
+    configs, plain = Configurations(spec), without_draft_model(spec)
+    if spec.drafter_checkpoint is not None or configs.overrides("draft", "hidden.checkpoint"):
         return None
-    plain = without_draft_model(spec)
     if shipped := catalogue.shipped_drafter(target):
         return DraftChoice(
             replace(plain, draft_weights=spec.draft_weights, drafter_checkpoint=shipped), _SHIPPED_SUMMARY
         )
-    if has_head(target.folder) and not spec.learn:  # the learner cannot train it
-        return DraftChoice(replace(plain, drafter_checkpoint=target.folder), _head_summary(MTP))
+    if spec.learn:  # the learner adapts a draft model instead
+        return None
+    if has_head(target.folder):
+        return DraftChoice(replace(plain, drafter_checkpoint=target.folder), _head_summary(MTP), on_trial=MTP)
+    engine = configs.verifier.engine
+    for published in catalogue.published_drafters(engine.model):
+        if published.kind not in _PUBLISHED_KINDS:
+            continue
+        try:
+            chosen = replace(plain, drafter_checkpoint=fetcher.fetch_checkpoint(published.model, target, available))
+            if not has_room_for_draft(chosen, footprint(target, engine.dtype, engine.weights), None, available):
+                raise Unusable(_NO_ROOM)
+        except Unusable as reason:
+            progress(f"draft: skipping {published.model}: {reason}")
+            continue
+        summary = f"{published.model}, which was trained for this model, and lookups"
+        return DraftChoice(chosen, summary, on_trial=published.kind)
     return None
 
 
@@ -103,22 +137,38 @@ def _head_summary(method: str) -> str:
     return f"the checkpoint's own {method} head, and lookups; --draft-model none starts without it"
 
 
-def _choose_head(spec: ClusterSpec, target: LocalModel) -> DraftChoice | None:
+def _choose_vllm_head(
+    spec: ClusterSpec, target: LocalModel, fetcher: Fetcher, progress: Progress
+) -> DraftChoice | None:
     configs, plain = Configurations(spec), without_draft_model(spec)
-    vllm = configs.verifier.engine.vllm
-    if configures_head(vllm.args):
+    verifier = configs.verifier
+    if configures_head(verifier.engine.vllm.args):
         return DraftChoice(plain, "the head that vLLM's arguments name, and lookups")
-    needs_features = configs.verifier.projectors or configs.verifier.initial_projector or plain.learn
-    if not configs.uses_vllm or needs_features or (head := find_own_head(target.folder)) is None:
+    if not configs.uses_vllm or verifier.projectors or verifier.initial_projector or plain.learn:
         return None
+    if head := find_own_head(target.folder):
+        return _with_vllm_head(plain, head, _head_summary(head.method))
+    if (assistant := catalogue.assistant(verifier.engine.model)) is None:
+        return None
+    try:
+        fetcher.fetch(assistant, has_tokenizer=False)
+    except Unusable as reason:
+        progress(f"draft: skipping {assistant}: {reason}")
+        return None
+    plain = replace(plain, engine_args=(*plain.engine_args, f"--spec-model={assistant}"))
+    return _with_vllm_head(plain, OwnHead(MTP, MTP_TOKENS), f"{assistant}, the model's own head, and lookups")
+
+
+def _with_vllm_head(spec: ClusterSpec, head: OwnHead, summary: str) -> DraftChoice:
     key = "engine.vllm.num_speculative_tokens"
-    length = () if configs.overrides("verifier", key) else (f"verifier.{key}={head.num_tokens}",)
+    length = () if Configurations(spec).overrides("verifier", key) else (f"verifier.{key}={head.num_tokens}",)
     args = (*spec.engine_args, f"--spec-method={head.method}")
-    summary = _head_summary(head.method)
-    return DraftChoice(replace(plain, engine_args=args, settings=(*plain.settings, *length)), summary)
+    return DraftChoice(replace(spec, engine_args=args, settings=(*spec.settings, *length)), summary, on_trial=HEAD)
 
 
-def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, progress: Progress) -> DraftChoice:
+def _best_draft_model(
+    spec: ClusterSpec, target: LocalModel, available: int, fetcher: Fetcher, progress: Progress
+) -> DraftChoice:
     with_draft = replace(spec, draft_model=resolver.DEMO)  # every draft model gets the same settings
     configs = Configurations(with_draft)
     engine, draft_engine = configs.engines()["verifier"], configs.engines()["draft"]
@@ -128,18 +178,16 @@ def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, pro
     ranked = rank_drafts(size, options, **threads)
     if not ranked:
         return _lookups(spec, "the target's steps are too short for any known draft model to pay off")
-    is_local = os.path.exists(os.path.expanduser(engine.model))
-    fetcher = _Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
     for item in ranked:
         name = item.option.model
         try:
             if not has_room_for_draft(with_draft, size, item.option.size, available):
-                raise _Unusable("it would leave too little memory for the KV caches")
+                raise Unusable(_NO_ROOM)
             if name == SELF:
                 return DraftChoice(replace(spec, draft_model=SELF), _summary(item, SELF))
             model = fetcher.fetch(name)
-        except _Unusable as reason:
-            progress(f"draft: skipping {_title(name)}: {reason}")
+        except Unusable as reason:
+            progress(f"draft: skipping {resolver.parse(name).model_id}: {reason}")
             continue
         bundled = _merged(catalogue.bundled_adapter(item.option.kind, target), progress)
         adapted = _merged(find_adapted(target, model, progress), progress)
@@ -181,10 +229,6 @@ def _lookups(spec: ClusterSpec, reason: str) -> DraftChoice:
     return DraftChoice(without_draft_model(spec), f"lookups only, since {reason}{unused}")
 
 
-def _title(name: str) -> str:
-    return resolver.parse(name).model_id
-
-
 def _summary(item: RankedDraft, model_id: str) -> str:
     basis = "an assumed" if item.option.accepted_length is None else "its measured"
     return (
@@ -192,28 +236,3 @@ def _summary(item: RankedDraft, model_id: str) -> str:
         f"of the target's, for an estimated {item.request_gain:.1f} times the speed of plain decoding in a chat, "
         f"at {basis} acceptance rate"
     )
-
-
-class _Unusable(Exception):
-    """The message tells the user why a draft is passed over."""
-
-
-class _Fetcher:
-    def __init__(self, progress: Progress, *, may_download: bool) -> None:
-        self._progress = progress
-        self._obstacle = "" if may_download else "a local target downloads it only with --draft-model auto"
-
-    def fetch(self, name: str) -> LocalModel:
-        """Return a catalogue model, without contacting the hub if it is on disk. Raises _Unusable."""
-        folder = resolver.demo_folder() if name == resolver.DEMO else hub.complete_copy(name)
-        if folder is not None and os.path.isdir(folder):
-            return LocalModel(folder, _title(name))
-        if self._obstacle:
-            raise _Unusable(f"it is not on disk, and {self._obstacle}")
-        self._progress(f"draft: downloading {_title(name)}; --draft-model none starts without it")
-        try:
-            return resolver.resolve(name, self._progress)
-        except (PacelineError, OSError) as error:
-            if hub.was_unreachable(error):  # each further attempt could wait for a timeout
-                self._obstacle = "the hub cannot be reached"
-            raise _Unusable(str(error)) from error

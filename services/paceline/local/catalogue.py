@@ -29,6 +29,8 @@ _SPECULATORS = "https://github.com/vllm-project/speculators#supported-models"
 _SIZE = r"(\d+(?:[._]\d+)?)([mb])(?![a-z0-9])"
 _VARIANT = "(?:[-_](?:coder|vl))?"  # these keep the family's tokenizer
 _PUBLISHER = r"(?:[a-z0-9-]+_)?"  # GGUF conversions are often named owner_model
+# What a quantised copy adds to a model's name, as in Qwen3-8B-UD-Q4_K_XL.gguf.
+_QUANTISED = r"(?:[-_.](?:gguf|ud|i1|qat|i?q\d\w*|b?f16|(?:nv|mx)?fp[48]|awq|gptq|int[48]|dynamic))+"
 _CACHED_SNAPSHOT = re.compile(r"models--([^/]+?)--([^/]+)/snapshots/[^/]+$")
 
 
@@ -160,6 +162,9 @@ _PUBLISHED = {
 }
 
 
+_ASSISTED = tuple(f"google/gemma-4-{size}-it" for size in ("E2B", "E4B", "12B", "26B-A4B", "31B"))
+
+
 def shipped_drafter(target: resolver.LocalModel) -> Path | None:
     """Return the bundled drafter if the target has exactly the weights that it was trained on, under any name."""
     is_demo = target.folder == resolver.demo_folder() or target.folder.name == resolver.DEMO_REVISION
@@ -206,13 +211,22 @@ def _sibling(family: _Family, name: str, shape: Shape) -> CatalogueDraft:
 
 
 def published_drafters(model: str) -> list[PublishedDrafter]:
-    """Return checkpoints that were trained for exactly this target. They need ``paceline drafter import``."""
-    owner, name = _identify(model)
-    for target, drafters in _PUBLISHED.items():
-        target_owner, target_name = target.lower().split("/")
-        if name.lower() == target_name and owner.lower() in {"", target_owner}:
-            return list(drafters)
-    return []
+    """Return checkpoints that were trained for this target. They need ``paceline drafter import``."""
+    return next((list(drafters) for target, drafters in _PUBLISHED.items() if _is_copy(model, target)), [])
+
+
+def assistant(model: str) -> str | None:
+    """Return the Hugging Face id of the head that Gemma 4 has in a repository of its own."""
+    return next((f"{target}-assistant" for target in _ASSISTED if _is_copy(model, target)), None)
+
+
+def _is_copy(model: str, original: str) -> bool:
+    """Whether the model is the original or a quantised copy. Another owner's model of the same name may be neither."""
+    owner, name = (part.lower() for part in _identify(model))
+    original_owner, original_name = original.lower().split("/")
+    if name == original_name:
+        return owner in {"", original_owner}
+    return re.fullmatch(f"{_PUBLISHER}{re.escape(original_name)}{_QUANTISED}", name) is not None
 
 
 def _identify(model: str) -> tuple[str, str]:

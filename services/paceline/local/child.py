@@ -147,15 +147,18 @@ class Child:
 
     async def stop(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after ``grace_s``. The child's descendants are killed too."""
-        if self._watcher is not None:
-            self._watcher.cancel()  # aborts a restart in progress
-            await asyncio.gather(self._watcher, return_exceptions=True)
-        if self._process is not None and self._process.returncode is None:
-            await self._terminate(self._process, signal.SIGTERM, grace_s)
+        await self._end(grace_s)
         for reservation in self._reservations:
             reservation.close()
         if self.state is not ChildState.FAILED:
             self._set_state(ChildState.STOPPED)
+
+    async def replace(self, spec: ProcessSpec, grace_s: float) -> None:
+        """Stop the child, and start ``spec`` on its ports, whatever its restart policy. Raises StartFailed."""
+        await self._end(grace_s)
+        self.spec = spec
+        self._set_state(ChildState.RESTARTING, "new settings")
+        await self.start()
 
     def kill_now(self) -> None:
         """Send SIGKILL without waiting, for use when the parent is exiting."""
@@ -165,6 +168,13 @@ class Child:
             descendants = _descendants(self.pid)
             _kill_group(self.pid)
             _kill(descendants)
+
+    async def _end(self, grace_s: float) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()  # aborts a restart in progress
+            await asyncio.gather(self._watcher, return_exceptions=True)
+        if self._process is not None and self._process.returncode is None:
+            await self._terminate(self._process, signal.SIGTERM, grace_s)
 
     async def _wait_for_change(self) -> None:
         self._changed.clear()

@@ -16,6 +16,7 @@ import signal
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -26,9 +27,10 @@ from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
-from paceline.local.auto_draft import choose_draft, is_choice_open, without_draft_model
+from paceline.local.auto_draft import choose_draft, choose_draft_model, is_choice_open, without_draft_model
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
+from paceline.local.drafter_trial import wait_for_verdicts
 from paceline.local.learning import learning_defaults, learning_notes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
@@ -38,7 +40,7 @@ from paceline.runtime import trust
 from paceline.runtime.command import Progress
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
-from paceline.types.errors import NotFound, Unavailable
+from paceline.types.errors import NotFound, PacelineError, Unavailable
 from paceline.vllm_adapter import release
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
@@ -58,6 +60,17 @@ class ProcessInfo:
     restarts: int
     replicas: tuple[int, ...] = ()  # process ids of a router's replicas when it became ready
     admin: str = ""  # host:port of a worker's admin port, if it has one
+
+
+@dataclass(frozen=True, slots=True)
+class _Trial:
+    """An automatically chosen drafter, and what it takes to choose again without it."""
+
+    drafter: str
+    requested: ClusterSpec
+    fetched: Mapping[str, LocalModel]
+    available_bytes: int  # before any worker started
+    progress: Progress
 
 
 class LocalWorkers:
@@ -80,6 +93,7 @@ class LocalWorkers:
         self._draft_values: dict[str, Any] = {}  # their devices, as numbered in their environment
         self._drafts_start_first = False
         self._learning: dict[str, dict[str, Any]] = {}  # default settings, by service
+        self._trial: _Trial | None = None
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -112,6 +126,8 @@ class LocalWorkers:
             progress(f"draft: {choice.summary}")
             fetched |= choice.fetched
             self._memory = plan_memory(self.spec, fetched, available)
+            if choice.on_trial:
+                self._trial = _Trial(choice.on_trial, requested, fetched, available, progress)
         else:
             if requested.has_auto_draft:
                 self._use(replace(requested, draft_model=NO_MODEL))
@@ -303,6 +319,19 @@ class LocalWorkers:
             return verifiers
         return verifiers + drafts
 
+    async def _switch_to_draft_model(self, trial: _Trial) -> None:
+        """Restart the draft workers with the next candidate. Requests go on meanwhile, without drafts."""
+        target = trial.fetched[self.models[0]]
+        choice = await asyncio.to_thread(
+            choose_draft_model, trial.requested, target, trial.available_bytes, trial.progress
+        )
+        self._memory = plan_memory(choice.spec, {**trial.fetched, **choice.fetched}, trial.available_bytes)
+        self._use(choice.spec)
+        trial.progress(f"draft: switching to {choice.summary}")
+        for name in (f"draft-{index}" for index in range(self.spec.drafts)):
+            process = self._process_spec(name, self._draft_values)
+            await self._supervisor.children[name].replace(process, self.spec.stop_grace_s)
+
     def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
         cache_defaults = {} if self._cache is None else self._cache.defaults(service)
@@ -334,11 +363,13 @@ class LocalWorkers:
 
     def _write_token(self) -> None:
         """Pass the cluster token in a file, because other users can read command lines."""
-        if os.environ.get(trust.VARIABLE):
-            return
-        path = self._create_private_file("token")
+        if not os.environ.get(trust.VARIABLE):
+            self.cluster_token_file = self._create_token_file("token")
+
+    def _create_token_file(self, name: str) -> str:
+        path = self._create_private_file(name)
         path.write_text(secrets.token_urlsafe(32))
-        self.cluster_token_file = str(path.absolute())
+        return str(path.absolute())
 
     def _create_private_file(self, name: str) -> Path:
         path = self.log_dir / name
@@ -357,6 +388,7 @@ class LocalCluster(LocalWorkers):
 
     http_url = ""  # base URL of the HTTP frontend, once started
     router: ReadyLine | None = None  # once started
+    _judging: asyncio.Task[None] | None = None
 
     @property
     def grpc_address(self) -> str:
@@ -365,22 +397,50 @@ class LocalCluster(LocalWorkers):
             raise Unavailable("cluster: not started; await start() first")
         return _reachable(self.router.address)
 
+    async def stop(self) -> None:
+        if self._judging is not None:
+            self._judging.cancel()
+            await asyncio.gather(self._judging, return_exceptions=True)
+        await super().stop()
+
     async def _start_services(self) -> None:
         config = cast(RouterConfig, self._configurations.of("router", {}))
         # The router checks too, but only once the workers have been started.
         require_free("http_port", config.http_host, config.http_port)
         require_free("grpc_port", config.grpc_host, config.grpc_port)
         self._supervisor.grace_s = self.spec.stop_grace_s + config.drain_timeout_s
-        *_, self.router = await self._supervisor.start(*await self._prepare_workers(), last=self._router_spec)
+        trial = self._trial if config.telemetry.metrics else None
+        token_file = config.metrics_token_file or (self._create_token_file("metrics-token") if trial else "")
+        router = partial(self._router_spec, token_file)
+        *_, self.router = await self._supervisor.start(*await self._prepare_workers(), last=router)
         self.http_url = f"http://{_reachable(self.router.http)}"
+        if trial:
+            self._judging = asyncio.create_task(self._judge(trial, trust.read_token(token_file, "metrics_token_file")))
 
-    def _router_spec(self, addresses: Mapping[str, str]) -> ProcessSpec:
+    async def _judge(self, trial: _Trial, metrics_token: str) -> None:
+        verdicts = await wait_for_verdicts(self.http_url, metrics_token, trial.drafter)
+        if not verdicts.is_near_zero:
+            return
+        trial.progress(
+            f"warning: the target accepted only {verdicts.accepted} of {verdicts.total} tokens from the drafter "
+            f"{trial.drafter}; it may be damaged or for another model"
+        )
+        if self._configurations.uses_vllm:
+            trial.progress("draft: vLLM cannot unload its head; --draft-model none starts without it")
+            return
+        try:
+            await self._switch_to_draft_model(trial)
+        except PacelineError as error:
+            trial.progress(f"warning: cannot switch drafters: {error}")
+
+    def _router_spec(self, metrics_token_file: str, addresses: Mapping[str, str]) -> ProcessSpec:
         """The router starts while the workers are still loading their models, and waits for them."""
         pools = {
             f"{service}s": [address for name, address in addresses.items() if name.startswith(f"{service}-")]
             for service in ("verifier", "draft")
         }
-        return self._process_spec("router", {**pools, "start_timeout_s": self._ready_timeout_s})
+        values = {"start_timeout_s": self._ready_timeout_s, "metrics_token_file": metrics_token_file}
+        return self._process_spec("router", pools | values)
 
 
 def _reachable(address: str) -> str:

@@ -62,12 +62,15 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
     return plan
 
 
-def has_room_for_draft(spec: ClusterSpec, target: Footprint, draft: Footprint, available: int) -> bool:
-    """Whether both models fit on the host, with KV caches for the configured context length or else a useful one."""
+def has_room_for_draft(spec: ClusterSpec, target: Footprint, draft: Footprint | None, available: int) -> bool:
+    """Whether all models fit on the host, with KV caches for the configured context length or else a useful one.
+
+    ``draft`` is the draft model's size. A hidden-state drafter is found in ``spec``.
+    """
     configs = Configurations(spec)
     tokens = max(MIN_TOKENS, configs.verifier.engine.context_length or _MIN_TOKENS_WITH_DRAFT)
     needed: float = _overhead(spec, configs)
-    for pool in _pools(spec, configs, {"verifier": target, "draft": draft}):
+    for pool in _pools(spec, configs, {"verifier": target, **({"draft": draft} if draft else {})}):
         reserved_tokens = pool.engine.kv_tokens or tokens / (pool.engine.kv_memory_fraction or HOST_FRACTION)
         needed += pool.count * (pool.weight_bytes + reserved_tokens * pool.token_bytes)
     return needed <= available

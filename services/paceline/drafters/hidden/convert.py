@@ -33,6 +33,7 @@ FORMATS = (SPECULATORS, DEEPSPEC)
 _DEEPSPEC_ARCHITECTURE = "Qwen3DSparkModel"  # also DFlash, with the Markov and confidence heads disabled
 _TARGET_TENSORS = (EMBEDDING_TENSOR, LM_HEAD_TENSOR, "verifier_lm_head.weight", "verifier_norm.weight")
 _ROUNDING_TOLERANCE = 2**-7  # relative to the largest weight; covers storage as bfloat16
+_QUANTISATION_TOLERANCE = 0.2  # relative to the norm; four bits leave an error of about 0.08
 
 
 def load_for_export(folder: Path, target: LocalModel) -> HiddenDrafter | EagleDrafter:
@@ -84,12 +85,12 @@ def import_drafter(folder: Path, target: LocalModel) -> HiddenDrafter | EagleDra
         tensors = checkpoint.read_tensors(folder)
         if isinstance(config, EagleConfig):
             tensors = convert_eagle.convert_tensors(tensors, config, weights)
-            if EMBEDDING_TENSOR in tensors and _nearly_equal(tensors[EMBEDDING_TENSOR], embedding):
+            if EMBEDDING_TENSOR in tensors and _nearly_equal(tensors[EMBEDDING_TENSOR], embedding, target):
                 del tensors[EMBEDDING_TENSOR]
         else:
             target_head = weights.head()[checkpoint.read_vocabulary(config, tensors).target_ids]
             if LM_HEAD_TENSOR in tensors:
-                _check_head_is_frozen(tensors[LM_HEAD_TENSOR], target_head)
+                _check_head_is_frozen(tensors[LM_HEAD_TENSOR], target_head, target)
             tensors = {name: tensor for name, tensor in tensors.items() if name not in _TARGET_TENSORS}
         return checkpoint.build(config, tensors, target, torch.float32)
 
@@ -143,15 +144,20 @@ def _num_layers(target: LocalModel) -> int:
     return num_layers
 
 
-def _check_head_is_frozen(head: Tensor, target_head: Tensor) -> None:
+def _check_head_is_frozen(head: Tensor, target_head: Tensor, target: LocalModel) -> None:
     """Reject a trained LM head, which the import would silently replace with the target's."""
     if head.shape != target_head.shape:
         raise InvalidRequest(LM_HEAD_TENSOR, expected=str(list(target_head.shape)), got=list(head.shape))
-    if not _nearly_equal(head, target_head):
+    if not _nearly_equal(head, target_head, target):
         got = f"a head that differs from the target's by {float((head.float() - target_head.float()).abs().max()):.3g}"
         raise Unsupported(LM_HEAD_TENSOR, got=got, hint="train with the LM head frozen")
 
 
-def _nearly_equal(weight: Tensor, reference: Tensor) -> bool:
-    tolerance = _ROUNDING_TOLERANCE * float(reference.abs().max())
-    return weight.shape == reference.shape and float((weight.float() - reference.float()).abs().max()) <= tolerance
+def _nearly_equal(weight: Tensor, reference: Tensor, target: LocalModel) -> bool:
+    """``reference`` is the target's, which may be a quantised copy of the model that the drafter was trained on."""
+    if weight.shape != reference.shape:
+        return False
+    error = weight.float() - reference
+    if target.is_block_quantised:
+        return float(error.norm()) <= _QUANTISATION_TOLERANCE * float(reference.norm(dtype=torch.float32))
+    return float(error.abs().max()) <= _ROUNDING_TOLERANCE * float(reference.abs().max())

@@ -187,10 +187,11 @@ def fetch_gguf(hub_id: HubId, progress: Progress, memory_bytes: int | None = Non
     return folder / names[0]
 
 
-def complete_copy(repository: str) -> Path | None:
+def complete_copy(repository: str, *, has_tokenizer: bool = True) -> Path | None:
     """Return the cached folder of a repository's main branch if it has a whole model. Never contacts the hub."""
     folder = _cached_folder(repository, None)
-    is_complete = folder and _has_files(folder, (model_files.CONFIG, "tokenizer.json")) and _has_weights(folder)
+    names = (model_files.CONFIG, "tokenizer.json") if has_tokenizer else (model_files.CONFIG,)
+    is_complete = folder and _has_files(folder, names) and _has_weights(folder)
     return folder if is_complete else None
 
 

@@ -1,0 +1,68 @@
+"""Fetches the drafters that ``--draft-model auto`` considers. One that cannot be had is passed over, not an error."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from pathlib import Path
+
+from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.engine.loader import hub, resolver
+from paceline.engine.loader.footprint import file_bytes
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.types.errors import PacelineError
+
+_IMPORT_MEMORY_FACTOR = 5  # of the checkpoint's size: two float32 copies and the target's embedding
+
+
+class Unusable(Exception):  # not an error: the next candidate is tried
+    """The message tells the user why a drafter is passed over."""
+
+
+class Fetcher:
+    def __init__(self, progress: Progress, *, may_download: bool) -> None:
+        self._progress = progress
+        self._obstacle = "" if may_download else "a local target downloads it only with --draft-model auto"
+
+    def fetch(self, name: str, *, has_tokenizer: bool = True) -> LocalModel:
+        """Return a catalogue model, without contacting the hub if it is on disk. Raises Unusable."""
+        title = resolver.parse(name).model_id
+        is_demo = name == resolver.DEMO
+        folder = resolver.demo_folder() if is_demo else hub.complete_copy(name, has_tokenizer=has_tokenizer)
+        if folder is not None and os.path.isdir(folder):
+            return LocalModel(folder, title)
+        if self._obstacle:
+            raise Unusable(f"it is not on disk, and {self._obstacle}")
+        self._progress(f"draft: downloading {title}; --draft-model none starts without it")
+        try:
+            return resolver.resolve(name, self._progress)
+        except (PacelineError, OSError) as error:
+            if hub.was_unreachable(error):  # each further attempt could wait for a timeout
+                self._obstacle = "the hub cannot be reached"
+            raise Unusable(str(error)) from error
+
+    def fetch_checkpoint(self, name: str, target: LocalModel, available_bytes: int) -> Path:
+        """Return a published hidden-state drafter in our format, bound to the target. Raises Unusable."""
+        published = self.fetch(name, has_tokenizer=False)
+        model_id = name.rpartition("/")[2]  # a checkpoint is named after its folder
+
+        def build(staging: Path) -> Path:
+            needed = _IMPORT_MEMORY_FACTOR * file_bytes(published)
+            if needed > available_bytes:
+                raise Unusable(f"importing it needs about {format_bytes(needed)} of memory")
+            self._progress(f"draft: importing {name}, on its first use only")
+            # Another process, so that `up` neither imports torch nor keeps the memory.
+            command = [sys.executable, "-m", "paceline.drafters.hidden", "import", "--model", str(target.folder)]
+            resolver.run_tool([*command, str(published.folder), str(staging / "out" / model_id)], "the import failed")
+            return staging / "out"
+
+        try:
+            key = hashlib.sha256(f"{published.folder} {fingerprint(target.folder)}".encode()).hexdigest()[:32]
+            return (
+                resolver.ensure_built(resolver.cache_entry("models", f"drafter-{key}"), build, self._progress)
+                / model_id
+            )
+        except (PacelineError, OSError) as error:
+            raise Unusable(str(error)) from error
