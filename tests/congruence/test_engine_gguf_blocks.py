@@ -181,3 +181,17 @@ def test_growth_is_announced_and_counted(tmp_path, monkeypatch):
     assert "model.gguf grows from" in lines[-1]
     size = footprint(model, "bfloat16")
     assert size.weights == pytest.approx(size.parameters * 148 / 256, rel=0.1)
+
+
+def test_a_file_that_mixes_float_types_does_not_grow(tmp_path, monkeypatch):
+    def halve_all_but_one(tensors):
+        for name in [name for name, data in tensors.items() if data.ndim == 2][1:]:
+            tensors[name] = tensors[name].astype("float16")
+
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    write_gguf(
+        tmp_path / "model.gguf", tiny_model(MODELS["llama"][1], torch.float32), "llama", change=halve_all_but_one
+    )
+    lines = []
+    resolver.resolve(str(tmp_path / "model.gguf"), lines.append)
+    assert not [line for line in lines if "grows" in line]

@@ -35,6 +35,8 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
 if TYPE_CHECKING:
+    import torch
+
     from paceline.drafters.hidden.loading import LoadedDrafter
     from paceline.engine.grammar import Grammars
     from paceline.engine.interface import PagedEngine
@@ -261,12 +263,9 @@ def build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedD
     settings = config.hidden
     if not settings.checkpoint:
         raise InvalidRequest("hidden.checkpoint", expected=f"a folder for the drafter `{name}`", got="")
-    import torch  # noqa: PLC0415  # slow to import
-
-    from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415
+    from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415  # slow to import
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
     from paceline.engine.backends.registry import select_backend  # noqa: PLC0415
-    from paceline.engine.devices import require_device  # noqa: PLC0415
     from paceline.engine.graphs import CudaCapture  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
@@ -276,15 +275,11 @@ def build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedD
     target = settings.target or checkpoint.target_model
     if not target:
         raise InvalidRequest("hidden.target", expected="the model the drafter was trained for", got="")
-    if settings.threads and "model" not in drafter_names(config):
-        torch.set_num_threads(settings.threads)
-    dtype = torch.float32 if settings.dtype == "float32" else torch.bfloat16
-    require_device(settings.device, "hidden.device")
-    device = torch.device(settings.device)
+    dtype, device = _set_up_torch(config)
     choice = select_backend(dtype, device)
     if choice.warning:
         progress(f"{WARNING}{choice.warning}")
-    int8 = config.auto_weights and dtype == torch.bfloat16
+    int8 = config.auto_weights and settings.dtype != "float32"
     loaded = load_drafter(
         folder,
         resolver.resolve(target, progress),
@@ -304,27 +299,32 @@ def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     settings = config.hidden
     if not settings.checkpoint:
         raise InvalidRequest("hidden.checkpoint", expected=f"the target's folder for the drafter `{mtp.MTP}`", got="")
-    import torch  # noqa: PLC0415  # slow to import
-
-    from paceline.drafters.hidden.mtp_loading import load_head  # noqa: PLC0415
-    from paceline.engine.devices import require_device  # noqa: PLC0415
+    from paceline.drafters.hidden.mtp_loading import load_head  # noqa: PLC0415  # slow to import
     from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     head, model = mtp.read_config(folder), resolver.LocalModel(folder, folder.resolve().name)
+    dtype, device = _set_up_torch(config)
+    can_quantise = device.type == "cpu" and settings.dtype == "bfloat16" and not model.is_block_quantised
+    int8 = config.auto_weights and can_quantise
+    options = TorchOptions(settings.context_tokens, device=settings.device, weights="int8" if int8 else "")
+    model_id = f"{resolver.parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
+    loaded = load_head(folder, model_id, dtype, options)
+    progress(f"drafter {mtp.MTP}: the head in {folder}, up to {head.draft_tokens} tokens, backend {loaded.backend}")
+    return _offer_hidden(loaded, config, loaded.drafter.projector, head.vocab_size, head.max_position_embeddings)
+
+
+def _set_up_torch(config: DraftConfig) -> tuple[torch.dtype, torch.device]:
+    """Return a hidden-state drafter's dtype and device. A draft model beside it sets the thread count instead."""
+    import torch  # noqa: PLC0415  # slow to import
+
+    from paceline.engine.devices import require_device  # noqa: PLC0415
+
+    settings = config.hidden
     if settings.threads and "model" not in drafter_names(config):
         torch.set_num_threads(settings.threads)
     require_device(settings.device, "hidden.device")
-    int8 = (
-        config.auto_weights
-        and (settings.device, settings.dtype) == ("cpu", "bfloat16")
-        and not model.is_block_quantised
-    )
-    options = TorchOptions(settings.context_tokens, device=settings.device, weights="int8" if int8 else "")
-    model_id = f"{resolver.parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
-    loaded = load_head(folder, model_id, getattr(torch, settings.dtype), options)
-    progress(f"drafter {mtp.MTP}: the head in {folder}, up to {head.draft_tokens} tokens, backend {loaded.backend}")
-    return _offer_hidden(loaded, config, loaded.drafter.projector, head.vocab_size, head.max_position_embeddings)
+    return torch.float32 if settings.dtype == "float32" else torch.bfloat16, torch.device(settings.device)
 
 
 def _offer_hidden(

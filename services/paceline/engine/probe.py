@@ -22,6 +22,7 @@ from paceline.engine.layers import recurrent
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.experts import EXPERTS, ROUTERS
 from paceline.engine.layers.linear import linear_weights
+from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
@@ -96,7 +97,7 @@ class ShapeProbe:
         layers = config.num_hidden_layers
         layer_types = getattr(config, "layer_types", None) or ()
         for layer, kind in enumerate(layer_types):
-            if kind in recurrent.LAYER_TYPES:
+            if kind in RECURRENT_LAYER_TYPES:
                 self._shapes[layer] = NO_KV
                 self.options[layer] = dict.fromkeys(_HANDLED)
         if sorted(self._shapes) != list(range(layers)):
@@ -196,7 +197,7 @@ def check_config(config: Any) -> None:
         raise UnsupportedModel("attention that is not causal")
     unknown = set(getattr(config, "layer_types", None) or ()) - {_FULL, _WINDOW}
     if getattr(config, "model_type", "") in recurrent.MODEL_TYPES:
-        unknown -= recurrent.LAYER_TYPES
+        unknown -= RECURRENT_LAYER_TYPES
         if _FULL not in config.layer_types:
             raise UnsupportedModel("recurrent layers without any attention layer")
     if unknown:

@@ -20,7 +20,6 @@ from paceline.types.errors import UnsupportedModel
 
 _L2_EPS = 1e-6
 MODEL_TYPES = frozenset({"lfm2", "qwen3_5_moe_text", "qwen3_5_text", "qwen3_next"})
-LAYER_TYPES = frozenset({"conv", "linear_attention"})  # transformers' names, which other families use for other layers
 
 
 class DeltaWeights(NamedTuple):

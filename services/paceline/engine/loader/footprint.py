@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, weight_files
-from paceline.engine.loader.model_types import has_mxfp4_experts
+from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES, has_mxfp4_experts
 from paceline.engine.loader.resolver import LocalModel
 
 _QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.67}  # per weight, with scales
@@ -58,7 +58,7 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     num_layers = min(model.layers or layers, layers)
     layer_types = config.get("layer_types")
     kinds = layer_types[:num_layers] if isinstance(layer_types, list) else []
-    recurrent_layers = min(num_layers - 1, sum(kind in ("conv", "linear_attention") for kind in kinds))
+    recurrent_layers = min(num_layers - 1, sum(str(kind) in RECURRENT_LAYER_TYPES for kind in kinds))
     item_bytes = _item_bytes(dtype)
     experts = _dimension(config, "num_local_experts", "num_experts", "n_routed_experts", default=0)
     expert_width = _dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)

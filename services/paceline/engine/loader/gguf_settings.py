@@ -27,6 +27,7 @@ _DEFAULT_THETA = 10000.0  # llama.cpp's default
 _GEMMA2_27B_LAYERS = 46
 _GEMMA3_27B_LAYERS = 62
 _MAX_LAYERS = 1024
+_YARN_TRUNCATE = "rope.scaling.yarn_truncate"
 USE_SAFETENSORS = "use the model's safetensors version"
 
 
@@ -112,6 +113,8 @@ def build_config(metadata: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
     }
     if "sliding_window" not in config:
         settings.expect("attention.sliding_window", 0)
+    if "truncate" not in config.get("rope_parameters", {}):
+        settings.expect(_YARN_TRUNCATE, value=True)
     settings.finish()
     return {name: value for name, value in config.items() if value is not None}
 
@@ -219,11 +222,7 @@ def _rope(settings: Settings, context: int) -> dict[str, Any]:
 
 def _yarn_options(settings: Settings) -> dict[str, Any]:
     betas = {name: settings.number(f"rope.scaling.yarn_{name}", 0) for name in ("beta_fast", "beta_slow")}
-    options = {name: value for name, value in betas.items() if value}
-    if settings.prefix == "gpt-oss.":  # its first files lack the setting
-        return options | {"truncate": settings.flag("rope.scaling.yarn_truncate", default=False)}
-    settings.expect("rope.scaling.yarn_truncate", value=True)
-    return options
+    return {name: value for name, value in betas.items() if value}
 
 
 def _mistral3(settings: Settings) -> dict[str, Any]:
@@ -309,7 +308,8 @@ def _gemma4(settings: Settings) -> dict[str, Any]:
         settings.expect(name, head_dim)
     full_layers = {"head_dim": common["head_dim"], "num_key_value_heads": kv_heads[is_sliding.index(False)]}
     local = {"rope_type": "default", "rope_theta": settings.number("rope.freq_base_swa", _DEFAULT_THETA)}
-    experts, used = settings.number("expert_count", 0), settings.number("expert_used_count", 0)
+    experts = _experts(settings) if settings.number("expert_count", 0) else {}
+    settings.get("expert_used_count")
     return {
         **common,
         "model_type": "gemma4_text",
@@ -323,15 +323,18 @@ def _gemma4(settings: Settings) -> dict[str, Any]:
         "use_double_wide_mlp": inner[-1] != inner[0],
         "hidden_size_per_layer_input": settings.number("embedding_length_per_layer_input"),
         "enable_moe_block": bool(experts),
-        "num_experts": experts or None,
-        "top_k_experts": used or None,
+        "num_experts": experts.get("num_local_experts"),
+        "top_k_experts": experts.get("num_experts_per_tok"),
         "moe_intermediate_size": settings.number("expert_feed_forward_length", 0) or None,
     }
 
 
 def _gpt_oss(settings: Settings) -> dict[str, Any]:
     common = _decoder(settings, inner=settings.size("expert_feed_forward_length"))
-    settings.expect("rope.freq_base_swa", common["rope_parameters"]["rope_theta"])
+    rope = common["rope_parameters"]
+    settings.expect("rope.freq_base_swa", rope["rope_theta"])
+    if rope["rope_type"] == "yarn":
+        rope["truncate"] = settings.flag(_YARN_TRUNCATE, default=False)  # its first files lack the setting
     window = settings.size("attention.sliding_window")
     return {**common, **_experts(settings), "model_type": "gpt_oss", "sliding_window": window}
 

@@ -13,6 +13,7 @@ KNOWN_MODEL_TYPES = frozenset({
     "gemma4", "gemma4_text", "gemma4_unified", "gemma4_unified_text", "gpt_oss",
 })  # fmt: skip
 OWN_MODEL_TYPES = ("llama", "smollm3")  # ``models.llama`` defines them
+RECURRENT_LAYER_TYPES = frozenset({"conv", "linear_attention"})  # other families use these names for other layers
 PREDICTION_HEAD = "mtp."  # begins the names of its tensors in Qwen's hybrids
 
 

@@ -175,6 +175,8 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
 
 def _announce_growth(gguf: Path, folder: Path, progress: Progress) -> None:
     config = read_json(folder / CONFIG)
+    if config.get("dtype") == "float32":  # an unquantised file of mixed types, which is served in --dtype
+        return
     stored = sum(path.stat().st_size for path in gguf_shards(gguf))
     served = sum(path.stat().st_size for path in weight_files(folder)) + config.get(GROWTH_BYTES, 0)
     if served > _MIN_ANNOUNCED_GROWTH * stored:
