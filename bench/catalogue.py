@@ -32,7 +32,8 @@ GROUPS: dict[str, dict[str, Run]] = {
         "sampler": Run("bench.engine.sampler", "Sampling time as a share of a step"),
         "quantised": Run("bench.engine.quantised", "Quantised models beside llama.cpp", "bench-quantised"),
         "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),
-        "families": Run("bench.engine.families", "Recent families in their real shapes, beside llama.cpp"),
+        "families": Run("bench.engine.families", "Recent families beside llama.cpp and ik_llama.cpp"),
+        "own_head": Run("bench.engine.families.own_head", "Qwen3.5-4B with its MTP head, at an imposed acceptance"),
     },
     "Serving": {
         "native_peers": Run("bench.native_peers", "Speed beside llama.cpp, ik_llama.cpp and OpenVINO", "bench-peers"),

@@ -4,17 +4,20 @@ Qwen's models have two value heads for each key head, and an MTP head. After sev
 log probabilities of llama.cpp's likeliest tokens are compared with ours.
 
 Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M and MXFP4, where
-the two programs round activations differently. One misplaced tensor gives about 1.
+the two programs round activations differently. One misplaced tensor gives about 1. So does, at that position only, a near-tie
+between two experts; the error after each prefix tells the two apart. In F16, both programs' MTP heads propose the
+same three tokens.
 """
 
 import asyncio
+import re
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
 import transformers
-from paceline.drafters.hidden.mtp.config import has_head
+from paceline.drafters.hidden.mtp.config import has_head, read_config
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import resolver
 from paceline.engine.loader.gguf_header import read_header
@@ -28,12 +31,15 @@ from bench.native_peers.llama_cpp.programs import LLAMA_CPP
 from bench.native_peers.llama_cpp.server import llama_server
 from tests.congruence import gemma4_and_gpt_oss, hybrids
 from tests.congruence.engine_tiny import random_tokens
+from tests.congruence.test_mtp_head import STEPS, served_logits
 
 FAMILIES = (*hybrids.FAMILIES, *gemma4_and_gpt_oss.FAMILIES)
 BARS = {"F16": 0.02, "Q4_K_M": 0.1}
 TOKENS = random_tokens(1, 200, 100_000)
 PREFIXES = (1, 2, 5, 40, 130, 200)
 TOP_TOKENS = 50
+HEAD_TEXTS = 5
+DRAFT_LOG = re.compile(r"draft candidate +0, pos +\d+: +(\d+)")
 
 
 def save_family(family, folder):
@@ -53,17 +59,42 @@ def save_family(family, folder):
     return hybrids.save(model, folder, None if family == "lfm2" else hybrids.Head(model), files)
 
 
-async def relative_error(file):
+def our_proposal(folder, tokens):
+    logits = served_logits(folder, tokens, common_tokens=read_config(folder).vocab_size)
+    return logits.argmax(-1).tolist()
+
+
+async def same_proposals(file):
+    """Return the share of texts after which both heads propose the same tokens. llama.cpp only logs its drafts."""
+    folder, matches = resolver.fetch(file), []
+    with tempfile.NamedTemporaryFile("r", errors="replace") as log:
+        drafting = ("--spec-type", "draft-mtp", "--spec-draft-n-max", str(STEPS), "--spec-draft-p-min", "0")
+        async with llama_server(file, *drafting, "--verbose", "--log-file", log.name, threads=1) as server:
+            for seed in range(HEAD_TEXTS):
+                prompt = random_tokens(seed, 200, 100_000)
+                anchor, *_ = (await server.complete(prompt, STEPS + 2, ignore_eos=True)).tokens
+                ours = our_proposal(folder, (*prompt, anchor))  # meanwhile the log is flushed
+                matches.append(ours == list(map(int, DRAFT_LOG.findall(log.read())[:STEPS])))
+    return sum(matches) / len(matches)
+
+
+async def relative_errors(file):
+    """Return the error after each prefix."""
     engine = load_engine(EngineSpec(file, "float32", kv_tokens=256)).engine
     scratch = engine.scratch(len(TOKENS))
     logits = engine.forward(scratch.prefill_plan(TOKENS), scratch)
-    differences = []
+    errors = []
     async with llama_server(file, threads=1) as server:
         for length in PREFIXES:
             ours = logits[length - 1].log_softmax(0)
             theirs = await server.top_logprobs(TOKENS[:length], TOP_TOKENS)
-            differences += [float(ours[token]) - logprob for token, logprob in theirs.items()]
-    return float(torch.tensor(differences).square().mean().sqrt() / logits.std())
+            differences = [float(ours[token]) - logprob for token, logprob in theirs.items()]
+            errors.append(rms(differences) / float(logits.std()))
+    return errors
+
+
+def rms(values):
+    return float(torch.tensor(values).square().mean().sqrt())
 
 
 def main():
@@ -78,10 +109,15 @@ def main():
             # Experts that are published in MXFP4 stay so, and cannot be quantised again.
             for gguf_type, bar in ({"F16": BARS["Q4_K_M"]} if family.endswith("mxfp4") else BARS).items():
                 file = converted(str(folder), gguf_type)
-                met &= stats.at_most(f"{family}, {gguf_type}, relative error", asyncio.run(relative_error(file)), bar)
+                errors = asyncio.run(relative_errors(file))
+                print(f"{family}, {gguf_type}, by prefix:", *(f"{error:.2g}" for error in errors))
+                met &= stats.at_most(f"{family}, {gguf_type}, relative error", rms(errors), bar)
                 if has_head(resolver.fetch(file)) != has_head(folder):
                     print(f"{family}, {gguf_type}: the MTP head was lost")
                     met = False
+                elif has_head(folder) and gguf_type == "F16":
+                    share = asyncio.run(same_proposals(file))
+                    met &= stats.at_least(f"{family}, share of equal proposals of three tokens", share, 1)
     return 0 if met or not arguments.check else 1
 
 

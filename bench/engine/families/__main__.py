@@ -1,9 +1,10 @@
-"""Plain decoding and prefill beside llama.cpp, on 4-bit files with the shapes of recent models and random weights.
+"""Plain decoding and prefill beside llama.cpp and ik_llama.cpp, on 4-bit files with the shapes of recent models.
 
-Both servers get the same whole, uncached requests in turn: a short prompt with a long answer, and a long prompt with an
-answer of one token.
+The weights are random. One client sends whole, uncached requests: a short prompt with a long answer, and a long prompt
+with an answer of one token. Each setting of the peers is timed once, and the fastest then alternates with Paceline.
 
-Bars: each is at least 1.1 times as fast as llama.cpp. An idle verifier takes at most 1.1 times the file plus 800 MB.
+Bars: each case is at least 1.1 times as fast as that peer. After its first request, an idle verifier takes at most
+1.1 times the file plus 800 MB.
 """
 
 from __future__ import annotations
@@ -13,68 +14,86 @@ import random
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 import httpx
 
+from bench.engine.families.peers import peer_settings
 from bench.engine.families.random_files import random_file
 from bench.engine.families.shapes import MODELS
+from bench.everyday.client import Endpoint, connect
 from bench.lib import stats
 from bench.lib.arguments import NO_PREFIX_CACHING, base_parser
 from bench.lib.checkout import paceline_up
 from bench.lib.idle_memory import resident_bytes
 from bench.lib.machine import ROOT
 from bench.lib.report import benchmark_run
-from bench.native_peers.llama_cpp.programs import LLAMA_CPP
-from bench.native_peers.llama_cpp.server import llama_server
-from bench.native_peers.peer import RESPONSE_TIMEOUT_S
-
-Complete = Callable[[Sequence[int], int], Awaitable[None]]  # takes a prompt and the number of tokens to generate
+from bench.native_peers.everyday.server import PeerServer
+from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP
 
 CASES = {"decoding": (2, 32), "prefill": (128, 1)}  # prompt and output tokens
 MIN_SPEEDUP = 1.1
+_WARM_UP = (16, 2)  # pages in the weights
 _TOKEN_IDS = range(1000, 200_000)
 
 
-async def _compare(model: str, servers: Sequence[Complete], repeats: int) -> bool:
-    rng, met = random.Random(0), True  # noqa: S311
-    for complete in servers:
-        await complete(rng.sample(_TOKEN_IDS, 64), 2)  # pages in the weights
-    for case, (prompt_tokens, output_tokens) in CASES.items():
-        ours, theirs = rates = [[0.0] * repeats for _ in servers]
+async def _tokens_per_s(server: Endpoint, sizes: tuple[int, int], seed: int) -> float:
+    prompt_tokens, output_tokens = sizes
+    prompt = random.Random(seed).sample(_TOKEN_IDS, prompt_tokens)  # noqa: S311
+    body = {"prompt": prompt, "max_tokens": output_tokens, "ignore_eos": True, **server.options}
+    started = time.perf_counter()
+    usage = (await server.http.post("/v1/completions", json=body)).raise_for_status().json()["usage"]
+    seconds = time.perf_counter() - started
+    assert usage["completion_tokens"] == output_tokens, usage
+    return max(sizes) / seconds
+
+
+async def _screen(model: str, settings: Sequence[PeerServer]) -> dict[str, PeerServer]:
+    """Return the fastest setting for each case."""
+    rates: dict[PeerServer, dict[str, float]] = {}
+    for setting in settings:
+        try:
+            async with setting.start() as peer:
+                await _tokens_per_s(peer, _WARM_UP, seed=-1)
+                rates[setting] = {case: await _tokens_per_s(peer, sizes, seed=-2) for case, sizes in CASES.items()}
+        except (RuntimeError, httpx.HTTPError) as error:
+            print(f"{model}, screening {setting.setting}: failed ({error})")
+            print(*getattr(error, "__notes__", ()), file=sys.stderr)
+            continue
+        figures = ", ".join(f"{case} {rate:.3g}" for case, rate in rates[setting].items())
+        print(f"{model}, screening {setting.setting}, tokens/s: {figures}", flush=True)
+    return {case: max(rates, key=lambda setting: rates[setting][case]) for case in CASES}
+
+
+async def _compare(label: str, ours: Endpoint, setting: PeerServer, sizes: tuple[int, int], repeats: int) -> bool:
+    async with setting.start() as peer:
+        sides: list[tuple[Endpoint, list[float]]] = [(ours, []), (peer, [])]
+        for server, _ in sides:
+            await _tokens_per_s(server, _WARM_UP, seed=-1)
         for turn in range(repeats):
-            prompt = rng.sample(_TOKEN_IDS, prompt_tokens)
-            for own_rates, complete in stats.alternating(turn, zip(rates, servers, strict=True)):
-                started = time.perf_counter()
-                await complete(prompt, output_tokens)
-                own_rates[turn] = max(prompt_tokens, output_tokens) / (time.perf_counter() - started)
-        print(f"{model}, {case}, tokens/s: Paceline {stats.spread(ours)}, llama.cpp {stats.spread(theirs)}")
-        met &= stats.at_least(f"{model}, {case}, speed relative to llama.cpp", stats.ratio(ours, theirs), MIN_SPEEDUP)
-    return met
+            for server, rates in stats.alternating(turn, sides):
+                rates.append(await _tokens_per_s(server, sizes, seed=turn + 100))
+    (_, our_rates), (_, peer_rates) = sides
+    print(f"{label}, tokens/s: Paceline {stats.spread(our_rates)}; {setting.setting} {stats.spread(peer_rates)}")
+    return stats.at_least(f"{label}, speed relative to the best peer", stats.ratio(our_rates, peer_rates), MIN_SPEEDUP)
 
 
 async def _measure(model: str, arguments: Namespace) -> bool:
     file = random_file(model)
+    fastest = await _screen(model, peer_settings(file, arguments.threads))
     options = ["--model", str(file), "--draft-model=none", f"--threads={arguments.threads}", "--set", NO_PREFIX_CACHING]
+    met = True
     with paceline_up(ROOT, options) as cluster:
-        async with (
-            llama_server(str(file), threads=arguments.threads) as peer,
-            httpx.AsyncClient(base_url=cluster.addresses["http"], timeout=RESPONSE_TIMEOUT_S) as http,
-        ):
-
-            async def ours(prompt: Sequence[int], num_tokens: int) -> None:
-                plain = {"temperature": 0, "ignore_eos": True, "speculation": {"mode": "off"}}
-                body = {"model": model, "prompt": prompt, "max_tokens": num_tokens, **plain}
-                usage = (await http.post("/v1/completions", json=body)).raise_for_status().json()["usage"]
-                assert usage["completion_tokens"] == num_tokens, usage
-
-            async def theirs(prompt: Sequence[int], num_tokens: int) -> None:
-                completion = await peer.complete(prompt, num_tokens, ignore_eos=True)
-                assert len(completion.tokens) == num_tokens, completion
-
-            met = await _compare(model, (ours, theirs), arguments.repeats)
-        idle_mb, file_mb = resident_bytes(cluster.service_processes()["verifier"]) / 1e6, file.stat().st_size / 1e6
-    print(f"{model}: file {file_mb:.0f} MB, idle verifier {idle_mb:.0f} MB")
+        async with connect(cluster.addresses["http"]) as http:
+            ours = Endpoint(http, "Paceline", {"model": model, "temperature": 0, "speculation": {"mode": "off"}})
+            verifier = cluster.service_processes()["verifier"]
+            await _tokens_per_s(ours, _WARM_UP, seed=-3)
+            idle_mb = resident_bytes(verifier) / 1e6
+            for case, sizes in CASES.items():
+                met &= await _compare(f"{model}, {case}", ours, fastest[case], sizes, arguments.repeats)
+        used_mb = resident_bytes(verifier) / 1e6
+    file_mb = file.stat().st_size / 1e6
+    print(f"{model}: file {file_mb:.0f} MB, idle verifier {idle_mb:.0f} MB, with all prompts cached {used_mb:.0f} MB")
     return stats.at_most(f"{model}, idle memory relative to its limit", idle_mb / (1.1 * file_mb + 800), 1) and met
 
 
@@ -84,7 +103,8 @@ def main() -> int:
     options.add_argument("--threads", type=int, default=2, help="CPU threads per engine (default: 2)")
     options.add_argument("--repeats", type=int, default=5, help="of each case (default: 5)")
     with benchmark_run(options) as arguments:
-        print(f"llama.cpp: {LLAMA_CPP.origin()}")
+        for project in (LLAMA_CPP, IK_LLAMA_CPP):
+            print(f"{project.name}: {project.origin()}")
         met = [asyncio.run(_measure(model, arguments)) for model in arguments.models]
     return 0 if all(met) or not arguments.check else 1
 

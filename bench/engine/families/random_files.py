@@ -13,7 +13,7 @@ import numpy as np
 from paceline.engine.loader import resolver
 from tokenizers.pre_tokenizers import ByteLevel
 
-from bench.engine.families.shapes import MODELS, Shapes
+from bench.engine.families.shapes import FILES, Shapes
 from bench.lib.progress import log_elapsed
 
 Array = np.ndarray[Any, Any]
@@ -25,8 +25,8 @@ _CONSTANTS = {"ssm_a": -0.1, "output_norm.weight": 0.02, "attn_q_norm.weight": 0
 
 
 def random_file(model: str) -> Path:
-    """Return the file of one of ``MODELS``, writing it on first use."""
-    shapes, name = MODELS[model], f"{model}.gguf"
+    """Return the file of one of ``FILES``, writing it on first use."""
+    shapes, name = FILES[model], f"{model}.gguf"
 
     def build(staging: Path) -> Path:
         log_elapsed(f"writing {name}")

@@ -78,6 +78,17 @@ def _qwen35(layers: int, width: int, kv_heads: int, *, has_experts: bool) -> Sha
     return Shapes("qwen35moe", settings, tensors | _typed("Q6_K", output=(248320, width)))
 
 
+def _with_head(model: Shapes) -> Shapes:
+    """Add Qwen's MTP head, which is a further layer like the last."""
+    layers, width = model.settings["block_count"], model.settings["embedding_length"]
+    last = f"blk.{layers - 1}."
+    head = {name.removeprefix(last): tensor for name, tensor in model.tensors.items() if name.startswith(last)}
+    head |= _typed("Q8_0", **{"nextn.eh_proj": (width, 2 * width)})
+    head |= _norms(width, "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
+    settings = {**model.settings, "block_count": layers + 1, "nextn_predict_layers": 1}
+    return Shapes(model.architecture, settings, model.tensors | _in_layer(layers, head))
+
+
 def _gemma4_e4b() -> Shapes:
     layers, shared_layers, width, vocabulary = 42, 18, 2560, 262144
     is_sliding = [layer % 6 != 5 for layer in range(layers)]
@@ -128,3 +139,5 @@ MODELS = {
     "Gemma-4-E4B": _gemma4_e4b(),
     "gpt-oss-20b": _gpt_oss(6),  # of 24 layers
 }
+WITH_HEAD = "Qwen3.5-4B-MTP"  # a file of its own, because ik_llama.cpp cannot load it
+FILES = MODELS | {WITH_HEAD: _with_head(MODELS["Qwen3.5-4B"])}

@@ -1,0 +1,33 @@
+"""The settings of llama.cpp and ik_llama.cpp that are screened for plain decoding and prefill."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.native_peers.everyday.server import PeerServer, request_fields
+from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP, SERVER, Project
+
+_CONTEXT_TOKENS = 1024
+_NO_FLASH_ATTENTION = ("--flash-attn", "off")
+_REPACK = ("--run-time-repack",)
+
+
+def peer_settings(file: Path, threads: int) -> list[PeerServer]:
+    def defaults(project: Project, *options: str) -> PeerServer:
+        command = [project.program(SERVER), "--model", str(file), *options]
+        command += ["--threads", str(threads)]
+        command += ["--parallel", "1"]
+        command += ["--ctx-size", str(_CONTEXT_TOKENS)]
+        command += ["--cache-ram", "0"]
+        return PeerServer(
+            project.origin(), project.name, tuple(command), request_fields({"temperature": 0, "top_k": 1})
+        )
+
+    original, fork = defaults(LLAMA_CPP, "--fit", "off", "--offline"), defaults(IK_LLAMA_CPP)
+    return [
+        original,
+        original.with_options("flash attention off", _NO_FLASH_ATTENTION),
+        fork,
+        fork.with_options("repacked", _REPACK),
+        fork.with_options("repacked, flash attention off", (*_REPACK, *_NO_FLASH_ATTENTION)),
+    ]
