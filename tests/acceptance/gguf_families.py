@@ -4,9 +4,8 @@ Qwen's models have two value heads for each key head, and an MTP head. After sev
 log probabilities of llama.cpp's likeliest tokens are compared with ours.
 
 Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M and MXFP4, where
-the two programs round activations differently. One misplaced tensor gives about 1. So does, at that position only, a near-tie
-between two experts; the error after each prefix tells the two apart. In F16, both programs' MTP heads propose the
-same three tokens.
+the two programs round activations differently. One misplaced tensor gives about 1. A near-tie between two experts does
+too, but after one prefix only. In F16, both programs' MTP heads propose the same three tokens.
 """
 
 import asyncio
