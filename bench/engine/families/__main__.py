@@ -4,7 +4,7 @@ The weights are random. One client sends whole, uncached requests: a short promp
 with an answer of one token. Each setting of the peers is timed once, and the fastest then alternates with Paceline.
 
 Bars: each case is at least 1.1 times as fast as that peer. After its first request, an idle verifier takes at most
-1.1 times the file plus 800 MB.
+1.1 times the file plus 800 MB. --report stores one file per model.
 """
 
 from __future__ import annotations
@@ -22,28 +22,36 @@ from bench.engine.families.peers import peer_settings
 from bench.engine.families.random_files import random_file
 from bench.engine.families.shapes import MODELS
 from bench.everyday.client import Endpoint, connect
-from bench.lib import stats
-from bench.lib.arguments import NO_PREFIX_CACHING, base_parser
+from bench.lib import machine, stats
+from bench.lib.arguments import NO_PREFIX_CACHING, base_parser, parse
 from bench.lib.checkout import paceline_up
 from bench.lib.idle_memory import resident_bytes
 from bench.lib.machine import ROOT
-from bench.lib.report import benchmark_run
+from bench.lib.report import header, save_if_requested
 from bench.native_peers.everyday.server import PeerServer
 from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP
 
 CASES = {"decoding": (2, 32), "prefill": (128, 1)}  # prompt and output tokens
 MIN_SPEEDUP = 1.1
 _WARM_UP = (16, 2)  # pages in the weights
+_SCREENING = {"decoding": (2, 12), "prefill": (64, 1)}
+_MAX_ATTEMPTS = 3  # ik_llama.cpp cannot encode some random answers
 _TOKEN_IDS = range(1000, 200_000)
 
 
 async def _tokens_per_s(server: Endpoint, sizes: tuple[int, int], seed: int) -> float:
     prompt_tokens, output_tokens = sizes
-    prompt = random.Random(seed).sample(_TOKEN_IDS, prompt_tokens)  # noqa: S311
-    body = {"prompt": prompt, "max_tokens": output_tokens, "ignore_eos": True, **server.options}
-    started = time.perf_counter()
-    usage = (await server.http.post("/v1/completions", json=body)).raise_for_status().json()["usage"]
-    seconds = time.perf_counter() - started
+    rng = random.Random(seed)  # noqa: S311
+    for _ in range(_MAX_ATTEMPTS):
+        prompt = rng.sample(_TOKEN_IDS, prompt_tokens)
+        body = {"prompt": prompt, "max_tokens": output_tokens, "ignore_eos": True, **server.options}
+        started = time.perf_counter()
+        response = await server.http.post("/v1/completions", json=body)
+        seconds = time.perf_counter() - started
+        if not response.is_server_error:
+            break
+        print(f"    {server.origin} failed, and gets another prompt: {response.text[:200]}")
+    usage = response.raise_for_status().json()["usage"]
     assert usage["completion_tokens"] == output_tokens, usage
     return max(sizes) / seconds
 
@@ -55,7 +63,7 @@ async def _screen(model: str, settings: Sequence[PeerServer]) -> dict[str, PeerS
         try:
             async with setting.start() as peer:
                 await _tokens_per_s(peer, _WARM_UP, seed=-1)
-                rates[setting] = {case: await _tokens_per_s(peer, sizes, seed=-2) for case, sizes in CASES.items()}
+                rates[setting] = {case: await _tokens_per_s(peer, _SCREENING[case], seed=-2) for case in CASES}
         except (RuntimeError, httpx.HTTPError) as error:
             print(f"{model}, screening {setting.setting}: failed ({error})")
             print(*getattr(error, "__notes__", ()), file=sys.stderr)
@@ -102,10 +110,13 @@ def main() -> int:
     options.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS), help="(default: all)")
     options.add_argument("--threads", type=int, default=2, help="CPU threads per engine (default: 2)")
     options.add_argument("--repeats", type=int, default=5, help="of each case (default: 5)")
-    with benchmark_run(options) as arguments:
-        for project in (LLAMA_CPP, IK_LLAMA_CPP):
-            print(f"{project.name}: {project.origin()}")
-        met = [asyncio.run(_measure(model, arguments)) for model in arguments.models]
+    arguments, met = parse(options, "families", sys.argv[1:]), []
+    for model in arguments.models:
+        with save_if_requested(f"families_{machine.slug(model).replace('-', '_')}", arguments):
+            print(header("families", sys.argv[1:], arguments.threads))
+            for project in (LLAMA_CPP, IK_LLAMA_CPP):
+                print(f"{project.name}: {project.origin()}")
+            met.append(asyncio.run(_measure(model, arguments)))
     return 0 if all(met) or not arguments.check else 1
 
 
