@@ -52,7 +52,8 @@ async def _tokens_per_s(server: Endpoint, sizes: tuple[int, int], seed: int) -> 
             break
         print(f"    {server.origin} failed, and gets another prompt: {response.text[:200]}")
     usage = response.raise_for_status().json()["usage"]
-    assert usage["completion_tokens"] == output_tokens, usage
+    if usage["completion_tokens"] != output_tokens:
+        raise RuntimeError(f"it generated {usage['completion_tokens']} of {output_tokens} tokens")
     return max(sizes) / seconds
 
 
