@@ -1,7 +1,8 @@
 """Speculation with Qwen3.5-4B's own MTP head, on a 4-bit file with its shapes and random weights.
 
 Random weights agree on nothing, so the head is computed and an acceptance rate of 80 % is then IMPOSED on its tokens.
-Whole sampled requests alternate with plain decoding, in real processes with the automatic draft length.
+Whole requests alternate with plain decoding, in real processes with the automatic draft length. Sampled text spreads
+over the vocabulary, so the head scores all of it; greedy text stays among the common tokens, as English mostly does.
 The engine alone then times rounds of three drafts, after a round that accepted all of them or none.
 
 Bars: at least 1.6 times the speed of plain decoding, with the same text. A rollback costs at most 5 %.
@@ -19,7 +20,9 @@ from argparse import Namespace
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+from paceline.drafters.hidden.mtp.network import COMMON_TOKENS
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.probe import GREEDY
@@ -36,11 +39,15 @@ from bench.lib.report import benchmark_run
 MIN_SPEEDUP = 1.6
 MAX_ROLLBACK_COST = 1.05
 _PROMPT = random.Random(0).sample(range(1000, 90_000), 16)  # noqa: S311
+_SAMPLING: dict[str, dict[str, Any]] = {
+    "sampled": {"temperature": 1.0, "top_k": 20, "top_p": 0.95, "seed": 1},
+    "greedy": {"temperature": 0},
+}
 _ROLLBACK_DRAFTS = 3
 _ROLLBACK_PAIRS = 20
 
 
-async def _speedup(file: Path, text_file: Path, arguments: Namespace) -> bool:
+async def _speedups(file: Path, text_file: Path, arguments: Namespace) -> bool:
     spec = ClusterSpec(model=str(file), draft_model="auto", settings=(NO_PREFIX_CACHING,))
     worker = (str(ROOT / "bench/engine/families/imposed_head.py"), str(text_file))
     await asyncio.to_thread(text_file.write_text, json.dumps(_PROMPT))  # for the worker's warm-up
@@ -48,38 +55,31 @@ async def _speedup(file: Path, text_file: Path, arguments: Namespace) -> bool:
         LocalCluster(replace(spec, commands={**spec.commands, "draft": worker})) as cluster,
         AsyncClient(cluster.grpc_address, timeout=3600) as client,
     ):
+        met = [await _speedup(case, client, text_file, arguments) for case in _SAMPLING]
+    return all(met)
 
-        async def generate(speculation: Speculation) -> Generation:
-            return await client.generate(
-                _PROMPT,
-                max_tokens=arguments.max_tokens,
-                temperature=1.0,
-                top_k=20,
-                top_p=0.95,
-                seed=1,
-                ignore_eos=True,
-                speculation=speculation,
-            )
 
-        plain, drafted = Speculation("off"), Speculation("auto", drafter="mtp")  # lookups would predict this text
-        expected = (await generate(plain)).token_ids
-        await asyncio.to_thread(text_file.write_text, json.dumps([*_PROMPT, *expected]))
-        warm_up = await generate(drafted)
-        rates: dict[Speculation, list[float]] = {plain: [], drafted: []}
-        results = [warm_up]
-        for turn in range(arguments.repeats):
-            for speculation in stats.alternating(turn, rates):
-                started = time.perf_counter()
-                results.append(await generate(speculation))
-                rates[speculation].append(len(expected) / (time.perf_counter() - started))
+async def _speedup(case: str, client: AsyncClient, text_file: Path, arguments: Namespace) -> bool:
+    generate = partial(client.generate, _PROMPT, max_tokens=arguments.max_tokens, ignore_eos=True, **_SAMPLING[case])
+    plain, drafted = Speculation("off"), Speculation("auto", drafter="mtp")  # lookups would predict this text
+    rates: dict[Speculation, list[float]] = {plain: [], drafted: []}
+    results: list[Generation] = []
+    for turn in range(arguments.repeats):
+        for speculation in stats.alternating(turn, rates):  # plain comes first, and tells the worker the text
+            started = time.perf_counter()
+            results.append(await generate(speculation=speculation))
+            rates[speculation].append(arguments.max_tokens / (time.perf_counter() - started))
+            await asyncio.to_thread(text_file.write_text, json.dumps([*_PROMPT, *results[0].token_ids]))
+    expected = results[0].token_ids
     rounds = sum(result.speculation.verify_rounds for result in results)
     accepted = sum(result.speculation.accepted_tokens for result in results)
     verified = sum(result.speculation.verified_tokens for result in results)
-    print(f"tokens/s: with the head {stats.spread(rates[drafted])}, plain {stats.spread(rates[plain])}")
-    print(f"per round: {verified / rounds:.2f} drafts verified, accepted length {1 + accepted / rounds:.2f}")
+    print(f"{case}: {sum(token >= COMMON_TOKENS for token in expected) / len(expected):.0%} of the tokens are rare")
+    print(f"{case}, tokens/s: with the head {stats.spread(rates[drafted])}, plain {stats.spread(rates[plain])}")
+    print(f"{case}, per round: {verified / rounds:.2f} drafts verified, accepted length {1 + accepted / rounds:.2f}")
     speedup = stats.ratio(rates[drafted], rates[plain])
-    is_fast = stats.at_least("speed relative to plain decoding, at an imposed 80 %", speedup, MIN_SPEEDUP)
-    return stats.bars({"the same text": all(result.token_ids == expected for result in results)}) and is_fast
+    is_fast = stats.at_least(f"{case}, speed relative to plain decoding at an imposed 80 %", speedup, MIN_SPEEDUP)
+    return stats.bars({f"{case}, no token differs": all(one.token_ids == expected for one in results)}) and is_fast
 
 
 def _rollback(file: Path) -> bool:
@@ -108,7 +108,7 @@ def main() -> int:
     options.add_argument("--repeats", type=int, default=5, help="of each request (default: 5)")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as directory:
         file = random_file(WITH_HEAD)
-        met = [asyncio.run(_speedup(file, Path(directory) / "text.json", arguments)), _rollback(file)]
+        met = [asyncio.run(_speedups(file, Path(directory) / "text.json", arguments)), _rollback(file)]
     return 0 if all(met) or not arguments.check else 1
 
 

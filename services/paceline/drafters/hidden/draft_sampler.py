@@ -6,7 +6,7 @@ Tokens outside the draft vocabulary have probability zero.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -69,6 +69,10 @@ class DraftInProgress:
             self.distributions.append(distribution)
 
 
+OnToken = Callable[[DraftInProgress, float], None]
+"""Receives a draft and the confidence of its newest token. It may lower ``max_tokens`` to end the draft."""
+
+
 class DraftSampler:
     """``target_ids`` [Vd] is the draft vocabulary, on the device of the logits."""
 
@@ -85,8 +89,13 @@ class DraftSampler:
         self._step_sampler = step_sampler
         self._logits_buffer = torch.empty(0, vocab_size)
 
-    def sample_drafts(self, drafting: Drafting, batch: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
-        """Complete one draft per session. Return their confidences, which are empty without a confidence head."""
+    def sample_drafts(
+        self, drafting: Drafting, batch: Sequence[DraftInProgress], on_token: OnToken | None = None
+    ) -> list[tuple[float, ...]]:
+        """Complete one draft per session. Return their confidences, which are empty without a confidence head.
+
+        ``on_token`` needs a drafting that knows each confidence at once. A round that stays on a GPU never calls it.
+        """
         if self._step_sampler is not None and not any(draft.needs_full_sampler for draft in batch):
             return self._sample_on_device(self._step_sampler, drafting, batch)
         device = self._target_ids.device
@@ -98,6 +107,11 @@ class DraftSampler:
             previous_by_step.append([draft.previous for draft in batch])
             previous = torch.tensor([previous_by_step[-1][index] for index in active], device=device)
             self._sample_step(drafting.logits(step, previous, active), [batch[index] for index in active])
+            if on_token is not None:
+                so_far = drafting.confidence(torch.tensor(previous_by_step, device=device))
+                assert so_far is not None
+                for index in (index for index in active if not batch[index].blocked):
+                    on_token(batch[index], float(so_far[step, index]))
         confidences = drafting.confidence(torch.tensor(previous_by_step, device=device)) if previous_by_step else None
         return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
 

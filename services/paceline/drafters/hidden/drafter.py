@@ -12,6 +12,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -51,6 +52,7 @@ class ServedNetwork:
     model_id: str  # reported in proposals
     fast: FastSampler | None = None
     step_sampler: StepSampler | None = None  # keeps a round on the GPU until its last token
+    is_stepwise: bool = False  # each token takes a pass of its own, which also yields its confidence
 
 
 class ContextDrafter:
@@ -70,6 +72,7 @@ class ContextDrafter:
         self._max_draft_tokens = config.draft_tokens
         self._vocab_size = config.vocab_size
         self._backend = served.backend
+        self._is_stepwise = served.is_stepwise
         self._processors = processors
         self._clock = clock
         self._device = served.network.target_ids.device
@@ -134,11 +137,32 @@ class ContextDrafter:
             return None
         state.logits_processor = self._processors.at(session, state.logits_processor, request.base_len)
         state.draft_length.begin(request)
-        num_tokens = state.draft_length.block_length(min(request.max_tokens, self._max_draft_tokens))
-        if not state.draft_length.worth_starting(num_tokens, round_s=self._step_budget.per_row_s(len(pinned))):
+        if not (num_tokens := self._plan_length(state, request, batch_size=len(pinned))):
             return None
         stop_tokens = self._processors.ends(session.sampling)
         return DraftInProgress(session, request.base_len, num_tokens, stop_tokens, state.logits_processor)
+
+    def _plan_length(self, state: _SessionState, request: DraftRequest, *, batch_size: int) -> int:
+        """Return the most tokens to draft, or 0 if drafting would not pay."""
+        length = state.draft_length
+        num_tokens = length.block_length(min(request.max_tokens, self._max_draft_tokens))
+        if not self._is_stepwise:
+            is_worthwhile = length.worth_starting(num_tokens, round_s=self._step_budget.per_row_s(batch_size))
+            return num_tokens if is_worthwhile else 0
+        token_s = self._token_s(batch_size)
+        if not length.worth_starting(num_tokens, token_s=token_s):
+            return 0
+        return length.planned_length(num_tokens, token_s) if state.session.sampling.rejects else num_tokens
+
+    def _token_s(self, batch_size: int) -> float:
+        """A session's share of the time for one token. The step budget holds the time of a full draft."""
+        return self._step_budget.per_row_s(batch_size) / self._max_draft_tokens
+
+    def _end_if_unprofitable(self, token_s: float, draft: DraftInProgress, confidence: float) -> None:
+        length = self._states[draft.session.session_id].draft_length
+        length.add(draft.drafts[-1], confidence)
+        if not draft.session.sampling.rejects and length.next_token_value_s() <= token_s:
+            draft.max_tokens = len(draft.drafts)
 
     def _run_passes(self, drafts: Sequence[DraftInProgress], budget_s: float) -> list[tuple[float, ...]]:
         """Complete drafts in order until the time runs out, and return the confidences of the completed ones."""
@@ -151,7 +175,8 @@ class ContextDrafter:
             started = self._clock()
             confidences += self._pass(batch)
             elapsed_s = self._clock() - started
-            self._step_budget.observe(len(batch), elapsed_s)
+            num_steps = max(1, *(len(draft.drafts) for draft in batch)) if self._is_stepwise else self._max_draft_tokens
+            self._step_budget.observe(len(batch), elapsed_s * self._max_draft_tokens / num_steps)
             budget_s -= elapsed_s
         return confidences
 
@@ -161,14 +186,15 @@ class ContextDrafter:
         requests = [
             BlockRequest(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs
         ]
-        return self._sampler.sample_drafts(self._backend.begin(requests), runs)
+        on_token = partial(self._end_if_unprofitable, self._token_s(len(runs))) if self._is_stepwise else None
+        return self._sampler.sample_drafts(self._backend.begin(requests), runs, on_token)
 
     def _proposal(self, draft: DraftInProgress, confidences: tuple[float, ...]) -> Proposal:
         length = self._states[draft.session.session_id].draft_length
         tokens = tuple(draft.drafts)
         confidences = confidences[: len(tokens)]
-        for position, token in enumerate(tokens):
-            length.add(token, confidences[position] if confidences else None)
+        for position in range(len(length.drafted), len(tokens)):  # a stepwise drafter has added them already
+            length.add(tokens[position], confidences[position] if confidences else None)
         return length.trim(Proposal(tokens, self.name, self.model_id, confidences, tuple(draft.distributions)))
 
     def _admit_features(self, chunk: Features, pinned: Collection[str]) -> bool:

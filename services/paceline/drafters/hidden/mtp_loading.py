@@ -22,5 +22,5 @@ def load_head(folder: Path, model_id: str, dtype: torch.dtype, options: TorchOpt
         network = MtpNetwork(folder, read_config(folder), dtype, options)
         projector = read_projector(folder).fingerprint
     choice = network.engine.prepared.choice
-    served = ServedNetwork(network, MtpBackend(network), projector, model_id, choice.backend.sampler)
+    served = ServedNetwork(network, MtpBackend(network), projector, model_id, choice.backend.sampler, is_stepwise=True)
     return serve(served, folder, str(choice))
