@@ -1,25 +1,33 @@
 """A checkpoint's MTP head proposes what its formula gives, and drafts for its target in a cluster."""
 
+from itertools import count
+
 import pytest
 import torch
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.drafters.hidden.backend import BlockRequest, FeatureChunk
+from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.hidden.mtp.backend import MtpBackend
-from paceline.drafters.hidden.mtp.config import read_config
+from paceline.drafters.hidden.mtp.config import DRAFT_TOKENS, read_config
 from paceline.drafters.hidden.mtp.network import MtpNetwork
+from paceline.drafters.interface import DraftRequest
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.prepare import TorchOptions
 from paceline.local.auto_draft import choose_draft
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.speculation.pricing import Prices
+from paceline.types.params import SamplingParams, VerificationMode
 from paceline_client import Speculation
 from torch.nn import functional
 
 from bench.lib.small_cluster import small_cluster
 from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens
 from tests.congruence.hybrids import ODD, Head, hybrid_model, save
+from tests.unit.drafters.test_hidden_drafter import features, session
 
 TOKENS = random_tokens(1, 41)
 STEPS = 3
@@ -85,9 +93,30 @@ def test_rare_tokens_are_scored_only_in_text_that_has_some(tmp_path):
     torch.testing.assert_close(logits, expected_logits(model, head, with_rare), atol=3e-4, rtol=0)
 
 
-def letters(count, length):
+@pytest.mark.parametrize("mode", VerificationMode)
+def test_the_head_stops_when_a_further_token_costs_more_than_it_saves(mode, tmp_path):
+    model = hybrid_model("qwen3_5")
+    folder = save(model, tmp_path, Head(model))
+    network = MtpNetwork(folder, read_config(folder), torch.float32, TorchOptions(256))
+    served = ServedNetwork(network, MtpBackend(network), "projector", "head", is_stepwise=True)
+    processors = DraftProcessors(vocab_size=network.config.vocab_size, eos=())
+    drafter = ContextDrafter(served, processors, clock=count(step=DRAFT_TOKENS).__next__)  # a second for each token
+    states, sampling = target_features(folder, TOKENS[:-1]), SamplingParams(1.0, seed=1, verification_mode=mode)
+
+    def num_drafted(prices):
+        drafter.open(session(tokens=TOKENS, sampling=sampling))
+        drafter.feed([features(0, len(states), states=states.bfloat16())])
+        (proposal,) = drafter.propose([DraftRequest("a", len(TOKENS), DRAFT_TOKENS, prices=prices)])
+        return len(proposal.tokens)
+
+    assert num_drafted(Prices()) == DRAFT_TOKENS  # a fixed length
+    assert num_drafted(Prices(token_s=0.5)) == 0
+    assert 0 < num_drafted(Prices(token_s=3.0)) < DRAFT_TOKENS
+
+
+def letters(num_rows, length):
     """Each is the sum of the two before it, so the head needs both the hidden state and the next token."""
-    rows = [torch.randint(7, (count,)) for _ in range(2)]
+    rows = [torch.randint(7, (num_rows,)) for _ in range(2)]
     while len(rows) < length:
         rows.append((rows[-1] + rows[-2]) % 7)
     return ord("a") + torch.stack(rows, 1)
