@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import sys
 from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
@@ -12,6 +11,7 @@ from paceline.engine.loader import hub, resolver
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.runtime.interpreter import module_command
 from paceline.types.errors import PacelineError
 
 _IMPORT_MEMORY_FACTOR = 5  # of the checkpoint's size: two float32 copies and the target's embedding
@@ -54,7 +54,7 @@ class Fetcher:
                 raise Unusable(f"importing it needs about {format_bytes(needed)} of memory")
             self._progress(f"draft: importing {name}, on its first use only")
             # Another process, so that `up` neither imports torch nor keeps the memory.
-            command = [sys.executable, "-m", "paceline.drafters.hidden", "import", "--model", str(target.folder)]
+            command = module_command("paceline.drafters.hidden", "import", "--model", str(target.folder))
             resolver.run_tool([*command, str(published.folder), str(staging / "out" / model_id)], "the import failed")
             return staging / "out"
 
