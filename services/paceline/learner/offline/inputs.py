@@ -32,7 +32,7 @@ class Inputs:
     target: LocalModel
     draft_name: str
     draft: LocalModel  # where training starts
-    default_draft: LocalModel | None  # the one that `up` chooses
+    default_draft: LocalModel | None  # the draft model that `up` chooses
     conversations: Sequence[Conversation]
 
 
@@ -46,7 +46,10 @@ def prepare_inputs(options: Options, progress: Progress) -> Inputs:
         raise InvalidRequest("--model", expected="a model with a chat template", got=options.model, hint=hint)
     target = resolver.fetch_weights(target, progress)
     is_auto = options.draft_model == AUTO
-    spec = ClusterSpec(model=options.model, draft_model=AUTO, draft_model_is_default=not is_auto)
+    # Only a draft model can be adapted, so no published drafter is downloaded.
+    spec = ClusterSpec(
+        model=options.model, draft_model=AUTO, draft_model_is_default=not is_auto, drafter_checkpoint=NO_MODEL
+    )
     choice = choose_draft(spec, target, available_bytes(), progress)
     name = (choice.catalogue_model or _smallest_draft(options.model)) if is_auto else options.draft_model
     draft = resolver.resolve(name, progress)
