@@ -33,7 +33,7 @@ from paceline.types.workers import AUTO
 _MIN_SELF_PARAMETERS = 10**9  # a smaller model changes too much at 4 bits
 _SHIPPED_SUMMARY = "the shipped drafter, which was trained for this model"
 _NO_ROOM = "it would leave too little memory for the KV caches"
-_PUBLISHED_KINDS = ("dspark", "eagle3")  # every target with a DFlash drafter has a DSpark one, which is accepted more
+_PUBLISHED_KINDS = ("dspark", "eagle3")  # every target with a DFlash drafter also has a DSpark one
 _DESCRIPTIONS: dict[catalogue.DraftKind, str] = {
     "sibling": "a smaller model of the target's family",
     "general": "a small general model",

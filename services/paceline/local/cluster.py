@@ -64,7 +64,7 @@ class ProcessInfo:
 
 @dataclass(frozen=True, slots=True)
 class _Trial:
-    """An automatically chosen drafter, and what it takes to choose again without it."""
+    """A drafter whose acceptance rate is being watched, and the inputs for choosing its replacement."""
 
     drafter: str
     requested: ClusterSpec

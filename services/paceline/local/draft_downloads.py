@@ -17,8 +17,8 @@ from paceline.types.errors import PacelineError
 _IMPORT_MEMORY_FACTOR = 5  # of the checkpoint's size: two float32 copies and the target's embedding
 
 
-class Unusable(Exception):  # not an error: the next candidate is tried
-    """The message tells the user why a drafter is passed over."""
+class Unusable(Exception):
+    """A candidate drafter cannot be used, so the next one is tried. The message is the reason shown to the user."""
 
 
 class Fetcher:
@@ -60,9 +60,7 @@ class Fetcher:
 
         try:
             key = hashlib.sha256(f"{published.folder} {fingerprint(target.folder)}".encode()).hexdigest()[:32]
-            return (
-                resolver.ensure_built(resolver.cache_entry("models", f"drafter-{key}"), build, self._progress)
-                / model_id
-            )
+            folder = resolver.ensure_built(resolver.cache_entry("models", f"drafter-{key}"), build, self._progress)
+            return folder / model_id
         except (PacelineError, OSError) as error:
             raise Unusable(str(error)) from error

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import httpx
-from prometheus_client.parser import text_string_to_metric_families
 
 from paceline.telemetry import metrics
+from paceline.telemetry.exposition import parse_samples
 
 MIN_VERDICTS = 100
 MIN_ACCEPTANCE = 0.08  # a drafter with a true rate of 25 % falls below this once in 300,000 trials
@@ -38,10 +38,9 @@ def read_verdicts(page: str, drafter: str) -> Verdicts:
     """Count the draft tokens that were compared with the target's, in a round or after arriving late."""
     names = {metrics.DRAFT_POSITIONS.name, metrics.LATE_DRAFT_VERDICTS.name}
     counts = {"accepted": 0, "rejected": 0}
-    for family in text_string_to_metric_families(page):
-        for sample in family.samples:
-            if sample.name in names and sample.labels["drafter"] == drafter:
-                counts[sample.labels["verdict"]] += int(sample.value)
+    for name, labels, value in parse_samples(page):
+        if name in names and labels["drafter"] == drafter:
+            counts[labels["verdict"]] += int(value)
     return Verdicts(**counts)
 
 

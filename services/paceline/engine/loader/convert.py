@@ -39,7 +39,10 @@ from paceline.engine.loader.weights import as_invalid_request, load_pickled
 def convert_gguf(
     source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = GGUF_FORMATS
 ) -> None:
-    """Convert a GGUF model to a safetensors folder. Without ``expand``, the ``kept_types`` stay quantised."""
+    """Convert a GGUF model to a safetensors folder.
+
+    With ``expand``, all weights are dequantised. Otherwise tensors of the GGUF types in ``kept_types`` stay quantised.
+    """
     shards = resolver.gguf_shards(source)
     header = read_header(shards)
     with as_invalid_request(source):
