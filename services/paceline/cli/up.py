@@ -14,9 +14,9 @@ from typing import Any
 
 import click
 from click.core import ParameterSource
-from rich.console import Console
 
 from paceline.cli.eval_demo import compare
+from paceline.cli.start_progress import StartProgress
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
@@ -28,7 +28,7 @@ from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import exit_now
-from paceline.runtime.process import NOTE, handled_signals
+from paceline.runtime.process import handled_signals
 from paceline.terminal.errors import FAILED, INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
@@ -135,7 +135,7 @@ def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, 
 async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = False) -> int:
     """Run a cluster until a signal arrives or the demo ends, and return the exit code."""
     start_s = time.monotonic()
-    progress = _Progress(start_s)
+    progress = StartProgress(start_s)
     configs = Configurations(spec)
 
     def observe(name: str, state: ChildState, detail: str) -> None:
@@ -189,7 +189,7 @@ async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:
 
 
 @contextlib.contextmanager
-def _signals(cluster: LocalCluster, progress: _Progress) -> Iterator[list[int]]:
+def _signals(cluster: LocalCluster, progress: StartProgress) -> Iterator[list[int]]:
     """The first signal cancels the task, which stops the cluster; the second kills every process at once."""
     received_signals: list[int] = []
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
@@ -213,50 +213,3 @@ def _signals(cluster: LocalCluster, progress: _Progress) -> Iterator[list[int]]:
     finally:
         for number in numbers:
             loop.remove_signal_handler(number)
-
-
-class _Progress:
-    """Reports process state changes on stderr, with a spinner on a terminal while any process is loading."""
-
-    def __init__(self, start_s: float) -> None:
-        self._began = start_s
-        self._loading: dict[str, float] = {}  # process name -> start time
-        self._warned: set[str] = set()
-        self._console = Console(stderr=True, highlight=False)
-        self._status = self._console.status("")
-
-    def __call__(self, name: str, state: ChildState, detail: str) -> None:
-        if state is ChildState.STARTING and detail:
-            if detail.startswith(NOTE):
-                self.note(f"{time.monotonic() - self._began:6.1f} s  {name}: {detail.removeprefix(NOTE)}")
-            else:
-                self._warn(detail)
-            return
-        now = time.monotonic()
-        since = self._loading.pop(name, None)
-        if state is ChildState.STARTING:
-            self._loading[name] = now
-        text = {ChildState.STARTING: "starting", ChildState.STOPPED: "stopped", ChildState.FAILED: "failed"}.get(
-            state, state.value
-        )
-        first = detail.partition("\n")[0]
-        elapsed = f" after {now - since:.1f} s" if since is not None and state is ChildState.READY else ""
-        line = f"{now - self._began:6.1f} s  {name}: {text}{elapsed}{f' ({first})' if first else ''}"
-        self._console.print(line, markup=False, soft_wrap=True)
-        if self._loading:
-            self._status.update(f"loading {', '.join(self._loading)}")
-            self._status.start()
-        else:
-            self.stop()
-
-    def note(self, text: str) -> None:
-        self._console.print(text, markup=False, soft_wrap=True)
-
-    def _warn(self, text: str) -> None:
-        """Print each distinct warning once, however many processes report it."""
-        if text not in self._warned:
-            self._warned.add(text)
-            self._console.print(f"warning: {text}", markup=False, soft_wrap=True, style="yellow")
-
-    def stop(self) -> None:
-        self._status.stop()

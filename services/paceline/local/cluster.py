@@ -15,7 +15,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, cast
@@ -23,30 +23,20 @@ from typing import Any, Self, cast
 import yaml
 
 from paceline.config.router import RouterConfig
-from paceline.engine.kv_cache.host_memory import available_bytes
-from paceline.engine.loader.footprint import file_bytes
-from paceline.engine.loader.resolver import LocalModel
-from paceline.local import vllm_launch
-from paceline.local.auto_draft import choose_draft, choose_draft_model, is_choice_open, without_draft_model
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.drafter_trial import wait_for_verdicts
-from paceline.local.learning import learning_defaults, learning_notes
-from paceline.local.memory import MemoryPlan, plan_memory
-from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
-from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
+from paceline.local.planner import ClusterPlanner, Trial
+from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime import trust
 from paceline.runtime.command import Progress
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
 from paceline.types.errors import NotFound, PacelineError, Unavailable
-from paceline.vllm_adapter import release
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
-_SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
-_VLLM_START_S = 1800.0  # whatever the model's size, a first start compiles kernels and captures CUDA graphs
 _STOP_STAGES = {"router": 0, "learner": 0, "draft": 1, "verifier": 2}
 
 
@@ -62,38 +52,19 @@ class ProcessInfo:
     admin: str = ""  # host:port of a worker's admin port, if it has one
 
 
-@dataclass(frozen=True, slots=True)
-class _Trial:
-    """A drafter whose acceptance rate is being watched, and the inputs for choosing its replacement."""
-
-    drafter: str
-    requested: ClusterSpec
-    fetched: Mapping[str, LocalModel]
-    available_bytes: int  # before any worker started
-    progress: Progress
-
-
 class LocalWorkers:
     """Draft workers and verifiers. ``async with`` starts them and leaves no process behind."""
 
     def __init__(self, spec: ClusterSpec, *, observe: Observer = lambda *_: None) -> None:
-        self.spec = spec
+        self._planner = ClusterPlanner(spec)
         self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # ``start`` creates a subfolder of the latter
         self.cluster_token_file = ""  # set by ``start``, unless the token comes from the environment
-        self.start_timeout_s = spec.start_timeout_s  # per process; ``prepare`` extends it for large models
         self._temporary = False
         self._observe = observe
         self._changed = asyncio.Event()
-        self._configurations = self._requested = Configurations(spec)
         self._cache: SharedCache | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
-        self._memory: MemoryPlan = {}
-        self._environments: dict[str, dict[str, str]] = {}  # by process name
-        self._draft_values: dict[str, Any] = {}  # their devices, as numbered in their environment
-        self._drafts_start_first = False
-        self._learning: dict[str, dict[str, Any]] = {}  # default settings, by service
-        self._trial: _Trial | None = None
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -103,102 +74,8 @@ class LocalWorkers:
         await self.stop()
 
     def prepare(self, progress: Progress) -> None:
-        """Download and check the models, and divide memory among the workers. Blocks; optional before ``start``.
-
-        If the draft model is `auto`, this replaces it in ``spec`` by the chosen one.
-
-        Raises:
-            InvalidRequest: the specification is wrong, memory or GPUs are short, or the supported vLLM release is
-                needed and missing.
-            Unavailable: a model cannot be downloaded.
-        """
-        self._configurations.check()
-        if self.spec.learn:
-            learning_defaults(self._configurations)  # wrong settings must fail before any download
-        self._place_draft_model(progress)
-        requested = self.spec
-        if is_choice_open(requested):
-            # The target comes first, so that no draft is downloaded for one that is refused.
-            fetched = self._fetch_models(without_draft_model(requested), progress)
-            available = available_bytes()
-            choice = choose_draft(requested, fetched.get(self.models[0]), available, progress)
-            self._use(choice.spec)
-            progress(f"draft: {choice.summary}")
-            fetched |= choice.fetched
-            self._memory = plan_memory(self.spec, fetched, available)
-            if choice.on_trial:
-                self._trial = _Trial(choice.on_trial, requested, fetched, available, progress)
-        else:
-            if requested.has_auto_draft:
-                self._use(replace(requested, draft_model=NO_MODEL))
-            fetched = self._fetch_models(self.spec, progress)
-        self._plan_learning(progress)
-        load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
-        self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
-
-    def _plan_learning(self, progress: Progress) -> None:
-        if self.spec.learn and not self._learning:
-            self._learning = learning_defaults(self._configurations, self._requested)
-            for note in learning_notes(self._configurations, self._learning["learner"]):
-                progress(f"learning: {note}")
-
-    def _use(self, spec: ClusterSpec) -> None:
-        configurations = Configurations(spec)
-        configurations.check()
-        self.spec, self._configurations = spec, configurations
-
-    def _fetch_models(self, spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel]:
-        """Check everything that can be checked without weights, then download them. Blocks."""
-        configs = Configurations(spec)
-        if configs.uses_vllm:
-            self._plan_vllm(configs, progress)
-        located = locate_models(configs.models(), progress)
-        engines = configs.engines()
-        if "draft" in engines:
-            if needs_translation(engines["draft"].model, engines["verifier"].model, located):
-                progress(f"draft: {engines['draft'].model} has another tokenizer, so its drafts are translated")
-            if not configs.uses_vllm:
-                warn_about_large_draft(engines["draft"], engines["verifier"], located, progress)
-        self._memory = plan_memory(spec, located, available_bytes())
-        if configs.uses_vllm:
-            del engines["verifier"]
-        return fetch_weights(located, [engine.model for engine in engines.values()], progress)
-
-    def _place_draft_model(self, progress: Progress) -> None:
-        """Move the draft model to a GPU that vLLM's verifiers leave free. Blocks."""
-        spec, configs = self.spec, self._configurations
-        if not configs.draft_model_wants_gpu or vllm_launch.runs_on_cpu(release.installed_release()):
-            return
-        device = vllm_launch.spare_device(vllm_launch.visible_gpus(), spec.verifiers, configs.verifier.engine.vllm.args)
-        if device is not None and configs.draft_devices() == {"cpu"}:
-            self._use(replace(spec, settings=(*spec.settings, f"draft.engine.device={device}")))
-        else:
-            share = "--set draft.engine.device=cuda -- --gpu-memory-utilization=0.7"
-            progress(f"draft: the draft model runs on the CPU; to share a GPU, add {share}")
-
-    def _plan_vllm(self, configs: Configurations, progress: Progress) -> None:
-        """Check vLLM's release and divide the GPUs among the workers. Blocks."""
-        installed = release.installed_release()
-        release.require_supported(installed)
-        if vllm_launch.runs_on_cpu(installed):
-            return
-        gpus = vllm_launch.visible_gpus()
-        shares = vllm_launch.divide_gpus(
-            gpus, self.spec.verifiers, configs.verifier.engine.vllm.args, configs.draft_devices()
-        )
-        if not gpus:
-            progress("warning: found no NVIDIA GPU; vLLM will fail unless it was built for another device")
-        visible = {f"verifier-{index}": share for index, share in enumerate(shares)}
-        devices = {section: name for section, name in configs.draft_device_by_section().items() if name != "cpu"}
-        draft_gpus = vllm_launch.gpus_of(gpus, devices.values())
-        if draft_gpus and len(set(devices.values())) == 1:  # otherwise CUDA also takes memory on the first GPU
-            visible |= {f"draft-{index}": draft_gpus[0] for index in range(self.spec.drafts)}
-            self._draft_values = {section: {"device": "cuda"} for section in devices}
-        # vLLM counts what other processes allocate during its start as its own, and so would size its cache by chance.
-        self._drafts_start_first = not set(draft_gpus).isdisjoint(",".join(shares or gpus).split(","))
-        for name, share in visible.items():
-            self._environments[name] = {vllm_launch.VISIBLE_DEVICES: share}
-            progress(f"{name}: {vllm_launch.VISIBLE_DEVICES}={share}")
+        """Run ``ClusterPlanner.prepare``. Blocks; optional before ``start``."""
+        self._planner.prepare(progress)
 
     async def start(self) -> None:
         """Start all processes concurrently and wait until they are ready.
@@ -207,13 +84,7 @@ class LocalWorkers:
             InvalidRequest: the specification is wrong; nothing was started.
             StartFailed: a process did not become ready; the others are stopped.
         """
-        self._configurations.check()
-        if self.spec.has_auto_draft:
-            await asyncio.to_thread(self.prepare, lambda line: None)
-        elif self._configurations.uses_vllm and not self._environments:
-            await asyncio.to_thread(self._place_draft_model, lambda line: None)
-            await asyncio.to_thread(self._plan_vllm, self._configurations, lambda line: None)
-        await asyncio.to_thread(self._plan_learning, lambda line: None)
+        await asyncio.to_thread(self._planner.complete)
         try:
             self._make_log_dir()
             self._write_token()
@@ -258,6 +129,15 @@ class LocalWorkers:
                     )
             self._changed.clear()
             await self._changed.wait()
+
+    @property
+    def spec(self) -> ClusterSpec:
+        """The specification, with the choices that have been made so far in place of `auto`."""
+        return self._planner.spec
+
+    @property
+    def _configurations(self) -> Configurations:
+        return self._planner.configurations
 
     @property
     def models(self) -> tuple[str, ...]:
@@ -311,47 +191,36 @@ class LocalWorkers:
         self._cache = SharedCache(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
         await self._cache.start()
         verifiers = [self._process_spec(f"verifier-{index}", {}) for index in range(self.spec.verifiers)]
-        drafts = [self._process_spec(f"draft-{index}", self._draft_values) for index in range(self.spec.drafts)]
-        if self._learning:  # first, so that the others never see the tenants of an earlier run
+        drafts = [self._process_spec(f"draft-{index}", self._planner.draft_values) for index in range(self.spec.drafts)]
+        if self._planner.learning:  # first, so that the others never see the tenants of an earlier run
             await self._supervisor.start(self._process_spec("learner", {}))
-        if self._drafts_start_first:
+        if self._planner.drafts_start_first:
             await self._supervisor.start(*drafts)
             return verifiers
         return verifiers + drafts
 
-    async def _switch_to_draft_model(self, trial: _Trial) -> None:
+    async def _switch_to_draft_model(self, trial: Trial) -> None:
         """Restart the draft workers with the next candidate. Requests go on meanwhile, without drafts."""
-        target = trial.fetched[self.models[0]]
-        choice = await asyncio.to_thread(
-            choose_draft_model, trial.requested, target, trial.available_bytes, trial.progress
-        )
-        self._memory = plan_memory(choice.spec, {**trial.fetched, **choice.fetched}, trial.available_bytes)
-        self._use(choice.spec)
-        trial.progress(f"draft: switching to {choice.summary}")
+        await asyncio.to_thread(self._planner.replace_drafter, trial)
         for name in (f"draft-{index}" for index in range(self.spec.drafts)):
-            process = self._process_spec(name, self._draft_values)
+            process = self._process_spec(name, self._planner.draft_values)
             await self._supervisor.children[name].replace(process, self.spec.stop_grace_s)
 
     def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
         cache_defaults = {} if self._cache is None else self._cache.defaults(service)
-        defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._memory.get(service, {})}
-        defaults = ({} if service == "learner" else defaults) | self._learning.get(service, {})
+        defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._planner.memory.get(service, {})}
+        defaults = ({} if service == "learner" else defaults) | self._planner.learning.get(service, {})
         path = self._create_private_file(f"{name}.yaml")  # a Redis URL may contain a password
         path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
         return ProcessSpec(
             name,
             (*self.spec.commands[service], "--config", str(path)),
-            ready_timeout_s=self._ready_timeout_s,
+            ready_timeout_s=self._planner.ready_timeout_s,
             restart=self.spec.restart,
             stop_stage=_STOP_STAGES[service],
-            environment=self._environments.get(name),
+            environment=self._planner.environments.get(name),
         )
-
-    @property
-    def _ready_timeout_s(self) -> float:
-        configs = self._configurations
-        return self.start_timeout_s + (_VLLM_START_S if configs.uses_vllm or configs.drafts_with_vllm else 0)
 
     def _make_log_dir(self) -> None:
         if self.spec.log_dir is None:
@@ -409,7 +278,7 @@ class LocalCluster(LocalWorkers):
         require_free("http_port", config.http_host, config.http_port)
         require_free("grpc_port", config.grpc_host, config.grpc_port)
         self._supervisor.grace_s = self.spec.stop_grace_s + config.drain_timeout_s
-        trial = self._trial if config.telemetry.metrics else None
+        trial = self._planner.trial if config.telemetry.metrics else None
         token_file = config.metrics_token_file or (self._create_token_file("metrics-token") if trial else "")
         router = partial(self._router_spec, token_file)
         *_, self.router = await self._supervisor.start(*await self._prepare_workers(), last=router)
@@ -417,7 +286,7 @@ class LocalCluster(LocalWorkers):
         if trial:
             self._judging = asyncio.create_task(self._judge(trial, trust.read_token(token_file, "metrics_token_file")))
 
-    async def _judge(self, trial: _Trial, metrics_token: str) -> None:
+    async def _judge(self, trial: Trial, metrics_token: str) -> None:
         verdicts = await wait_for_verdicts(self.http_url, metrics_token, trial.drafter)
         if not verdicts.is_near_zero:
             return
@@ -439,7 +308,7 @@ class LocalCluster(LocalWorkers):
             f"{service}s": [address for name, address in addresses.items() if name.startswith(f"{service}-")]
             for service in ("verifier", "draft")
         }
-        values = {"start_timeout_s": self._ready_timeout_s, "metrics_token_file": metrics_token_file}
+        values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": metrics_token_file}
         return self._process_spec("router", pools | values)
 
 

@@ -1,0 +1,57 @@
+"""The progress display of ``paceline up`` while its processes start."""
+
+from __future__ import annotations
+
+import time
+
+from rich.console import Console
+
+from paceline.local.child import ChildState
+from paceline.runtime.process import NOTE
+
+
+class StartProgress:
+    """Reports process state changes on stderr, with a spinner on a terminal while any process is loading."""
+
+    def __init__(self, start_s: float) -> None:
+        self._began = start_s
+        self._loading: dict[str, float] = {}  # process name -> start time
+        self._warned: set[str] = set()
+        self._console = Console(stderr=True, highlight=False)
+        self._status = self._console.status("")
+
+    def __call__(self, name: str, state: ChildState, detail: str) -> None:
+        if state is ChildState.STARTING and detail:
+            if detail.startswith(NOTE):
+                self.note(f"{time.monotonic() - self._began:6.1f} s  {name}: {detail.removeprefix(NOTE)}")
+            else:
+                self._warn(detail)
+            return
+        now = time.monotonic()
+        since = self._loading.pop(name, None)
+        if state is ChildState.STARTING:
+            self._loading[name] = now
+        text = {ChildState.STARTING: "starting", ChildState.STOPPED: "stopped", ChildState.FAILED: "failed"}.get(
+            state, state.value
+        )
+        first = detail.partition("\n")[0]
+        elapsed = f" after {now - since:.1f} s" if since is not None and state is ChildState.READY else ""
+        line = f"{now - self._began:6.1f} s  {name}: {text}{elapsed}{f' ({first})' if first else ''}"
+        self._console.print(line, markup=False, soft_wrap=True)
+        if self._loading:
+            self._status.update(f"loading {', '.join(self._loading)}")
+            self._status.start()
+        else:
+            self.stop()
+
+    def note(self, text: str) -> None:
+        self._console.print(text, markup=False, soft_wrap=True)
+
+    def _warn(self, text: str) -> None:
+        """Print each distinct warning once, however many processes report it."""
+        if text not in self._warned:
+            self._warned.add(text)
+            self._console.print(f"warning: {text}", markup=False, soft_wrap=True, style="yellow")
+
+    def stop(self) -> None:
+        self._status.stop()
