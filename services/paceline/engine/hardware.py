@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import mmap
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -51,5 +52,11 @@ def parse_cpuinfo(text: str) -> Processor:
 def map_huge_pages(num_bytes: int) -> mmap.mmap:
     """Map zeroed memory, in huge pages if available. Tensors created from the mapping keep it alive."""
     memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    memory.madvise(mmap.MADV_HUGEPAGE)
+    advise_huge_pages(memory)
     return memory
+
+
+def advise_huge_pages(memory: mmap.mmap) -> None:
+    """Ask for huge pages. macOS has no such advice, and a Linux kernel built without them refuses it."""
+    with suppress(AttributeError, OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)

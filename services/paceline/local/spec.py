@@ -23,9 +23,9 @@ from paceline.drafters import selection
 from paceline.files.strict_yaml import Node
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
+from paceline.local.threads import CpuAllocation, ThreadBudget
 from paceline.local.vllm_launch import num_processes
 from paceline.runtime.interpreter import module_arguments
-from paceline.runtime.resources import available_cpus
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO
@@ -68,7 +68,7 @@ class ClusterSpec:
     draft_weights: str | None = None
     """Quantisation of the draft model."""
     threads: int | None = None
-    """CPU threads per worker. By default each pool divides all cores, since draft and verify steps alternate."""
+    """CPU threads per worker. By default each pool divides the cores, up to what its model can use."""
     cache: str = NO_CACHE
     """Shared cache tiers: `own` starts a Redis server and a URL names an existing one, both with the user's cache
     folder as disk tier. With `none`, each verifier caches only in its own memory."""
@@ -124,8 +124,9 @@ class ClusterSpec:
 class Configurations:
     """Builds each service's configuration from the spec's fields, overridden by the file, then by the settings."""
 
-    def __init__(self, spec: ClusterSpec) -> None:
+    def __init__(self, spec: ClusterSpec, threads: ThreadBudget | None = None) -> None:
         self._spec = spec
+        self._threads = threads or ThreadBudget()
         self._pool_sizes = {"verifier": spec.verifiers, "draft": spec.drafts}
         self._settings = rename_overrides("cluster", spec.settings)
         file = read_config(spec.config)
@@ -223,39 +224,14 @@ class Configurations:
         return tuple(dict.fromkeys(engine.model for engine in self.engines().values()))
 
     def cpu_allocation(self) -> str:
-        """Describe the allocation of CPU threads for the user.
-
-        The pools share the CPUs, since a session's draft and verify steps alternate; a pool's workers split them.
-        vLLM keeps CPUs of its own, since its GPUs would idle while it waits for one.
-        """
-        parts = [f"{self.num_vllm_processes} for vLLM"] if self.uses_vllm else []
-        for service, count in self._pool_sizes.items():
-            threads = self._threads(service)
-            if count and threads:
-                parts.append(f"{count} {service} × {threads} thread{'s' if threads > 1 else ''}")
-        return f"{_cores()} CPUs{'' if self.uses_vllm else ', shared'}: {', '.join(parts)}"
+        """Describe the allocation of CPU threads for the user."""
+        return str(self._allocation())
 
     def free_cpus(self) -> int:
-        """Count the CPUs that neither pool uses."""
-        return max(0, _cores() - self.num_vllm_processes - max(self._threads_per_pool()))
+        return self._allocation().free_cores
 
-    def _threads_per_pool(self) -> list[int]:
-        return [count * (self._threads(service) or 0) for service, count in self._pool_sizes.items()]
-
-    def _pools_share_cores(self) -> bool:
-        if self.uses_vllm:
-            return False
-        draft = self.draft.loaded_engine or self.draft.hidden
-        return self.verifier.engine.device == draft.device == "cpu" and sum(self._threads_per_pool()) > _cores()
-
-    def _threads(self, service: str) -> int | None:
-        """Return a worker's compute threads, or None if it runs no model or vLLM manages them."""
-        if service == "verifier" and self.uses_vllm:
-            return None
-        config = self.of(service, {})
-        engine = getattr(config, "engine", None)
-        hidden = getattr(config, "hidden", None)
-        return getattr(engine, "threads", None) or getattr(hidden, "threads", None)
+    def _allocation(self) -> CpuAllocation:
+        return CpuAllocation(self._threads, self._pool_sizes, self.verifier.engine, self.draft, self.num_vllm_processes)
 
     def _spec_settings(self, service: str) -> dict[str, Any]:
         spec = self._spec
@@ -265,12 +241,11 @@ class Configurations:
             return {}
         if service == "router":
             ports = {"http_port": spec.http_port, "grpc_port": spec.grpc_port}
-            # Overlapping draft and verify steps on the same cores only slows both down.
-            lockstep = {"cohorts": 1} if self._pools_share_cores() else {}
+            lockstep = self._allocation().router_settings()
             return {**ports, "replicas": spec.routers, "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S, **lockstep}
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
-        cores = _cores() - (self.num_vllm_processes if service == "draft" else 0)
-        threads = spec.threads or max(1, cores // max(1, self._pool_sizes[service]))
+        reserved_cores = self.num_vllm_processes if service == "draft" else 0
+        threads = spec.threads or self._threads.default_threads(service, self._pool_sizes[service], reserved_cores)
         extra = self._hidden_drafter_settings(service, threads)
         if service == "draft" and spec.has_auto_draft:  # not chosen yet
             return {"engine": None, **extra}
@@ -335,10 +310,6 @@ class Configurations:
         if shipped and config.hidden.checkpoint == str(shipped.resolve()) and config.loaded_engine:
             return config.model_copy(update={"auto_model": config.auto_model or "model"})
         return config
-
-
-def _cores() -> int:
-    return len(available_cpus())
 
 
 class _Sections(StrictConfig):

@@ -7,13 +7,16 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-_ROOT = Path("/")
-# Mount point, limit file, usage file, and the prefix of hierarchical counters in memory.stat.
-_V1 = "sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
-_V2 = "sys/fs/cgroup", "memory.max", "memory.current", ""
+from paceline.runtime.cgroups import ROOT, cgroups_of, read_system_file
+
+# By cgroup version: the limit file, the usage file, and the prefix of hierarchical counters in memory.stat.
+_NAMES = {
+    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    2: ("memory.max", "memory.current", ""),
+}
 
 
-def available_bytes(root: Path = _ROOT) -> int:
+def available_bytes(root: Path = ROOT) -> int:
     """Free and reclaimable memory. ``root`` contains proc/ and sys/."""
     host_kib = _counters(root / "proc/meminfo").get("MemAvailable")
     host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if host_kib is None else host_kib * 1024
@@ -24,28 +27,15 @@ def available_bytes(root: Path = _ROOT) -> int:
 
 
 def _cgroup_headrooms(root: Path) -> Iterator[int]:
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        mount, limit_file, usage_file, prefix = _V1 if controllers else _V2
-        own = Path(path.lstrip("/"))
-        # Ancestors' limits apply too, and a container may have its own group mounted at the root.
-        for group in (own, *own.parents):
-            folder = root / mount / group
-            limit = _read(folder / limit_file)
-            if limit.isdecimal():
-                stat = _counters(folder / "memory.stat")
-                page_cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
-                yield int(limit) - max(0, int(_read(folder / usage_file) or 0) - page_cache)
+    for folder, version in cgroups_of("memory", root):
+        limit_file, usage_file, prefix = _NAMES[version]
+        limit = read_system_file(folder / limit_file)
+        if limit.isdecimal():
+            stat = _counters(folder / "memory.stat")
+            page_cache = stat.get(f"{prefix}active_file", 0) + stat.get(f"{prefix}inactive_file", 0)
+            yield int(limit) - max(0, int(read_system_file(folder / usage_file) or 0) - page_cache)
 
 
 def _counters(path: Path) -> dict[str, int]:
-    return {name: int(value) for name, value in re.findall(r"^(\w+):?[ \t]+(\d+)", _read(path), re.MULTILINE)}
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:
-        return ""
+    lines = re.findall(r"^(\w+):?[ \t]+(\d+)", read_system_file(path), re.MULTILINE)
+    return {name: int(value) for name, value in lines}
