@@ -15,7 +15,7 @@ from paceline.advisor.workload import traffic_weights
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.cores import usable_cores
 from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
 from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes
 from paceline.types.errors import InvalidRequest
@@ -40,7 +40,7 @@ class Hardware(Protocol):
 
 class LocalCpu(Hardware):
     def __init__(self, threads: int | None) -> None:
-        num_cpus = len(available_cpus())
+        num_cpus = usable_cores()
         machine = f"{processor().name}, {threads or num_cpus} threads"
         self.overheads = SPARE_CORES if threads and threads < num_cpus else SHARED_CORES
         self.costs = CostSource(f"measured on this machine ({machine})")

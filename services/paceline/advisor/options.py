@@ -110,7 +110,7 @@ class Options:
 @click.option("--gpu", type=click.Choice(list(DATA_SHEETS)), help="Estimate step times from a GPU's data sheet.")
 @click.option("--gpu-report", type=_PATH, metavar="FILE", help="Read step times from the report of `make gpu`.")
 @click.option("--device", default="cpu", help="Device that generates and scores the answers: cpu, cuda or cuda:N.")
-@click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: all CPUs]")
+@click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: all cores]")
 @click.option("--json", "json_file", type=_PATH, metavar="FILE", help="Write the results to FILE as JSON.")
 @click.option("--html", "html_file", type=_PATH, metavar="FILE", help="Write a report with plots to FILE.")
 @click.option(

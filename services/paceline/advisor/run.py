@@ -26,6 +26,7 @@ from paceline.advisor.store import ResultStore
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
 from paceline.local.catalogue import published_drafters
+from paceline.runtime.cores import usable_cores
 from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
 from paceline.simulation.step_times import StepTimes
 from paceline.terminal.sizes import format_bytes
@@ -56,7 +57,8 @@ class Job:
 
 def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     on_gpu = job.target.engine == "vllm"
-    runner = ModelRunner(job.target, job.files, job.candidates, store, progress, device=job.device, threads=job.threads)
+    threads = job.threads or usable_cores()  # otherwise a small draft model would lower them for the target too
+    runner = ModelRunner(job.target, job.files, job.candidates, store, progress, device=job.device, threads=threads)
     exchanges = _answered(job, runner, progress)
     target_times = job.hardware.target_times(exchanges) or runner.time_target(exchanges)
     note_noise(job.target.model_id, target_times, progress.note)

@@ -67,9 +67,11 @@ class EngineConfig(StrictConfig):
     device: str = "cpu"
     """cpu, cuda or cuda:N. On a GPU the native engine is a slow reference implementation."""
     threads: int | None = Field(None, ge=1, le=512)
-    """CPU threads per step. Defaults to all cores. Part of the numerics class."""
+    """CPU threads per step. By default the physical cores within the CPU quota, or fewer for a small model.
+    Part of the numerics class, unless the kernels run the whole model."""
     kv_tokens: int | None = Field(None, ge=16)
-    """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536."""
+    """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536.
+    On a CPU that limit is for every 16 threads, unless the context is longer than it."""
     kv_memory_fraction: float | None = Field(None, gt=0, le=1)
     """Without `kv_tokens`: the KV cache's share of the memory left after weights and other caches. By default 0.5 on a
     CPU and 0.8 on a GPU."""

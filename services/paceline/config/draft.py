@@ -52,7 +52,8 @@ class HiddenDrafterConfig(StrictConfig):
     cuda_graphs: bool = True
     """On a GPU, capture the drafter as CUDA graphs at start-up. They are used only if they match eager execution."""
     threads: int | None = Field(None, ge=1, le=512)
-    """CPU threads per forward pass. Defaults to all cores. The setting is per process, and `engine.threads` wins."""
+    """CPU threads per forward pass, by default as many as for the target. The setting is per process, and
+    `engine.threads` wins."""
     context_tokens: int = Field(65536, ge=256)
     """Context capacity in tokens, for all sessions together. The least recently used session is evicted first."""
     wait_ms: float = Field(10.0, gt=0)

@@ -18,6 +18,7 @@ from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.threads import set_threads
 from paceline.runtime.heap import release_free_memory
 from paceline.runtime.process import NOTE, WARNING
 from paceline.types.errors import InvalidRequest, Unsupported
@@ -34,7 +35,7 @@ class EngineSpec:
     dtype: str = "bfloat16"
     weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
     device: str = "cpu"
-    threads: int | None = None  # CPU threads of a step; None leaves torch's default
+    threads: int | None = None  # CPU threads of a step; None fits them to the machine and the model
     kv_tokens: int | None = None  # the KV cache's capacity; None sizes it from available memory
     row_tile: int | None = None  # rows per matmul; None lets the backend choose
     deterministic: bool = True  # see TorchOptions
@@ -115,8 +116,7 @@ def _load_torch(
     from paceline.engine.model_loading import ModelLoader  # noqa: PLC0415
     from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
 
-    if spec.threads:
-        torch.set_num_threads(spec.threads)
+    set_threads(spec.threads, local)
     if spec.dtype not in _DTYPES:
         raise InvalidRequest("dtype", expected=" or ".join(_DTYPES), got=spec.dtype)
     for warning in _device_warnings(spec):  # before loading, which may run out of memory

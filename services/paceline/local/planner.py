@@ -15,6 +15,7 @@ from paceline.local.learning import learning_defaults, learning_notes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
+from paceline.local.threads import ThreadBudget, model_limits
 from paceline.runtime.command import Progress
 from paceline.vllm_adapter import release
 
@@ -83,6 +84,7 @@ class ClusterPlanner:
                 self._use(replace(requested, draft_model=NO_MODEL))
             fetched = self._fetch_models(self.spec, progress)
         self._plan_learning(progress)
+        self._limit_threads(fetched)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
 
@@ -102,7 +104,13 @@ class ClusterPlanner:
         choice = choose_draft_model(trial.requested, target, trial.available_bytes, trial.progress)
         self.memory = plan_memory(choice.spec, {**trial.fetched, **choice.fetched}, trial.available_bytes)
         self._use(choice.spec)
+        self._limit_threads({**trial.fetched, **choice.fetched})
         trial.progress(f"draft: switching to {choice.summary}")
+
+    def _limit_threads(self, models: Mapping[str, LocalModel]) -> None:
+        """Fit the default thread counts to the models' sizes. This must follow the last change of ``spec``."""
+        limits = model_limits(self.configurations.engines(), models)
+        self.configurations = Configurations(self.spec, ThreadBudget(limits))
 
     def _plan_learning(self, progress: Progress) -> None:
         if self.spec.learn and not self.learning:
