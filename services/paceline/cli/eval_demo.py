@@ -24,7 +24,7 @@ WARM_UP_TOKENS = 16
 TIMEOUT_S = 600.0
 
 
-async def compare(address: str, prompts: Sequence[str], *, color: bool) -> None:
+async def compare(address: str, prompts: Sequence[str], *, color: bool, api_key: str | None = None) -> None:
     """Print both completions of each prompt and the speed-up.
 
     Raises Failure if they are empty, or if they differ although the verifiers claim identical text.
@@ -32,7 +32,7 @@ async def compare(address: str, prompts: Sequence[str], *, color: bool) -> None:
     console = Console(highlight=False, markup=False, emoji=False, color_system="auto" if color else None)
     all_plain, all_drafted = DecodeTiming(), DecodeTiming()
     all_same = True
-    async with AsyncClient(address, retry=INTERACTIVE_RETRY, timeout=TIMEOUT_S) as client:
+    async with AsyncClient(address, api_key=api_key, retry=INTERACTIVE_RETRY, timeout=TIMEOUT_S) as client:
         identical_text = all(model.identical_text for model in await client.models())
         with console.status("warming up"):
             await timed_completion(client, "Count to twenty.", "auto", DecodeTiming(), WARM_UP_TOKENS)

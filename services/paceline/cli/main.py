@@ -19,6 +19,7 @@ COMMANDS = {
     "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
     "adapt": "Fine-tune a draft model for a target, without any traffic.",
     "up": "Start a local cluster.",
+    "serve": "The same as `up`: `paceline serve MODEL`.",
     "generate": "Stream a completion for one prompt.",
     "chat": "Chat with a model interactively.",
     "eval": "Measure drafter acceptance and speed-up on your own prompts.",

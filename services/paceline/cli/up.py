@@ -15,18 +15,17 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from paceline.cli import public_api, vllm_syntax
 from paceline.cli.eval_demo import compare
 from paceline.cli.start_progress import StartProgress
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
-from paceline.config.router import RouterConfig
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
-from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import handled_signals
 from paceline.terminal.errors import FAILED, INTERRUPTED, handle_cli_errors, require
@@ -42,7 +41,7 @@ DEMO_PROMPTS = (
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-@click.command("up")
+@click.command("up", cls=vllm_syntax.ServeCommand, options_metavar="[MODEL] [OPTIONS]")
 @click.option("--drafts", default=1, show_default=True, help="Number of draft workers.")
 @click.option("--verifiers", default=1, show_default=True, help="Number of verifiers (target model workers).")
 @click.option("--routers", default=1, show_default=True, help="Number of router processes.")
@@ -50,7 +49,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     "--model",
     default="demo",
     show_default=True,
-    help="Target model: `demo`, a model folder, a GGUF file or a Hugging Face ID.",
+    help="Target model, the same as MODEL: `demo`, a model folder, a GGUF file or a Hugging Face ID.",
 )
 @click.option(
     "--engine",
@@ -74,7 +73,10 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 )
 @click.option("--learn", is_flag=True, help="Record requests, train the drafter on them, and roll out faster versions.")
 @click.option(
-    "--dtype", type=click.Choice(["float32", "bfloat16", "float16"]), help="Data type of the target and draft models."
+    "--dtype",
+    type=click.Choice(["float32", "bfloat16", "float16", *vllm_syntax.DTYPE_SYNONYMS]),
+    callback=vllm_syntax.read_dtype,
+    help="Data type of the target and draft models.",
 )
 @click.option("--weights", type=click.Choice(WEIGHTS), help="Quantise the target's weights. Native engine only.")
 @click.option(
@@ -93,8 +95,41 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     help="Shared storage for cached prefixes and past completions. `own` starts a Redis server with the cluster; a "
     "redis:// or rediss:// URL uses an existing one. Both also use your cache folder. `none` disables it.",
 )
-@click.option("--http-port", default=8000, show_default=True, help="HTTP port; 0 picks a free port.")
-@click.option("--grpc-port", default=9000, show_default=True, help="gRPC port; 0 picks a free port.")
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    callback=vllm_syntax.read_host,
+    help="Listen address of the HTTP and gRPC APIs. Beyond loopback, they need an API key.",
+)
+@click.option("--http-port", "--port", default=8000, show_default=True, help="HTTP port; 0 picks a free port.")
+@click.option(
+    "--grpc-port",
+    default=9000,
+    show_default=True,
+    help="gRPC port; 0 picks a free port. With --port, so does the default if it is taken.",
+)
+@click.option(
+    "--api-key",
+    "api_keys",
+    multiple=True,
+    metavar="KEY...",
+    help=f"Require one of these keys in every request. [default: ${public_api.KEY_VARIABLE}]",
+)
+@click.option(
+    "--max-model-len",
+    metavar="TOKENS",
+    callback=vllm_syntax.read_context_length,
+    help="Context length, such as 8192, 32k (32,000) or 32K (32,768). `auto` or -1 is the model's own, or the longest "
+    "that fits in memory. [default: auto]",
+)
+@click.option(
+    "--served-model-name",
+    "served_model_names",
+    multiple=True,
+    metavar="NAME...",
+    help="Names of the model in the API. Responses carry the first. [default: derived from MODEL]",
+)
 @click.option(
     "--config", metavar="FILE", help="YAML configuration file with verifier, draft, router, cache and learner sections."
 )
@@ -126,27 +161,32 @@ def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, 
     --tensor-parallel-size 2`. Several verifiers divide the visible GPUs among them.
     """
     require("torch", "transformers", "ray", extra="all")
-    is_default = click.get_current_context().get_parameter_source("draft_model") is ParameterSource.DEFAULT
+    is_default = _is_default("draft_model")
     spec = ClusterSpec(**fields, draft_model_is_default=is_default, restart=Restart() if restart else NEVER)
+    spec = public_api.with_key_from_environment(spec, lambda line: click.echo(line, err=True))
+    if _is_default("grpc_port") and not _is_default("http_port"):
+        spec = public_api.with_free_grpc_port(spec)
     measure = sys.stderr.isatty() if measure is None else measure
     sys.exit(asyncio.run(run(spec, demo=demo, color=stdout_uses_color(not no_color), measure=measure)))
+
+
+def _is_default(parameter: str) -> bool:
+    return click.get_current_context().get_parameter_source(parameter) is ParameterSource.DEFAULT
 
 
 async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = False) -> int:
     """Run a cluster until a signal arrives or the demo ends, and return the exit code."""
     start_s = time.monotonic()
     progress = StartProgress(start_s)
-    configs = Configurations(spec)
 
     def observe(name: str, state: ChildState, detail: str) -> None:
-        if (name, state, detail) == ("verifier-0", ChildState.STARTING, "") and configs.uses_vllm:
+        if (name, state, detail) == ("verifier-0", ChildState.STARTING, "") and Configurations(cluster.spec).uses_vllm:
             progress.note(f"vLLM can take minutes to start; its log is {cluster.log_dir / name}.log")
         progress(name, state, detail)
 
     cluster: LocalCluster = LocalCluster(spec, observe=observe)
-    router = configs.of("router", {})
-    assert isinstance(router, RouterConfig)
-    load_keys(router)  # rejects a public address without API keys before any model is downloaded
+    public_api.check_access(spec)
+    api_key = next(iter(spec.api_keys), None)
     prepared = ready = False
     with _signals(cluster, progress) as received_signals:
         try:
@@ -156,16 +196,17 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 ready = True
                 click.echo(f"paceline ready http={cluster.http_url} grpc={cluster.grpc_address} logs={cluster.log_dir}")
                 if cluster.drafts:
-                    draft = Configurations(cluster.spec).draft
-                    click.echo(f"drafters       {active_drafters(draft, router.default_drafter)}", err=True)
+                    configs = Configurations(cluster.spec)
+                    drafters = active_drafters(configs.draft, configs.router.default_drafter)
+                    click.echo(f"drafters       {drafters}", err=True)
                     if demo or measure:
-                        await wait_for_drafters(cluster.grpc_address)
+                        await wait_for_drafters(cluster.grpc_address, api_key)
                 if demo:
-                    await compare(cluster.grpc_address, DEMO_PROMPTS, color=color)
+                    await compare(cluster.grpc_address, DEMO_PROMPTS, color=color, api_key=api_key)
                 else:
                     click.echo(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)", err=True)
                     click.echo(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n", err=True)
-                    await _welcome(cluster, keys=bool(router.api_keys_file), measure=measure)
+                    await _welcome(cluster, api_key, measure=measure)
                     raise Unavailable(await cluster.failed())
         except asyncio.CancelledError:
             if not received_signals:
@@ -178,14 +219,18 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     return 0
 
 
-async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:
+async def _welcome(cluster: LocalCluster, api_key: str | None, *, measure: bool) -> None:
+    configs = Configurations(cluster.spec)
+    keys = bool(api_key or configs.router.api_keys_file)
+    if keys:
+        click.echo("API key        the commands below read it from PACELINE_API_KEY", err=True)
     model = cluster.router.model_id if cluster.router else ""
     for line in next_steps(cluster.http_url, cluster.grpc_address, model, keys=keys):
         click.echo(line, err=True)
-    if not cluster.drafts and not configures_head(Configurations(cluster.spec).verifier.engine.vllm.args):
+    if not cluster.drafts and not configures_head(configs.verifier.engine.vllm.args):
         click.echo("speculation    off: no draft workers; see --drafts", err=True)
     elif measure:
-        click.echo(f"speculation    {await measure_speedup(cluster.grpc_address, DEMO_PROMPTS)}", err=True)
+        click.echo(f"speculation    {await measure_speedup(cluster.grpc_address, DEMO_PROMPTS, api_key)}", err=True)
 
 
 @contextlib.contextmanager

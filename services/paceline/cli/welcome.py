@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shlex
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -29,11 +30,11 @@ _HINT = "run `paceline eval FOLDER` to measure your own prompts"
 def next_steps(http_url: str, grpc_address: str, model: str, *, keys: bool) -> Iterator[str]:
     """Yield one usage hint per line. ``keys`` is true if requests need an API key."""
     address_flag = "" if grpc_address == DEFAULT_GRPC_ADDRESS else f" --address {grpc_address}"
-    body = json.dumps({"model": model, "messages": [{"role": "user", "content": "Why is the sky blue?"}]})
+    body = shlex.quote(json.dumps({"model": model, "messages": [{"role": "user", "content": "Why is the sky blue?"}]}))
     key = ' -H "authorization: Bearer $PACELINE_API_KEY"' if keys else ""
     yield f"web UI         {http_url}/"
     yield f"chat           paceline chat{address_flag}"
-    yield f"HTTP API       curl {http_url}/v1/chat/completions{key} -H 'content-type: application/json' -d '{body}'"
+    yield f"HTTP API       curl {http_url}/v1/chat/completions{key} -H 'content-type: application/json' -d {body}"
     yield f"monitor        paceline status{address_flag} --watch"
 
 
@@ -51,10 +52,13 @@ def active_drafters(config: DraftConfig, router_default: str) -> str:
     return ("auto: " if default == AUTO else "") + line + (f"; only on request: {others}" if others else "")
 
 
-async def wait_for_drafters(address: str) -> None:
+async def wait_for_drafters(address: str, api_key: str | None = None) -> None:
     """A router is ready once it has a verifier; measuring before it has a draft worker would understate the gain."""
     with contextlib.suppress(TimeoutError, PacelineError):  # the measurement reports what is wrong
-        async with asyncio.timeout(CONNECT_TIMEOUT_S), AsyncClient(address, retry=INTERACTIVE_RETRY) as client:
+        async with (
+            asyncio.timeout(CONNECT_TIMEOUT_S),
+            AsyncClient(address, api_key=api_key, retry=INTERACTIVE_RETRY) as client,
+        ):
             while not any(model.drafts for model in await client.models()):  # noqa: ASYNC110  # remote state
                 await asyncio.sleep(0.1)
 
@@ -82,11 +86,11 @@ class DecodeTiming:
         self.drafters |= other.drafters
 
 
-async def measure_speedup(address: str, prompts: Sequence[str]) -> str:
+async def measure_speedup(address: str, prompts: Sequence[str], api_key: str | None = None) -> str:
     """Time a few short completions and describe the speed-up, or why it could not be measured."""
     plain, drafted = DecodeTiming(), DecodeTiming()
     try:
-        async with AsyncClient(address, retry=INTERACTIVE_RETRY, timeout=SAMPLE_TIMEOUT_S) as client:
+        async with AsyncClient(address, api_key=api_key, retry=INTERACTIVE_RETRY, timeout=SAMPLE_TIMEOUT_S) as client:
             for prompt in prompts:
                 await timed_completion(client, prompt, "off", plain, SAMPLE_TOKENS)
                 await timed_completion(client, prompt, "auto", drafted, SAMPLE_TOKENS)

@@ -208,6 +208,9 @@ class RouterConfig(ServiceConfig):
     file under `$PACELINE_HOME/guardrails`."""
     learn_folder: str = ""
     """The learner's folder. The router records the traffic of tenants that opted in there, and serves its versions."""
+    model_aliases: dict[str, str] = Field({})
+    """Further names of models, as `alias: model id`. Responses and usage records name the model id. An alias with an
+    empty id is not listed, and counts as naming no model."""
     routes_file: str = ""
     """YAML file that maps aliases to models and fallbacks, reloaded when it changes."""
     routes_state_folder: str = ""

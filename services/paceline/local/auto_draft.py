@@ -7,11 +7,9 @@ import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import cast
 
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
-from paceline.config.router import RouterConfig
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
 from paceline.engine.loader import resolver
@@ -55,7 +53,7 @@ def is_choice_open(spec: ClusterSpec) -> bool:
     if not spec.has_auto_draft or not spec.drafts or str(spec.drafter_checkpoint or NO_MODEL) != NO_MODEL:
         return False
     configs = Configurations(spec)
-    draft, router = configs.draft, cast(RouterConfig, configs.of("router", {}))
+    draft, router = configs.draft, configs.router
     return not (
         configs.overrides("draft", "engine", "engine.model")
         or (configs.overrides("draft", "hidden.checkpoint") and draft.hidden.checkpoint)

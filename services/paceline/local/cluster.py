@@ -23,6 +23,7 @@ from typing import Any, Self, cast
 import yaml
 
 from paceline.config.router import RouterConfig
+from paceline.local.api_keys import keys_file_text
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.drafter_trial import wait_for_verdicts
@@ -309,6 +310,10 @@ class LocalCluster(LocalWorkers):
             for service in ("verifier", "draft")
         }
         values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": metrics_token_file}
+        if self.spec.api_keys:
+            keys_file = self._create_private_file("api-keys.yaml")
+            keys_file.write_text(keys_file_text(self.spec.api_keys))
+            values["api_keys_file"] = str(keys_file.absolute())
         return self._process_spec("router", pools | values)
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, cast
 
 from paceline.config.learner import LearnerConfig
-from paceline.config.router import RouterConfig
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.loader.adapter import is_adapter
 from paceline.learning.draft_model import tunable_draft_model
@@ -28,7 +27,7 @@ def learning_defaults(configs: Configurations, requested: Configurations | None 
     engine, checkpoint = configs.verifier.engine, (requested or configs).draft.hidden.checkpoint
     if checkpoint and checkpoint_kind(Path(checkpoint).expanduser(), "drafter_checkpoint") not in TRAINABLE_DRAFTERS:
         checkpoint = ""
-    has_keys = bool(cast(RouterConfig, configs.of("router", {})).api_keys_file)
+    has_keys = bool(configs.router.api_keys_file)
     # Without API keys the only tenant is the user who asked for learning.
     settings: dict[str, Any] = {"checkpoint": checkpoint, "tenants": [] if has_keys else [DEFAULT_TENANT]}
     settings |= {f"engine.{key}": getattr(engine, key) for key in ("model", "model_id", "dtype", "weights")}

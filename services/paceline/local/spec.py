@@ -21,10 +21,11 @@ from paceline.config.values import Override, flatten
 from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
 from paceline.files.strict_yaml import Node
+from paceline.local.api_keys import check_key
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.threads import CpuAllocation, ThreadBudget
-from paceline.local.vllm_launch import num_processes
+from paceline.local.vllm_launch import LONGEST_THAT_FITS, num_processes
 from paceline.runtime.interpreter import module_arguments
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
@@ -40,6 +41,8 @@ NO_MODEL = NO_CACHE = "none"
 SELF = "self"
 """As the draft model: a 4-bit copy of the target."""
 SELF_WEIGHTS = "int4"
+_MIN_CONTEXT_LENGTH = 16
+_MAX_NAME_CHARS = 256
 ROUTER_DRAIN_TIMEOUT_S = 2.0
 """Short, because the user has pressed Ctrl-C and is waiting."""
 
@@ -101,6 +104,18 @@ class ClusterSpec:
     """The user did not ask for `auto`, so it downloads nothing for a local target, and never means a folder."""
     learn: bool = False
     """Also run a learner, which trains the drafter on the cluster's traffic."""
+    host: str = "127.0.0.1"
+    """Listen address of the HTTP and gRPC APIs. Everything else stays on loopback."""
+    api_keys: tuple[str, ...] = field(default=(), repr=False)
+    """If there are any, every request needs one of them."""
+    max_model_len: int | None = None
+    """Context length. None and -1 mean the model's own, or the longest that fits in memory."""
+    served_model_names: tuple[str, ...] = ()
+    """Names that requests may use. The first is the model id."""
+
+    @property
+    def context_length(self) -> int | None:
+        return None if self.max_model_len == LONGEST_THAT_FITS else self.max_model_len
 
     @property
     def has_auto_draft(self) -> bool:
@@ -117,8 +132,17 @@ class ClusterSpec:
             hint = "use a quantised checkpoint, or pass vLLM's own argument: -- --quantization=fp8"
             raise InvalidRequest("--weights", expected="it unset with --engine vllm", got=self.weights, hint=hint)
         if self.engine_args and not self.engine_args[0].startswith("-"):
-            hint = "name a model with --model; vLLM's own arguments go after --"
+            hint = "only vLLM's own arguments go after --; name the model before it"
             raise InvalidRequest("arguments", expected="options only", got=self.engine_args[0], hint=hint)
+        if self.context_length is not None and self.context_length < _MIN_CONTEXT_LENGTH:
+            expected = f"at least {_MIN_CONTEXT_LENGTH} tokens, or `auto`"
+            raise InvalidRequest("--max-model-len", expected=expected, got=self.max_model_len)
+        for key in self.api_keys:
+            check_key(key)
+        for name in self.served_model_names:
+            if not (name.strip() and name.isprintable() and len(name) <= _MAX_NAME_CHARS):
+                expected = f"1 to {_MAX_NAME_CHARS} printable characters"
+                raise InvalidRequest("--served-model-name", expected=expected, got=name)
 
 
 class Configurations:
@@ -185,6 +209,10 @@ class Configurations:
         return cast(DraftConfig, self.of("draft", {}))
 
     @property
+    def router(self) -> RouterConfig:
+        return cast(RouterConfig, self.of("router", {}))
+
+    @property
     def uses_vllm(self) -> bool:
         return self.verifier.engine.name == VLLM
 
@@ -240,9 +268,16 @@ class Configurations:
         if service == "learner":
             return {}
         if service == "router":
-            ports = {"http_port": spec.http_port, "grpc_port": spec.grpc_port}
-            lockstep = self._allocation().router_settings()
-            return {**ports, "replicas": spec.routers, "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S, **lockstep}
+            return {
+                "http_host": spec.host,
+                "http_port": spec.http_port,
+                "grpc_host": spec.host,
+                "grpc_port": spec.grpc_port,
+                "replicas": spec.routers,
+                "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S,
+                "model_aliases": self._model_aliases(),
+                **self._allocation().router_settings(),
+            }
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
         reserved_cores = self.num_vllm_processes if service == "draft" else 0
         threads = spec.threads or self._threads.default_threads(service, self._pool_sizes[service], reserved_cores)
@@ -257,8 +292,15 @@ class Configurations:
         options = {"engine.dtype": spec.dtype, "engine.weights": weights}
         if service == "verifier":
             options["engine.name"] = spec.engine
+            options["engine.model_id"] = next(iter(spec.served_model_names), None)
         given = {key: value for key, value in options.items() if value is not None}
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
+
+    def _model_aliases(self) -> dict[str, str]:
+        engine = self.verifier.engine
+        if not engine.model_id:  # vLLM's clients name the model as its command line did, perhaps by a path
+            return {engine.model: ""}
+        return {name: engine.model_id for name in self._spec.served_model_names if name != engine.model_id}
 
     def _hidden_drafter_settings(self, service: str, threads: int) -> dict[str, Any]:
         given = self._spec.drafter_checkpoint
@@ -273,16 +315,18 @@ class Configurations:
         return {"hidden.checkpoint": path, "hidden.target": self._spec.model, "hidden.threads": threads}
 
     def _with_engine_args(self, config: VerifierConfig) -> VerifierConfig:
-        """Append the spec's engine arguments. They are not overrides, which would replace those of the file."""
+        """Add the settings that depend on the engine. As overrides, vLLM's arguments would replace the file's."""
         spec, engine = self._spec, config.engine
         if engine.name != VLLM:
             if spec.engine_args:
                 hint = "the arguments after -- are vLLM's own"
                 raise InvalidRequest("--engine", expected=VLLM, got=engine.name, hint=hint)
-            return config
+            engine = engine.model_copy(update={"context_length": engine.context_length or spec.context_length})
+            return config.model_copy(update={"engine": engine})
         # The verifier takes bfloat16 for its default and lets vLLM choose, so a user's choice must be explicit.
         dtype = (f"--dtype={engine.dtype}",) if spec.dtype else ()
-        vllm = engine.vllm.model_copy(update={"args": (*dtype, *engine.vllm.args, *spec.engine_args)})
+        context = (f"--max-model-len={spec.max_model_len}",) if spec.max_model_len else ()
+        vllm = engine.vllm.model_copy(update={"args": (*dtype, *context, *engine.vllm.args, *spec.engine_args)})
         return config.model_copy(update={"engine": engine.model_copy(update={"vllm": vllm})})
 
     def _resolve_self(self, config: DraftConfig) -> DraftConfig:

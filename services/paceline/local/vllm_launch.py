@@ -6,12 +6,15 @@ vLLM takes most of the memory of every GPU that it uses, so two verifiers never 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Collection, Sequence
+from decimal import Decimal
 
 from paceline.types.errors import InvalidRequest
 
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+LONGEST_THAT_FITS = -1  # as a context length
 _LIST_TIMEOUT_S = 30.0
 _MEMORY_LIMITS = ("--gpu-memory-utilization", "--device-memory-utilization")
 _OTHER_HOSTS = ("--nnodes", "-n", "--distributed-executor-backend")
@@ -32,6 +35,21 @@ def visible_gpus() -> list[str]:
     except (OSError, subprocess.SubprocessError):
         return []
     return done.stdout.split()
+
+
+def parse_size(text: str) -> int:
+    """Read a number as vLLM does: 1k is 1,000, 1K is 1,024 and 25.6k is 25,600. Raises ValueError."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([kmgtKMGT])", text.strip())
+    if match is None:
+        return int(text)
+    number, suffix = match.groups()
+    power = 1 + "kmgt".index(suffix.lower())
+    return int(Decimal(number) * 1000**power) if suffix.islower() else int(number) << 10 * power
+
+
+def parse_context_length(text: str) -> int:
+    """Read a value of --max-model-len. Raises ValueError."""
+    return LONGEST_THAT_FITS if text.strip().lower() == "auto" else parse_size(text)
 
 
 def num_ranks(args: Sequence[str]) -> int:

@@ -27,6 +27,7 @@ from paceline.router.rounds.counters import RouterStats
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import Workers
+from paceline.router.routes.model_aliases import alias_cards
 from paceline.router.routes.table import RouteTable
 from paceline.router.sessions import Sessions
 from paceline.router.spans import NoSpans, RouterSpans
@@ -203,9 +204,16 @@ class Router:
             self._texts.close()
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> list[Model]:
-        """List the served models that the tenant may use, then the aliases of its routes."""
+        """List the served models that the tenant may use, then its routes, then their aliases."""
         served = [model for model in self._workers.models() if quota.permits(model.model_id)]
-        return served if self._routes is None else self._routes.with_aliases(served, tenant, quota)
+        listed = served if self._routes is None else self._routes.with_aliases(served, tenant, quota)
+        return listed + alias_cards(listed, self.config.model_aliases)
+
+    def _without_alias(self, name: str) -> str:
+        """A model or a route takes precedence over an alias of the same name."""
+        if name not in self.config.model_aliases or (self._routes is not None and name in self._routes):
+            return name
+        return name if self._workers.knows(name) else self.config.model_aliases[name]
 
     def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
         """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
@@ -221,6 +229,7 @@ class Router:
         """
         request = replace(
             request,
+            model=self._without_alias(request.model),
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
             content=content_policy(self.config, request),
         )
@@ -260,6 +269,7 @@ class Router:
         return codec.detokenizer(prompt, special=True) if codec else None
 
     async def tokenizer_model(self, request: Request) -> str:
+        request = replace(request, model=self._without_alias(request.model))
         return request.model if self._routes is None else await self._routes.tokenizer_model(request)
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:

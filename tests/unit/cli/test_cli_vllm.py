@@ -50,7 +50,7 @@ def install(tmp_path, monkeypatch):
         (["--set", "verifier.engine.name=vllm", "--model", "/no/such/model"], "got 'vLLM 0.1.0'"),
         (["--engine", "vllm", "--weights", "int8"], "--quantization"),
         (["--", "-tp", "2"], "--engine: expected vllm"),
-        (["--engine", "vllm", "Qwen/Qwen3-8B"], "name a model with --model"),
+        (["--engine", "vllm", "--", "Qwen/Qwen3-8B"], "name the model before it"),
     ],
 )
 def test_mistakes_are_refused_before_the_model_is_looked_up(install, arguments, message):

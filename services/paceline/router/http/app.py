@@ -361,6 +361,7 @@ class _Api:
             "object": "model",
             "created": self._created,
             "owned_by": "paceline",
+            "max_model_len": model.context_length,  # where vLLM's clients look for it
             "paceline": with_aliases(details, MODEL_KEYS),
         }
 

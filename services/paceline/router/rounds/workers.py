@@ -259,6 +259,10 @@ class Workers:
         names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
         return [self._model(name) for name in names or self._departed]
 
+    def knows(self, model_id: str) -> bool:
+        """Return whether the model has, or has had, a verifier."""
+        return bool(self._known(model_id)) or model_id in self._departed
+
     def resolve(self, name: str, options: Mapping[str, object] = NO_OPTIONS) -> VerifierInfo:
         """Look up a model by name, as a verifier that supports the options describes it.
 

@@ -16,6 +16,7 @@ from paceline.config.router import RouterConfig
 from paceline.router.rounds.workers import Workers
 from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.loading import Routes, load_routes, read_routes_config
+from paceline.router.routes.model_aliases import routes_with_model_ids
 from paceline.router.routes.schema import Route, RoutesConfig
 from paceline.router.routes.selection import (
     Predictions,
@@ -68,6 +69,7 @@ class RouteTable:
 
     def __init__(self, config: RouterConfig, workers: Workers) -> None:
         self._path = config.routes_file
+        self._model_aliases = config.model_aliases
         self._workers = workers
         self._archive = RouteArchive(config)
         self._reloader = Reloader([self._path], self._read)
@@ -76,6 +78,9 @@ class RouteTable:
         self._thread = BoundedThread("classifier")
         self._watcher: asyncio.Task[None] | None = None
         self._warn = RateLimitedLogger(log)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._routes.config.routes
 
     async def start(self) -> None:
         """Load the file, or else the last valid routes. Raises the file's InvalidRequest if there are none.
@@ -187,7 +192,7 @@ class RouteTable:
         for source in config.classifiers.values():
             if source.weights_file:
                 self._reloader.depend_on(source.weights_file)
-        return load_routes(config)
+        return load_routes(routes_with_model_ids(config, self._model_aliases))
 
     async def _apply(self, routes: Routes) -> None:
         await self._archive.save(routes)  # first, so that a restart cannot undo routes that were in force

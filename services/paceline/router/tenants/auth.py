@@ -32,6 +32,7 @@ from paceline.config.router import RouterConfig
 from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
 from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
+from paceline.router.routes.model_aliases import quota_with_model_ids
 from paceline.router.tenants.key_entry import ORDER_HINT, parse_entry
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.tenants.rate_limit import RateLimit, RateStore
@@ -210,7 +211,7 @@ def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Calle
         try:
             entry = parse_entry(node, defaults)
             rate = RateLimit(entry.requests_per_minute, entry.tokens_per_minute)
-            caller = Caller(entry.tenant, entry.admin, entry.quota(), rate)
+            caller = Caller(entry.tenant, entry.admin, quota_with_model_ids(entry.quota(), config.model_aliases), rate)
             if callers.setdefault(_key_digest(key, node, entry.tenant), caller) != caller:
                 raise InvalidRequest("key", expected="a key of one tenant", got="a duplicate key")
             quota, first = tenants.setdefault(entry.tenant, (caller.quota, node))
