@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from paceline.engine.loader import resolver
+from paceline.engine.loader.folder_check import check_folder
 from paceline.terminal.errors import handle_cli_errors
 
 
@@ -23,11 +24,13 @@ def command() -> None:
 def fetch(name: str) -> None:
     """Download or prepare model NAME and print its folder.
 
-    NAME is `demo`, a model folder, a GGUF file or a Hugging Face ID.
+    NAME is `demo`, a model folder, a GGUF file, an Ollama model, or a Hugging Face ID or URL.
     """
     start_s = time.monotonic()
     # No spinner: it would draw over the hub client's progress bar.
     folder = resolver.fetch(name, lambda line: click.echo(line, err=True))
+    if (path := resolver.parse(name).local_path) and path.is_dir():
+        check_folder(folder)
     click.echo(folder)
     if sys.stderr.isatty():
         click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - start_s:.1f} s", err=True)

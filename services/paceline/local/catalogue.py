@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import gguf_files, ollama, resolver
 from paceline.engine.loader.footprint import Footprint, bytes_per_value
-from paceline.engine.loader.hub import HubId
+from paceline.engine.loader.hub_id import HubId
 from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.local.spec import SHIPPED
 
@@ -234,11 +234,13 @@ def _identify(model: str) -> tuple[str, str]:
     parsed = resolver.parse(model)
     if parsed.layers is not None:  # a truncated model has neither the size nor the hidden states that its name implies
         return "", ""
-    path = os.path.expanduser(parsed.base)
-    hub_id = HubId.parse(resolver.DEMO_REPOSITORY if parsed.base == resolver.DEMO else parsed.base)
-    if hub_id and (parsed.base == resolver.DEMO or not (os.path.isdir(path) or path.endswith(".gguf"))):
+    hub_id = HubId(resolver.DEMO_REPOSITORY) if parsed.base == resolver.DEMO else parsed.hub_id
+    if hub_id:
         owner, name = hub_id.repository.split("/")
         return owner, name
-    path = os.path.abspath(path)
+    local = parsed.local_path
+    if local and ollama.BLOB_NAME.fullmatch(local.name):  # Ollama's names omit words such as Instruct
+        return "", gguf_files.declared_name(local)
+    path = os.path.abspath(local or os.path.expanduser(parsed.base))
     snapshot = _CACHED_SNAPSHOT.search(path)
     return (snapshot[1], snapshot[2]) if snapshot else ("", os.path.basename(path))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from paceline.advisor.gpus import DATA_SHEETS
-from paceline.engine.loader.hub import HubId
+from paceline.engine.loader.hub_id import HubId
 from paceline.local.catalogue import published_drafters, siblings
 
 SMOL = ["SmolLM2-135M-Instruct", "SmolLM2-360M-Instruct"]

@@ -10,7 +10,7 @@ import pytest
 import torch
 import transformers
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader.hub import HubId
+from paceline.engine.loader.hub_id import HubId
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model
 from tests.congruence.gguf_kit import write_gguf
@@ -142,8 +142,8 @@ def test_a_gated_model_names_its_licence_and_the_token(hub, run):
         ({"adapter_config.json": b"{}"}, "merge it into its base model"),
         (CONFIG | {"model.safetensors.index.json": index("x.safetensors")}, "expected x.safetensors, which"),
         (
-            {"m-Q8_0.gguf": b"8", "m.Q4_0.gguf": b"4", "mmproj-F16.gguf": b"v"},
-            "a/b:NAME, where NAME is one of Q4_0, Q8_0",
+            {"x-Q8_0.gguf": b"8", "y-Q8_0.gguf": b"4", "mmproj-F16.gguf": b"v"},
+            "a/b:NAME, where NAME is one of x-Q8_0, y-Q8_0",
         ),
     ],
     ids=["missing", "no weights", "adapter", "incomplete", "GGUF"],
@@ -159,7 +159,9 @@ def test_a_quantisation_selects_one_gguf_model_with_all_its_shards(hub, run, tmp
     write_gguf(tmp_path / "shards" / "m-q4_k_m.gguf", tiny_model(configs()["llama"], torch.float32), "llama", split=5)
     shards = {f"small/{path.name}": path.read_bytes() for path in (tmp_path / "shards").iterdir()}
     hub.add("a/b", shards | {"m-IQ4_K_M.gguf": b"1", "x-Q8_0.gguf": b"2", "y-Q8_0.gguf": b"3"})
-    folder = run("a/b:Q4_K_M")
+    folder = run("a/b")
+    assert run(f"{hub.endpoint}/a/b/resolve/main/{max(shards)}?download=true") == folder
+    assert run("hf.co/a/b", HF_HUB_OFFLINE="1") == folder
     assert (Path(folder) / "model.safetensors").is_file()
     assert sorted(hub.downloads) == sorted(shards)
     assert run("a/b:Q4_K_M", HF_HUB_OFFLINE="1") == folder

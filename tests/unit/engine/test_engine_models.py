@@ -150,7 +150,7 @@ def test_a_broken_gguf_file_is_reported_in_one_line(tmp_path: Path, home: Path) 
     assert not (home / "models").exists()
     other = tmp_path / "model.bin"
     other.write_bytes(b"")
-    with pytest.raises(InvalidRequest, match=r"a \.gguf file"):
+    with pytest.raises(InvalidRequest, match="a GGUF file"):
         resolver.fetch(str(other))
 
 

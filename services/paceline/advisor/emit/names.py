@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from pathlib import Path
 
 from paceline.advisor.advice import DrafterOption, Target
 from paceline.advisor.emit.settings import Command, Inexpressible, Note
-from paceline.engine.loader import resolver
-from paceline.engine.loader.hub import HubId
+from paceline.engine.loader import gguf_files, hub, resolver
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,9 @@ class Model:
 
     @property
     def is_gguf(self) -> bool:
-        return bool(self.quantisation) or (self.is_local and self.location.endswith(".gguf"))
+        if not self.is_local:
+            return bool(self.quantisation)
+        return gguf_files.has_suffix(self.location) or gguf_files.is_gguf(Path(self.location))
 
     @property
     def stem(self) -> str:
@@ -36,12 +38,13 @@ def absolute(path: str) -> str:
 
 def local_path(name: str) -> str | None:
     """Return the folder or file that a model name refers to, if any, without its ``@layers=N``."""
-    base = resolver.parse(name).base
+    parsed = resolver.parse(name)
+    base = parsed.base
     is_general = base == resolver.GENERAL and resolver.adapter_folder(base) == resolver.GENERAL_ADAPTER
-    if base == resolver.DEMO or is_general or resolver.is_fake(base):
+    if base == resolver.DEMO or is_general or resolver.is_fake(base) or parsed.hub_id:
         return None
     path = absolute(base)
-    return path if os.path.exists(path) or base.endswith(".gguf") or not HubId.parse(base) else None
+    return path if os.path.exists(path) else absolute(str(parsed.local_path or base))  # Ollama's names are no paths
 
 
 def portable(name: str) -> str:
@@ -52,15 +55,19 @@ def portable(name: str) -> str:
 
 def foreign(name: str) -> Model:
     """Describe a model for another system. Raises Inexpressible."""
-    if resolver.parse(name).layers is not None or resolver.is_fake(name):
+    parsed = resolver.parse(name)
+    if parsed.layers is not None or resolver.is_fake(name):
         raise Inexpressible(f"Only Paceline can run the model {name}.")
     if name == resolver.DEMO:
         return Model(resolver.DEMO_REPOSITORY, resolver.DEMO_REVISION)
     if resolver.adapter_folder(name):
         return Model(str(resolver.fetch(name).absolute()))  # the merged checkpoint
-    hub_id = HubId.parse(name)
-    if hub_id is None or local_path(name):
-        return Model(absolute(name))
+    hub_id = parsed.hub_id
+    if hub_id is None:
+        return Model(absolute(str(parsed.local_path or name)))
+    is_plain_tag = (hub_id.quantisation or "").isidentifier()
+    if not is_plain_tag and (cached := hub.cached_model(hub_id)) and cached.is_file():
+        return Model(str(cached))  # another system might select another file
     return Model(hub_id.repository, hub_id.revision, hub_id.quantisation)
 
 

@@ -26,7 +26,7 @@ TENSOR_TYPES = {
     22: ("IQ2_S", 256, 82), 23: ("IQ4_XS", 256, 136), 29: ("IQ1_M", 256, 56), 30: ("BF16", 1, 2),
     34: ("TQ1_0", 256, 54), 35: ("TQ2_0", 256, 66), 39: ("MXFP4", 32, 17), 40: ("NVFP4", 64, 36),
 }  # fmt: skip
-_MAGIC = b"GGUF"
+MAGIC = b"GGUF"
 _VERSIONS = (2, 3)
 _SCALAR_CODES = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 _STRING, _ARRAY = 8, 9
@@ -78,7 +78,7 @@ def read_header(files: Sequence[Path]) -> Header:
 def _read_file(path: Path) -> Header:
     try:
         with path.open("rb") as file:
-            if (magic := file.read(len(_MAGIC))) != _MAGIC:
+            if (magic := file.read(len(MAGIC))) != MAGIC:
                 raise ValueError(f"it begins with {magic!r}")
             size = path.stat().st_size
             with mmap.mmap(file.fileno(), min(size, _MAX_HEADER_BYTES), access=mmap.ACCESS_READ) as data:
@@ -123,7 +123,7 @@ def _parse(cursor: _Cursor, path: Path, file_bytes: int) -> Header:
 class _Cursor:
     def __init__(self, data: mmap.mmap) -> None:
         self._data = data
-        self.position = len(_MAGIC)
+        self.position = len(MAGIC)
 
     def scalars(self, code: str, count: int) -> tuple[Any, ...]:
         layout = struct.Struct(f"<{count}{code}")

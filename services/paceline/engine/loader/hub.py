@@ -19,33 +19,17 @@ from pathlib import Path
 import huggingface_hub as hf  # imports its submodules on first use
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import model_files
+from paceline.engine.loader import gguf_files, model_files
+from paceline.engine.loader.hub_id import HubId
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
 
-_HUB_ID = re.compile(  # ./here and ../there are folders
-    r"(\w[\w.-]*/\w[\w.-]*)(?::([\w-]+))?(?:@([\w-]+(?:[./][\w-]+)*))?", re.ASCII
-)
 _LOOKUP_TIMEOUT_S = 30.0
 _MAX_MESSAGE_CHARS = 200
 _CHECK_ENDPOINT = "check HF_ENDPOINT and any proxy, or pass a local folder"
 _CHECK_ACCESS = "check that HF_TOKEN and any proxy give access to it"
 _REMEDIES = {401: _CHECK_ACCESS, 403: _CHECK_ACCESS, 429: "try again later, or set HF_TOKEN for a higher rate limit"}
-
-
-@dataclass(frozen=True, slots=True)
-class HubId:
-    """``owner/name[:quantisation][@revision]``, where a quantisation selects a GGUF file."""
-
-    repository: str
-    quantisation: str | None = None
-    revision: str | None = None  # a branch, tag or commit; None is the main branch
-
-    @classmethod
-    def parse(cls, name: str) -> HubId | None:
-        match = _HUB_ID.fullmatch(name)
-        return cls(*match.groups()) if match else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,24 +117,57 @@ class PendingWeights:
         return folder
 
 
-def fetch_metadata(
-    hub_id: HubId, progress: Progress, local_dir: Path | None = None
+def locate(
+    hub_id: HubId, progress: Progress, *, memory_bytes: int | None = None, local_dir: Path | None = None
 ) -> tuple[Path, PendingWeights | None]:
-    """Download all but the weights. Returns the model's folder, and its weights unless they are already there.
+    """Return a model's folder and the weights that it still lacks, or download a GGUF model and return its first file.
 
-    Raises InvalidRequest if the repository holds no model, and Unavailable if it cannot be fetched now.
+    Raises InvalidRequest if the repository holds no such model or a GGUF model needs more than ``memory_bytes``, and
+    Unavailable if it cannot be fetched now.
     """
     try:
         commit = _look_up(hub_id, progress, local_dir)
-    except Unavailable:
-        folder = None if local_dir else _cached_folder(hub_id.repository, hub_id.revision)
-        if folder is None or not _has_weights(folder):
-            raise
-        return folder, None
+        if _means_gguf(hub_id, commit.files):
+            return _fetch_gguf(commit, progress, memory_bytes), None
+        return _fetch_metadata(commit)
+    except Unavailable as error:
+        return _fall_back(hub_id, local_dir, error, progress), None
+
+
+def cached_model(hub_id: HubId) -> Path | None:
+    """Return a model's folder or first GGUF file if all its weights are in the cache. Never contacts the hub."""
+    folder = _cached_folder(hub_id.repository, hub_id.revision)
+    if folder is None:
+        return None
+    files = [path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file()]
+    if not _means_gguf(hub_id, files):
+        return folder if _has_weights(folder) else None
+    names = _select_gguf(hub_id, [name for name in files if _has_all_shards(folder / name)])
+    return folder / names[0] if names else None
+
+
+def _fall_back(hub_id: HubId, local_dir: Path | None, error: Unavailable, progress: Progress) -> Path:
+    """Return the cached copy of a model that cannot be fetched. Raises ``error`` if there is none."""
+    cached = None if local_dir else cached_model(hub_id)
+    if cached is None:
+        raise error
+    if not hf.constants.HF_HUB_OFFLINE:
+        reason = "the hub cannot be reached" if was_unreachable(error) else error
+        progress(f"warning: using the cached copy of {hub_id}, which may be out of date: {reason}")
+    return cached
+
+
+def _means_gguf(hub_id: HubId, files: Collection[str]) -> bool:
+    has_only_gguf = any(map(gguf_files.has_suffix, files)) and not model_files.is_checkpoint(files)
+    return hub_id.quantisation is not None or has_only_gguf
+
+
+def _fetch_metadata(commit: _Commit) -> tuple[Path, PendingWeights | None]:
+    hub_id = commit.hub_id
     if model_files.CONFIG not in commit.files:
         raise _no_model(hub_id, commit.files, model_files.CONFIG)
     metadata = sorted(filter(model_files.is_metadata, commit.files))
-    folder = local_dir or _cached_folder(hub_id.repository, commit.sha)
+    folder = commit.local_dir or _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, metadata):
         folder = commit.download(metadata)
     weights = model_files.weight_names(folder, commit.files.__contains__)
@@ -162,22 +179,14 @@ def fetch_metadata(
     return folder, None
 
 
-def fetch_gguf(hub_id: HubId, progress: Progress, memory_bytes: int | None = None) -> Path:
-    """Download the GGUF model with the id's quantisation, and return its first file.
-
-    Raises as ``fetch_metadata``, and InvalidRequest rather than download more than ``memory_bytes``.
-    """
-    try:
-        commit = _look_up(hub_id, progress)
-    except Unavailable:
-        folder = _cached_folder(hub_id.repository, hub_id.revision)
-        cached = [path.relative_to(folder).as_posix() for path in folder.rglob("*.gguf")] if folder else []
-        if folder is None or not (names := _select_gguf(hub_id, cached)):
-            raise
-        return folder / names[0]
+def _fetch_gguf(commit: _Commit, progress: Progress, memory_bytes: int | None) -> Path:
+    hub_id = commit.hub_id
     names = _select_gguf(hub_id, commit.files)
     if not names:
-        raise _no_model(hub_id, commit.files, f"a {hub_id.quantisation} GGUF file")
+        expected = f"a {hub_id.quantisation} GGUF file" if hub_id.quantisation else "a language model"
+        raise _no_model(hub_id, commit.files, expected)
+    if hub_id.quantisation is None:
+        progress(f"using {names[0]}; {hub_id.repository}:QUANTISATION selects another file")
     folder = _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, names):
         weights = PendingWeights(commit, commit.blobs(names))
@@ -251,30 +260,33 @@ def _has_weights(folder: Path) -> bool:
         return False
 
 
-def _gguf_models(files: Collection[str]) -> dict[str, list[str]]:
-    """Group GGUF files by model. A model that exists both whole and in shards is taken whole."""
-    models: dict[str, list[str]] = {}
-    for name in sorted(files):
-        if name.endswith(".gguf") and "mmproj" not in name:  # a vision encoder
-            shard = model_files.GGUF_SHARD.fullmatch(name)
-            models.setdefault(shard[1] if shard else name.removesuffix(".gguf"), []).append(name)
-    return {stem: [f"{stem}.gguf"] if f"{stem}.gguf" in names else names for stem, names in models.items()}
+def _has_all_shards(path: Path) -> bool:
+    try:
+        return bool(gguf_files.gguf_shards(path))
+    except InvalidRequest:
+        return False
 
 
 def _select_gguf(hub_id: HubId, files: Collection[str]) -> list[str]:
-    suffix = re.compile(rf"(?:^|[-_./]){re.escape(hub_id.quantisation or '')}$", re.IGNORECASE)
-    matches = {stem: names for stem, names in _gguf_models(files).items() if suffix.search(stem)}
-    if len(matches) > 1:
-        expected = f"one {hub_id.quantisation} model in {hub_id.repository}"
-        raise InvalidRequest("model", expected=expected, got=sorted(matches), hint="give more of the name's end")
-    return next(iter(matches.values()), [])
+    """Return the files of the model that an id selects, if any. Raises InvalidRequest if it selects several."""
+    models = gguf_files.group_models(files)
+    stems = gguf_files.select(models, hub_id.quantisation)
+    if len(stems) > 1:
+        expected = f"one {hub_id.quantisation or 'GGUF'} model in {hub_id.repository}"
+        raise InvalidRequest("model", expected=expected, got=len(stems), hint=_choice_hint(hub_id, stems))
+    return models[stems[0]] if stems else []
+
+
+def _choice_hint(hub_id: HubId, tags: Sequence[str]) -> str:
+    return f"choose a GGUF file with {hub_id.repository}:NAME, where NAME is one of {', '.join(tags)}"
 
 
 def _no_model(hub_id: HubId, files: Collection[str], expected: str) -> InvalidRequest:
-    quantisations = sorted({re.split(r"[-./]", stem)[-1] for stem in _gguf_models(files)})
     hint = ""
-    if quantisations:
-        hint = f"choose a GGUF file with {hub_id.repository}:NAME, where NAME is one of {', '.join(quantisations)}"
+    if f"{hub_id.quantisation}/{model_files.CONFIG}" in files:
+        hint = "download a checkpoint in a subfolder with `hf download`, and pass its path"
+    elif tags := gguf_files.shortest_tags(gguf_files.group_models(files)):
+        hint = _choice_hint(hub_id, tags)
     elif "adapter_config.json" in files:
         hint = "it is an adapter; merge it into its base model"
     return InvalidRequest("model", expected=f"a repository with {expected}", got=hub_id.repository, hint=hint)

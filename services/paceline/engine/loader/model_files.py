@@ -9,7 +9,7 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,7 @@ GGUF_ARCHITECTURES = (
     *sorted(MIXED_ARCHITECTURES),
 )  # fmt: skip
 GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
+_WEIGHT_FILE = re.compile(r"[^/]+\.safetensors|pytorch_model[^/]*\.bin")
 # Everything but the weights: configuration, tokenizer and chat templates.
 METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")
 
@@ -53,10 +54,19 @@ def read_json(path: Path) -> dict[str, Any]:
     return data
 
 
-def weight_files(folder: Path) -> list[Path]:
-    """Return the safetensors files. Raises InvalidRequest if any is missing, and Unsupported for an adapter."""
+def is_checkpoint(names: Collection[str]) -> bool:
+    """Whether these files include a configuration and weights. Many GGUF repositories have only the former."""
+    return CONFIG in names and any(map(_WEIGHT_FILE.fullmatch, names))
+
+
+def refuse_peft_adapter(folder: Path) -> None:
     if (folder / "adapter_config.json").is_file():
         raise Unsupported("model", got=f"an adapter: {folder}", hint="merge it into its base model")
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Return the safetensors files. Raises InvalidRequest if any is missing, and Unsupported for an adapter."""
+    refuse_peft_adapter(folder)
     files = _find_weights(folder, SAFETENSORS, INDEX)
     if not files:
         raise InvalidRequest("model", expected=f"a folder with {SAFETENSORS} or {INDEX}", got=str(folder))

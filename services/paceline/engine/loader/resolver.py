@@ -1,10 +1,10 @@
 """Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
 
-A name is ``demo``, ``general``, the folder of a model or a draft adapter, a GGUF file or a ``hub.HubId``. The suffix
-``@layers=N`` keeps the first N layers.
+``names`` says what a name refers to; its vocabulary is re-exported here for callers that need both.
 Downloads and conversions happen once, under a lock, and are moved into the cache folder atomically.
 """
 
+# ruff: noqa: PLC0414
 from __future__ import annotations
 
 import contextlib
@@ -24,33 +24,38 @@ from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import gguf_checks, hub
-from paceline.engine.loader.adapter import AdapterConfig, is_adapter, read_adapter
+from paceline.engine.loader.adapter import AdapterConfig, read_adapter
+from paceline.engine.loader.gguf_files import gguf_shards as gguf_shards
+from paceline.engine.loader.hub_id import HubId
 from paceline.engine.loader.model_files import (
     BLOCK_FORMATS,
     CONFIG,
     EARLIER_BLOCK_TYPES,
-    GGUF_SHARD,
     GROWTH_BYTES,
     metadata_files,
     pickled_files,
     read_json,
     weight_files,
 )
+from paceline.engine.loader.names import DEMO as DEMO
+from paceline.engine.loader.names import DEMO_MODEL_ID as DEMO_MODEL_ID
+from paceline.engine.loader.names import DEMO_REPOSITORY as DEMO_REPOSITORY
+from paceline.engine.loader.names import DEMO_REVISION as DEMO_REVISION
+from paceline.engine.loader.names import GENERAL as GENERAL
+from paceline.engine.loader.names import GENERAL_ADAPTER as GENERAL_ADAPTER
+from paceline.engine.loader.names import ModelName as ModelName
+from paceline.engine.loader.names import adapter_folder as adapter_folder
+from paceline.engine.loader.names import expand_path
+from paceline.engine.loader.names import is_fake as is_fake
+from paceline.engine.loader.names import parse as parse
+from paceline.engine.loader.names import quantised_model_id as quantised_model_id
 from paceline.runtime.interpreter import module_command
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
 
-DEMO = "demo"
-DEMO_MODEL_ID = "SmolLM2-135M-Instruct"
-DEMO_REPOSITORY = f"HuggingFaceTB/{DEMO_MODEL_ID}"  # the authors' repository (Apache-2.0)
-DEMO_REVISION = "12fd25f77366fa6b3b4b768ec3050bf629380bac"  # the bundled drafter is tied to these weights
 DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors, but not in the model's files
-GENERAL = "general"  # the demo model with the bundled adapter
-GENERAL_ADAPTER = Path(__file__).parents[2] / "drafters" / "shipped" / f"{DEMO_MODEL_ID}-general"
 
-_LAYERS = "@layers="
-_COUNT = re.compile(r"[1-9][0-9]{0,5}")
 # Versions of convert.py's outputs. Changing one invalidates the cached conversions of that kind.
 _CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-blocks": "5", "gguf-blocks-0.3": "4"}
 _MIN_ANNOUNCED_GROWTH = 1.02
@@ -58,32 +63,6 @@ _EXIT_INVALID_MODEL = 3
 _LOCK_TIMEOUT_S = 1800.0
 _TOOL_TIMEOUT_S = 1800.0
 _MIN_FREE_BYTES = 1 << 24  # a disk with less counts as full
-
-
-@dataclass(frozen=True, slots=True)
-class ModelName:
-    base: str
-    layers: int | None = None  # first layers kept; None keeps all
-
-    @property
-    def suffix(self) -> str:
-        return "" if self.layers is None else f"{_LAYERS}{self.layers}"
-
-    @property
-    def model_id(self) -> str:
-        """The name reported in responses."""
-        if self.base == DEMO:
-            return DEMO_MODEL_ID + self.suffix
-        if _is_general(self.base):
-            return GENERAL_ADAPTER.name + self.suffix
-        path = _path(self.base)
-        name = self.base
-        if os.path.isdir(path):
-            name = path.resolve().name
-        elif path.suffix == ".gguf":
-            split = GGUF_SHARD.fullmatch(path.name)
-            name = split[1] if split else path.stem
-        return name.encode(errors="replace").decode() + self.suffix  # file names may not be valid UTF-8
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,47 +81,18 @@ class LocalModel:
         return bool(read_json(self.folder / CONFIG).get(BLOCK_FORMATS))
 
 
-def is_fake(name: str) -> bool:
-    """Whether the name selects the fake engine, which has no files to resolve."""
-    return name.partition(":")[0] == "fake"
-
-
-def quantised_model_id(model_id: str, weights: str) -> str:
-    """Return the id of a model that is quantised to ``weights`` at load time; the same id if that is empty."""
-    return f"{model_id}@{weights}" if weights else model_id
-
-
-def parse(name: str) -> ModelName:
-    """Split off ``@layers=N``, unless the whole name is an existing path. Raises InvalidRequest for an invalid N."""
-    base, mark, count = name.rpartition(_LAYERS)
-    if not mark or os.path.exists(_path(name)):  # unlike Path.exists, never raises for an invalid path
-        return ModelName(name)
-    if not base or not _COUNT.fullmatch(count):
-        raise InvalidRequest("model", expected=f"NAME or NAME{_LAYERS}N with N >= 1", got=name)
-    return ModelName(base, int(count))
-
-
-def _is_general(name: str) -> bool:
-    """A model folder of that name in the working directory takes precedence."""
-    return name == GENERAL and not os.path.isfile(Path(name, CONFIG))
-
-
-def _path(name: str) -> Path:
-    return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
-
-
 def cache_root() -> Path:
     """Return $PACELINE_HOME, or else ``paceline`` in the user's cache folder."""
     home = os.environ.get("PACELINE_HOME")
     if home:
-        return _path(home)
-    return _path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "paceline"
+        return expand_path(home)
+    return expand_path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "paceline"
 
 
 def cache_entry(*parts: str) -> Path:
     """Return a path in the cache folder, or in the read-only $PACELINE_PREPARED_HOME if it exists only there."""
     own, prepared = cache_root().joinpath(*parts), os.environ.get("PACELINE_PREPARED_HOME")
-    if prepared and not os.path.exists(own) and os.path.exists(entry := _path(prepared).joinpath(*parts)):
+    if prepared and not os.path.exists(own) and os.path.exists(entry := expand_path(prepared).joinpath(*parts)):
         return entry
     return own
 
@@ -165,11 +115,12 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
     progress = progress or _ignore
     if (adapter := adapter_folder(name)) is not None:
         return _merged(parsed, adapter, progress)
-    if (gguf := _gguf_file(parsed.base, progress, memory_bytes)) is not None:
-        folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
-        _announce_growth(gguf, folder, progress)
-        return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
-    folder, pending = _folder_of(parsed.base, progress)
+    path, pending = _file_or_folder(parsed, progress, memory_bytes)
+    if path.is_file():
+        folder = _converted("gguf-blocks", path, gguf_shards(path), progress)
+        _announce_growth(path, folder, progress)
+        return LocalModel(folder, parsed.model_id, parsed.layers, gguf=path)
+    folder = path if pending else _with_safetensors(path, progress)
     return LocalModel(folder, parsed.model_id, parsed.layers, sampling, pending)
 
 
@@ -215,8 +166,8 @@ def fetch(name: str, progress: Progress | None = None) -> Path:
 
 def check_local_gguf(name: str) -> None:
     """Raise InvalidRequest if the name is that of a GGUF file whose header shows that it cannot be served."""
-    path = _path(parse(name).base)
-    if path.suffix == ".gguf" and os.path.isfile(path):
+    path = parse(name).local_path
+    if path is not None and path.is_file():
         gguf_checks.check_header(gguf_shards(path))
 
 
@@ -231,20 +182,12 @@ def _ignore(line: str) -> None:
     pass
 
 
-def adapter_folder(name: str) -> Path | None:
-    """Return the draft adapter that a model name refers to, if any."""
-    base = parse(name).base
-    if _is_general(base):
-        return GENERAL_ADAPTER
-    return _path(base).absolute() if base not in ("", DEMO) and is_adapter(_path(base)) else None
-
-
 def _merged(name: ModelName, adapter: Path, progress: Progress) -> LocalModel:
     config = read_adapter(adapter)
     if adapter_folder(config.base) is not None:
         raise InvalidRequest(f"{adapter / CONFIG}: base", expected="a model, not another adapter", got=config.base)
     # A newer revision from the hub would not fit the adapter.
-    is_repository = (hub_id := hub.HubId.parse(config.base)) is not None and hub_id.repository == config.base
+    is_repository = (hub_id := HubId.parse(config.base)) is not None and hub_id.repository == config.base
     cached = hub.complete_copy(config.base) if is_repository else None
     base = LocalModel(_with_safetensors(cached, progress), config.base) if cached else resolve(config.base, progress)
 
@@ -262,19 +205,18 @@ def merged_folder(adapter: AdapterConfig) -> Path:
     return cache_entry("models", f"merged-{digest[:32]}")
 
 
-def _folder_of(base: str, progress: Progress) -> tuple[Path, hub.PendingWeights | None]:
-    path = _path(base)
-    if base == DEMO:
+def _file_or_folder(
+    name: ModelName, progress: Progress, memory_bytes: int | None
+) -> tuple[Path, hub.PendingWeights | None]:
+    """Return a model's GGUF file, or its folder and any weights that have yet to be downloaded."""
+    if name.base == DEMO:
         return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress), None
-    if base and os.path.isdir(path):  # an empty name must not mean the working directory
-        gguf_checks.check_earlier_conversion(path, progress)
-        return _with_safetensors(path, progress), None
-    hub_id = hub.HubId.parse(base)
-    if hub_id is None:
-        expected = "`demo`, a model folder, a .gguf file or a Hugging Face id (owner/name[:quantisation][@revision])"
-        raise InvalidRequest("model", expected=expected, got=base)
-    folder, pending = hub.fetch_metadata(hub_id, progress)
-    return folder if pending else _with_safetensors(folder, progress), pending
+    source = name.source()
+    if isinstance(source, HubId):
+        return hub.locate(source, progress, memory_bytes=memory_bytes)
+    if source.is_dir():
+        gguf_checks.check_earlier_conversion(source, progress)
+    return source, None
 
 
 def write_cache_file(path: Path, content: bytes) -> None:
@@ -349,42 +291,12 @@ def demo_folder() -> Path:
 
 
 def _fetch_demo(staging: Path, progress: Progress) -> Path:
-    hub_id = hub.HubId(DEMO_REPOSITORY, revision=DEMO_REVISION)
-    folder, pending = hub.fetch_metadata(hub_id, progress, staging / "model")
+    hub_id = HubId(DEMO_REPOSITORY, revision=DEMO_REVISION)
+    folder, pending = hub.locate(hub_id, progress, local_dir=staging / "model")
     if pending is not None:
         pending.download(progress)
     shutil.rmtree(folder / ".cache", ignore_errors=True)  # the hub client's download metadata
     return folder
-
-
-def _gguf_file(base: str, progress: Progress, memory_bytes: int | None) -> Path | None:
-    """Return the GGUF file that a name refers to, downloading it if necessary, or None for other kinds of name."""
-    path = _path(base)
-    if base == DEMO or os.path.isdir(path):
-        return None
-    if os.path.isfile(path):
-        if path.suffix != ".gguf":
-            raise InvalidRequest("model", expected="a .gguf file or a folder", got=str(path))
-        return path
-    hub_id = hub.HubId.parse(base)
-    return hub.fetch_gguf(hub_id, progress, memory_bytes) if hub_id and hub_id.quantisation else None
-
-
-def gguf_shards(path: Path) -> list[Path]:
-    """Return all shards of a GGUF model, given any of them. Raises InvalidRequest if one is missing."""
-    if path.is_symlink() and not GGUF_SHARD.fullmatch(path.name):  # the other shards are next to the link's target
-        path = path.resolve()
-    split = GGUF_SHARD.fullmatch(path.name)
-    if split is None:
-        return [path]
-    count = int(split[3])
-    files = [path.with_name(f"{split[1]}-{number:05}-of-{count:05}.gguf") for number in range(1, count + 1)]
-    if path not in files:
-        return [path]
-    for file in files:
-        if not file.is_file():
-            raise InvalidRequest("model", expected=f"all {count} files of {split[1]}", got=f"no {file.name}")
-    return files
 
 
 def _with_safetensors(folder: Path, progress: Progress) -> Path:

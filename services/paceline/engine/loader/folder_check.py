@@ -1,0 +1,22 @@
+"""Checks a model folder without loading it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.types.errors import InvalidRequest
+
+
+def check_folder(folder: Path) -> None:
+    """Raise InvalidRequest unless the files that every engine needs are there and whole."""
+    from safetensors import SafetensorError, safe_open  # noqa: PLC0415  # a router lacks it
+
+    read_json(folder / CONFIG)
+    for path in weight_files(folder):
+        try:
+            safe_open(path, "numpy")
+        except (OSError, SafetensorError) as error:
+            raise InvalidRequest("model", expected="intact weights", got=str(path), hint=str(error)) from error
+    tokenizer_files(folder)

@@ -1,0 +1,80 @@
+"""Finds the models that Ollama has stored on this machine. Never contacts Ollama or its registry.
+
+A store has manifests/HOST/NAMESPACE/MODEL/TAG, a JSON file whose layers name files in blobs/.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import re
+from pathlib import Path
+
+from paceline.engine.loader.model_files import read_json
+from paceline.types.errors import InvalidRequest, Unsupported
+
+BLOB_NAME = re.compile(r"sha256[-:]([0-9a-f]{64})")
+LIBRARY_NAME = re.compile(r"\w[\w.-]*:\w[\w.-]*", re.ASCII)
+
+_DEFAULT_STORES = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")  # the second is the Linux service's
+_DEFAULT_PREFIX = re.compile(r"^(?:registry\.ollama\.ai/)?(?:library/)?")
+_MEDIA_TYPE = "application/vnd.ollama.image."
+
+
+def find(name: str) -> Path | None:
+    """Return the GGUF file of a name that `ollama list` shows. Raises InvalidRequest if its entry is unusable."""
+    wanted = _DEFAULT_PREFIX.sub("", name if ":" in name else f"{name}:latest").lower()
+    for store in _stores():
+        for stored_name, manifest in _manifests(store).items():
+            if stored_name.lower() == wanted:
+                return _model_blob(store, stored_name, manifest)
+    return None
+
+
+def name_of(blob: Path) -> str | None:
+    """Return the first name that a blob has in its store."""
+    store = blob.absolute().parent.parent
+    for name, manifest in _manifests(store).items():
+        with contextlib.suppress(InvalidRequest):
+            if _model_blob(store, name, manifest).name == blob.name:
+                return name
+    return None
+
+
+def not_found(name: str) -> InvalidRequest:
+    stores = _stores()
+    expected = f"a model that Ollama has stored in {' or '.join(map(str, stores))}"
+    hint = "download it with `ollama pull`, set OLLAMA_MODELS, or pass a Hugging Face id (owner/name)"
+    if stored := sorted({one for store in stores for one in _manifests(store)}):
+        hint += f"; the stored models are {', '.join(stored)}"
+    return InvalidRequest("model", expected=expected, got=name, hint=hint)
+
+
+def _stores() -> list[Path]:
+    chosen = os.environ.get("OLLAMA_MODELS")
+    return [Path(os.path.expanduser(store)) for store in ([chosen] if chosen else _DEFAULT_STORES)]
+
+
+def _manifests(store: Path) -> dict[str, Path]:
+    """Return a store's manifests by their models' names."""
+    folder = store / "manifests"
+    paths = sorted(glob.glob("*/*/*/*", root_dir=folder))  # unlike Path.glob, never raises for another user's store
+    return {_DEFAULT_PREFIX.sub("", ":".join(path.rsplit("/", 1))): folder / path for path in paths}
+
+
+def _model_blob(store: Path, name: str, manifest: Path) -> Path:
+    listed = read_json(manifest).get("layers")
+    layers = [layer for layer in listed if isinstance(layer, dict)] if isinstance(listed, list) else []
+    if any(layer.get("mediaType") == f"{_MEDIA_TYPE}adapter" for layer in layers):
+        raise Unsupported("model", got=f"{name}, which has an adapter", hint="merge it into its base model")
+    digests = [str(layer.get("digest")) for layer in layers if layer.get("mediaType") == f"{_MEDIA_TYPE}model"]
+    digest = BLOB_NAME.fullmatch(digests[0]) if len(digests) == 1 else None
+    if digest is None:
+        hint = f"see {manifest}; cloud and MLX models have none"
+        raise InvalidRequest("model", expected="an Ollama model with one GGUF file", got=name, hint=hint)
+    blob = store / "blobs" / f"sha256-{digest[1]}"
+    if not os.path.isfile(blob):
+        hint = f"there is no file {blob}; run `ollama pull {name}`"
+        raise InvalidRequest("model", expected="a complete Ollama model", got=name, hint=hint)
+    return blob
