@@ -33,6 +33,7 @@ template <class T> void gate_row(const T* gate, const T* up, long width, T* out,
 }
 
 template <class T> void norm_row(const T* x, const Norm& n, long width, T* out) {
+    count_work("norm", width);
     Vector squares = vector(0.0f);
     for (long i = 0; i < width; i += LANES) {
         const Vector v = load(x + i, width - i);

@@ -12,9 +12,15 @@ struct Leaf {
     int64_t row, minus_spare, position, page_table;
 };
 
+// Some query heads of one KV head.
+struct Heads {
+    long kv, first, count;
+};
+
 // Writes a tile's rows to their positions, or a leaf's row to its spare position.
 template <class T> void write_tile(const Layer& l, const Step& s, const Inputs& in, const int64_t* tile, long head) {
     const bool is_leaf = tile[1] < 0;
+    count_work("RoPE and KV write", (l.heads / l.kv_heads + 1) * l.key_dim + l.value_dim, is_leaf ? 1 : tile[1]);
     for (long r = 0; r < (is_leaf ? 1 : tile[1]); r++) {
         const long position = is_leaf ? -tile[1] : tile[2] + r;
         write_row<T>(l, in, tile[0] + r, s.pages[tile[3] + position / PAGE], position % PAGE, head);
@@ -60,21 +66,21 @@ template <class T> struct Tile {
     const Inputs& in;
     long row, rows, position;
     const int64_t* pages;
-    long head;           // the KV head
+    Heads heads;
     const Leaf* leaves;  // of the session; they count as further rows
     long num_leaves;
 
     void attend() const {
-        const long groups = l.heads / l.kv_heads, count = (rows + num_leaves) * groups;
+        const long groups = heads.count, count = (rows + num_leaves) * groups;
         const long stride = (l.value_dim + LANES - 1) / LANES * LANES;
         float *sums = aligned_floats<Tile>(count * (stride + BLOCK + 3)), *scores = sums + count * stride;
         float *rescale = scores + count * BLOCK, *max_scores = rescale + count, *totals = max_scores + count;
         const Element** queries = thread_scratch<const Element*>(count);
         std::fill(sums, scores, 0.0f);
         for (long q = 0; q < count; q++) {
-            max_scores[q] = l.sinks ? l.sinks[head * groups + q % groups] : -INFINITY;
+            max_scores[q] = l.sinks ? l.sinks[heads.first + q % groups] : -INFINITY;
             totals[q] = l.sinks ? 1.0f : 0.0f;
-            queries[q] = elements(query(row_of(q / groups), head * groups + q % groups), q, count);
+            queries[q] = elements(query(row_of(q / groups), heads.first + q % groups), q, count);
         }
         // All rows read the same keys and values in [shared_begin, shared_end).
         long first = span_begin(0) / BLOCK, last = 0, shared_begin = 0, shared_end = span_end(0);
@@ -83,6 +89,7 @@ template <class T> struct Tile {
             shared_begin = std::max(shared_begin, span_begin(r));
             if (r >= rows) shared_end = std::min(shared_end, position_of(r));
         }
+        count_work("attention", (last + 1 - first) * BLOCK * (l.key_dim + l.value_dim), count, ANY_THREAD);
         Block<T> next = block(first);
         for (long number = first; number <= last; number++) {
             const Block<T> current = next;
@@ -113,7 +120,7 @@ template <class T> struct Tile {
         const long page = leaf.position % BLOCK / PAGE, size = PAGE * (l.key_dim + l.value_dim);
         T* copy = thread_scratch<T>(size);
         std::copy_n(block.keys[page], size, copy);
-        place_leaf(l, pages, leaf, head, copy);
+        place_leaf(l, pages, leaf, heads.kv, copy);
         block.keys[page] = copy, block.values[page] = copy + PAGE * l.key_dim;
         return block;
     }
@@ -121,8 +128,8 @@ template <class T> struct Tile {
     Block<T> block(long number) const {
         Block<T> out;
         for (long p = 0; p < PAGES; p++) {
-            out.keys[p] = keys_of<T>(l, pages[number * PAGES + p], head);
-            out.values[p] = values_of<T>(l, pages[number * PAGES + p], head);
+            out.keys[p] = keys_of<T>(l, pages[number * PAGES + p], heads.kv);
+            out.values[p] = values_of<T>(l, pages[number * PAGES + p], heads.kv);
         }
         return out;
     }
@@ -180,10 +187,10 @@ template <class T> struct Tile {
     void finish(float* sums, long stride, const float* total, long groups) const {
         for (long q = 0; q < (rows + num_leaves) * groups; q++) {
             interleave(sums + q * stride, split_dims<T>(l.value_dim));
-            T* out = (T*)in.out + (row_of(q / groups) * l.heads + head * groups + q % groups) * l.value_dim;
+            T* out = (T*)in.out + (row_of(q / groups) * l.heads + heads.first + q % groups) * l.value_dim;
             for (long d = 0; d < l.value_dim; d += LANES)
                 store(out + d, l.value_dim - d, load(sums + q * stride + d) / vector(total[q]));
-            if (l.output_gate) apply_gate(row_of(q / groups), head * groups + q % groups, out);
+            if (l.output_gate) apply_gate(row_of(q / groups), heads.first + q % groups, out);
         }
     }
 
@@ -211,6 +218,28 @@ std::pair<const Leaf*, const Leaf*> leaves_of(const Step& step, long num_tiles, 
     return {begin, std::find_if_not(begin, end, is_own)};
 }
 
+// Into how many parts to divide the `groups` query heads of each task, if there are too few tasks for the team.
+// Every part reads the keys and values again, which costs about as much as one more head.
+long parts_per_task(long tasks, long groups) {
+    constexpr long MIN_THREADS = 3;  // for fewer, dividing is not known to repay its barrier
+    const long threads = omp_get_num_threads();
+    if (threads < MIN_THREADS || tasks >= 2 * threads) return 1;
+    const auto duration = [&](long parts) {
+        const long tasks_per_thread = (tasks * parts + threads - 1) / threads;
+        const long heads_per_task = (groups + parts - 1) / parts;
+        return tasks_per_thread * (heads_per_task + 1);
+    };
+    long best = 1;
+    for (long parts = 2; parts <= groups; parts++)
+        if (duration(parts) < duration(best)) best = parts;
+    return best;
+}
+
+Heads part_of_group(long kv_head, long groups, long part, long parts) {
+    const long begin = groups * part / parts, end = groups * (part + 1) / parts;
+    return {kv_head, kv_head * groups + begin, end - begin};
+}
+
 }  // namespace
 
 template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
@@ -222,19 +251,21 @@ template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, c
 
 template <class T> void attend(Barrier& team, const Layer& l, const Step& step, const Inputs& in) {
     const Step s = without_leaves(step);
-    const bool independent_tiles = one_tile_per_session(s);
-    if (!independent_tiles) write_kv<T>(team, l, step, in);
+    const long groups = l.heads / l.kv_heads, parts = parts_per_task(s.count * l.kv_heads, groups);
+    const bool independent_tasks = parts == 1 && one_tile_per_session(s);
+    if (!independent_tasks) write_kv<T>(team, l, step, in);
 #pragma omp for schedule(dynamic) nowait
-    for (long task = 0; task < s.count * l.kv_heads; task++) {
-        const int64_t* tile = s.tiles + 4 * (task / l.kv_heads);
-        const long head = task % l.kv_heads;
+    for (long task = 0; task < s.count * l.kv_heads * parts; task++) {
+        const int64_t* tile = s.tiles + 4 * (task / parts / l.kv_heads);
+        const long head = task / parts % l.kv_heads;
+        const Heads heads = part_of_group(head, groups, task % parts, parts);
         const auto [leaves, end] = leaves_of(step, s.count, tile);
-        if (independent_tiles) {
+        if (independent_tasks) {
             prefetch_tile<T>(l, s, in, tile, head);
             write_tile<T>(l, s, in, tile, head);
             for (const Leaf* leaf = leaves; leaf < end; leaf++) write_tile<T>(l, s, in, (const int64_t*)leaf, head);
         }
-        Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], head, leaves, end - leaves}.attend();
+        Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], heads, leaves, end - leaves}.attend();
     }
     team.wait();
 }

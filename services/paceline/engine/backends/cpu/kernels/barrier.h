@@ -12,27 +12,32 @@
 #include <time.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <climits>
 #include <cstdint>
-#include <initializer_list>
 #include <utility>
+#include <vector>
 
 #include "prefetch.h"
+#include "work_count.h"
 
 class Barrier {
   public:
     // Set by each thread and consumed by its next wait.
     static inline thread_local Lookahead lookahead;
 
+    explicit Barrier(long max_threads) : next_(max_threads) {}
+
     // Stands for the team in kernels that a thread runs by itself. Nothing may wait for it.
     static Barrier& alone() {
-        static Barrier barrier;
+        static Barrier barrier(1);
         return barrier;
     }
 
     // Returns when every thread of the innermost team has arrived.
     void wait() {
+        count_work("barrier", 0);
         const int team = omp_get_num_threads();
         Lookahead ahead = std::exchange(lookahead, {});
         ahead.step();
@@ -62,16 +67,17 @@ class Barrier {
     // Runs task(owner, index) once for every index below count(owner) of every thread, then waits for the team.
     //
     // A thread works through its own tasks in order, which keeps its reads sequential, and then takes over what its
-    // neighbour has left: cores differ in speed whenever one also serves an event loop or a busy sibling hyperthread.
+    // neighbours have left: cores differ in speed whenever one also serves an event loop or a busy sibling hyperthread.
     template <class Count, class Task> void share(Count count, Task task) {
         const long self = omp_get_thread_num(), team = omp_get_num_threads();
-        if (team == 1 || team > MAX_STEALING_THREADS) {
+        if (team == 1) {
             for (long index = 0; index < count(self); index++) task(self, index);
             return wait();
         }
         // A counter holds the round in its high half, so that it needs no reset.
         const int64_t base = int64_t(round_.load(std::memory_order_relaxed)) << 32;
-        for (const long owner : {self, (self + 1) % team}) {
+        for (long distance = 0; distance <= std::min(NEIGHBOURS, team - 1); distance++) {
+            const long owner = (self + distance) % team;
             std::atomic<int64_t>& next = next_[owner].value;
             const int64_t end = base + count(owner);
             for (int64_t seen = next.load(), claim; (claim = seen < base ? base : seen) < end;)
@@ -81,7 +87,7 @@ class Barrier {
     }
 
   private:
-    static constexpr long MAX_STEALING_THREADS = 64;
+    static constexpr long NEIGHBOURS = 3;  // each costs a cache miss, even if it has nothing left
     static constexpr int64_t SPIN_NS = 6'000, YIELD_NS = 1'000'000;
 
     static void pause() {
@@ -114,7 +120,8 @@ class Barrier {
     alignas(64) std::atomic<int32_t> arrived_{0};
     std::atomic<int32_t> sleeping_{0};
     void* published_ = nullptr;
-    struct alignas(64) {
+    struct alignas(64) Counter {
         std::atomic<int64_t> value{0};
-    } next_[MAX_STEALING_THREADS];
+    };
+    alignas(64) std::vector<Counter> next_;  // by thread
 };

@@ -139,6 +139,7 @@ template <class W, class T> class Matmul {
         const long padded = (k + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
         sums_ = aligned_floats<Matmul>(rows * (2 * PANEL + padded));
         inputs_ = sums_ + rows * 2 * PANEL;
+        count_work("conversion", k, rows);
         for (long r = 0; r < rows; r++)
             for (long i = 0; i < k; i += LANES)
                 store(inputs_ + (i / CHUNK_INPUTS * rows + r) * CHUNK_INPUTS + i % CHUNK_INPUTS, load(x + r * k + i, k - i));

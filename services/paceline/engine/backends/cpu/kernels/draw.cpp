@@ -333,6 +333,7 @@ void draw(const T* logits, const int64_t* noise_keys, const double* options, int
         const int64_t* noise_key = noise_keys + 4 * r;
         const double* option = options + 4 * r;
         const Noise noise{uint32_t(noise_key[0]), uint32_t(noise_key[1]), uint32_t(noise_key[2]), uint32_t(noise_key[3])};
+        count_work("sampling", vocab, 1, parallel ? ANY_THREAD : THIS_THREAD);
         tokens[r] = draw_row(logits + r * vocab, vocab, {option[0], option[1], option[2], option[3]}, noise);
     }
 }

@@ -112,6 +112,7 @@ void matmul(Barrier& team, const T* x, const Linear& linear, const T* residual, 
                 const long first = split.begin(thread) + index;
                 const long second = first + pairs(thread) < split.begin(thread + 1) ? first + pairs(thread) : first;
                 for (const long panel : {first, second}) prefetch_epilogue(l->scales, panel, out, rows, n);
+                count_work("matmul", (first == second ? 1 : 2) * PANEL * k, rows, thread);
                 return PanelPair{first, second};
             }, [](PanelPair) {});
         });
@@ -135,6 +136,8 @@ void gated_matmul(Barrier& team, const T* x, const Linear& l, T* gate_up, T* out
             for (const long source_panel : {panel, split.panels + panel})
                 prefetch_epilogue(l.scales, source_panel, gate_up, rows, 2 * width);
             prefetch_epilogue(nullptr, panel, out, rows, width);
+            count_work("gated matmul", 2 * PANEL * k, rows, thread);
+            count_work("activation", PANEL, rows, thread);
             return PanelPair{panel, split.panels + panel};
         }, [&](PanelPair pair) { gate_panel(gate_up, out, pair.first, rows, width, activation); });
     });

@@ -23,6 +23,7 @@ constexpr long PREFETCH_BYTES = 8192;
 template <class F, class T> const void* quantise(Barrier& team, const T* x, long rows, long k) {
     const long groups = F::blocks(k) * F::GROUPS;
     return quantise_on_team<Input<F::QUADS>>(team, rows, groups, rows * groups, [=](auto* inputs, long begin, long end) {
+        count_work("quantisation", (end - begin) * F::GROUP, rows);
         for (long r = 0; r < rows; r++) {
             const long first = r / MAX_ROWS * MAX_ROWS, count = std::min(MAX_ROWS, rows - first);
             for (long g = begin; g < end; g++)

@@ -9,11 +9,17 @@
 namespace quantised {
 
 constexpr long MAX_ROWS = 64;  // per pass over a panel, so that their float32 sums stay in the L1 cache
-constexpr long MIN_SHARED_ROWS = 32;  // with fewer, each thread quantises all rows for itself, which needs no barrier
+
+// Dividing the quantisation of inputs takes two barriers, so with few rows each thread does all of it for itself. The
+// larger the team, the more that weighs against a thread's share of the matmul.
+inline bool is_worth_sharing(long rows) {
+    constexpr long MIN_ROWS = 4, MIN_ROWS_OF_ALL_THREADS = 64;
+    return rows >= MIN_ROWS && rows * omp_get_num_threads() >= MIN_ROWS_OF_ALL_THREADS;
+}
 
 // Returns scratch memory for `count` elements, after fill(memory, begin, end) has quantised all groups of inputs.
 template <class E, class Fill> INLINE const E* quantise_on_team(Barrier& team, long rows, long groups, long count, Fill fill) {
-    const bool is_shared = rows >= MIN_SHARED_ROWS && &team != &Barrier::alone();
+    const bool is_shared = is_worth_sharing(rows) && &team != &Barrier::alone();
     const long part = is_shared ? omp_get_thread_num() : 0, parts = is_shared ? omp_get_num_threads() : 1;
     E* inputs = part == 0 ? thread_scratch<E>(count) : nullptr;
     if (is_shared) inputs = (E*)team.from_first_thread(inputs);

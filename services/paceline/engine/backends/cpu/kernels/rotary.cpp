@@ -33,6 +33,7 @@ void cos_sin(double angle, double& cos, double& sin) {
 template <class T>
 void rotary(const int64_t* positions, const float* frequencies, double scaling, T* cos, T* sin, long rows, long half) {
     const EnableDenormals enabled;
+    count_work("rotary table", half, rows);
     std::vector<float> cosines(half + LANES), sines(half + LANES);
     for (long r = 0; r < rows; r++) {
         for (long i = 0; i < half; i++) {

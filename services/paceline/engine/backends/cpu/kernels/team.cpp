@@ -4,7 +4,7 @@
 // Calls callback(argument) on this thread while the rest of a team waits for the kernels that it launches.
 extern "C" void paceline_hold_team(void (*callback)(void*), void* argument, long threads) {
     if (HeldTeam::current || threads == 1) return callback(argument);
-    HeldTeam held;
+    HeldTeam held{Barrier(threads)};
 #pragma omp parallel num_threads(threads)
     if (omp_get_thread_num() == 0) {
         HeldTeam::current = &held;
@@ -19,3 +19,6 @@ extern "C" void paceline_hold_team(void (*callback)(void*), void* argument, long
         }
     }
 }
+
+// See work_count.h. Null ends the observation. No kernel may be running.
+extern "C" void paceline_observe_work(WorkObserver observer) { work_observer = observer; }

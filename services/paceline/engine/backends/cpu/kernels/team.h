@@ -27,7 +27,7 @@ template <class Work> void run_on_team(long threads, const Work& work) {
         job(&work, held->barrier);
         return held->barrier.wait();
     }
-    Barrier team;
+    Barrier team(threads);
 #pragma omp parallel num_threads(threads)
     job(&work, team);
 }
