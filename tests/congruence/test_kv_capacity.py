@@ -56,6 +56,13 @@ def test_capacity(gib: float, on_host: bool, tokens: int) -> None:
     assert budget.tokens(int(gib * GIB), token_bytes=128 << 10, context=8192, on_host=on_host) == tokens
 
 
+@pytest.mark.parametrize(
+    ("threads", "context", "tokens"), [(31, 8192, 65536), (64, 65536, 262144), (64, 131072, 65536), (64, None, 65536)]
+)
+def test_a_large_team_gets_more_capacity_but_the_same_context(threads: int, context: int | None, tokens: int) -> None:
+    assert KvBudget().tokens(500 * GIB, token_bytes=128 << 10, context=context, on_host=True, threads=threads) == tokens
+
+
 def test_a_verifier_stays_within_its_budget(tmp_path: Path) -> None:
     folder = write_target(tmp_path)
     tokenizer = Tokenizer(models.BPE({"a": 0, "?": 1}, []))  # it must fit the target's small vocabulary

@@ -13,9 +13,12 @@ from paceline.engine.hardware import processor
 from paceline.sampling.sampler import SAMPLER_VERSION
 
 _CPU_FLAGS = ("avx2", "avx512f", "avx512_bf16", "avx512_fp16", "avx512_vnni", "amx_bf16", "amx_fp16")
+# Results that are equal at any thread count take the class of this count. Omitting the count instead would give a new
+# class to every verifier of release 0.3.0, and so invalidate all their stored prefixes.
+_REFERENCE_THREADS = 2
 
 
-def device_facts(device: torch.device) -> dict[str, str]:
+def device_facts(device: torch.device, *, thread_invariant: bool = False) -> dict[str, str]:
     """Return the machine properties by which torch and its libraries choose kernels."""
     if device.type == "cuda":
         return {"device": "cuda", "device_name": torch.cuda.get_device_name(device), "cuda": str(torch.version.cuda)}
@@ -25,15 +28,22 @@ def device_facts(device: torch.device) -> dict[str, str]:
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "cpu_vendor": cpu.vendor,
         "cpu_flags": " ".join(flag for flag in _CPU_FLAGS if flag in cpu.flags),
-        "threads": str(torch.get_num_threads()),
+        "threads": str(_REFERENCE_THREADS if thread_invariant else torch.get_num_threads()),
     }
 
 
 def facts(
-    *, fingerprint: str, dtype: torch.dtype, device: torch.device | None, engine: dict[str, str]
+    *,
+    fingerprint: str,
+    dtype: torch.dtype,
+    device: torch.device | None,
+    engine: dict[str, str],
+    thread_invariant: bool = False,
 ) -> dict[str, str]:
     """Collect the inputs of a numerics class. Without a ``device``, it omits the torch version and the machine."""
-    machine = {} if device is None else {"torch": torch.__version__, **device_facts(device)}
+    machine: dict[str, str] = {}
+    if device is not None:
+        machine = {"torch": torch.__version__, **device_facts(device, thread_invariant=thread_invariant)}
     return {
         "weights": fingerprint,
         "dtype": str(dtype).removeprefix("torch."),

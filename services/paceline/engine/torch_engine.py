@@ -107,6 +107,7 @@ class TorchEngine:
             dtype=self._dtype,
             device=None if prepared.portable else self._device,
             engine=prepared.facts() | _rope_facts(config, context),
+            thread_invariant=prepared.fused_model is not None,
         )
         self.info = EngineInfo(
             model_id=model_id,
@@ -156,7 +157,12 @@ class TorchEngine:
         else:
             budget = wanted
             tokens = budget.tokens(
-                available, token_bytes=token_bytes, context=context, on_host=on_host, has_states=bool(recurrent)
+                available,
+                token_bytes=token_bytes,
+                context=context,
+                on_host=on_host,
+                has_states=bool(recurrent),
+                threads=torch.get_num_threads() if on_host else 1,
             )
         if not recurrent:
             return BlockTable(tokens)

@@ -9,6 +9,7 @@ from paceline.engine.kv_cache.states import StateCapacity
 from paceline.types.errors import InvalidRequest
 
 MAX_TOKENS = 65536  # every page is touched eventually, so without a cap a small model would fill the machine
+THREADS_PER_MAX_TOKENS = 16  # a larger team serves more requests at once, and gets a multiple of the cap
 MIN_TOKENS = 256
 HOST_FRACTION = 0.5  # the rest is for activations and other processes
 DEVICE_FRACTION = 0.8
@@ -36,13 +37,20 @@ class KvBudget:
         return budget, basis
 
     def tokens(
-        self, available: int, *, token_bytes: int, context: int | None, on_host: bool, has_states: bool = False
+        self,
+        available: int,
+        *,
+        token_bytes: int,
+        context: int | None,
+        on_host: bool,
+        has_states: bool = False,
+        threads: int = 1,
     ) -> int:
         """Return the capacity. Raises InvalidRequest if too few tokens fit."""
         budget, basis = self.num_bytes(available, on_host=on_host)
         if has_states:
             budget, basis = int(budget * KV_SHARE), f"{KV_SHARE:.0%} (recurrent states need the rest) of {basis}"
-        tokens = min(MAX_TOKENS, budget // token_bytes // PAGE * PAGE)
+        tokens = min(_max_tokens(context, threads), budget // token_bytes // PAGE * PAGE)
         if tokens < MIN_TOKENS:
             raise InvalidRequest(
                 "engine.kv_tokens",
@@ -56,6 +64,12 @@ class KvBudget:
             # although their free memory differs slightly.
             return 1 << (tokens.bit_length() - 1)
         return tokens
+
+
+def _max_tokens(context: int | None, threads: int) -> int:
+    if context is None or context > MAX_TOKENS:  # the cap limits the context, on which unequal machines must agree
+        return MAX_TOKENS
+    return MAX_TOKENS * max(1, threads // THREADS_PER_MAX_TOKENS)
 
 
 def state_capacity(
