@@ -29,6 +29,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "Engine": {
         "engine": Run("bench.engine.steps", "Matmul and step times against the machine's roofline"),
+        "cores": Run("bench.engine.cores", "Largest possible speedups on 16 and 64 cores, calculated"),
         "sampler": Run("bench.engine.sampler", "Sampling time as a share of a step"),
         "quantised": Run("bench.engine.quantised", "Quantised models beside llama.cpp", "bench-quantised"),
         "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),

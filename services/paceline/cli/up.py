@@ -85,7 +85,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option(
     "--threads",
     type=click.IntRange(min=1),
-    help="CPU threads per worker, except vLLM's. [default: all CPUs for each pool, split among its workers]",
+    help="CPU threads per worker, except vLLM's. [default: its share of the cores, or fewer for a small model]",
 )
 @click.option(
     "--cache",

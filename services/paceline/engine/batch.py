@@ -187,3 +187,8 @@ class Layout:
             positions=spec[:, 2:3] + offsets,
             pages=pages[tile_slices].flatten(),
         )
+
+
+def tiles_for_team(kv_heads: int) -> int:
+    """An attention task is one tile and one KV head. With two tasks per thread, they finish at about the same time."""
+    return -(-2 * torch.get_num_threads() // kv_heads)

@@ -14,7 +14,7 @@ from torch import Tensor
 from paceline.engine import probe
 from paceline.engine.backends.interface import FusedModel
 from paceline.engine.backends.registry import BackendChoice, select_backend
-from paceline.engine.batch import KV_BLOCK, Layout
+from paceline.engine.batch import KV_BLOCK, Layout, tiles_for_team
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.states import StateCapacity
 from paceline.engine.kv_cache.store import NO_KV, LayerShape
@@ -133,8 +133,7 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
     linears = _with_progress(linears, model, progress)
     block_bytes = KV_BLOCK * max(shape.width for shape in trace.shapes) * torch.float32.itemsize
     max_blocks = max(1, _MAX_GATHER_BYTES // block_bytes)
-    # An attention task is one tile and one KV head. With two tasks per thread, they finish at about the same time.
-    min_tiles = -(-2 * torch.get_num_threads() // min(shape.kv_heads for shape in trace.shapes if shape != NO_KV))
+    min_tiles = tiles_for_team(min(shape.kv_heads for shape in trace.shapes if shape != NO_KV))
     layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, backend.ragged, min_tiles)
     num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
     pack_experts(model, linears, backend.gate)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from paceline.engine.loader.adapter import DRAFT_TOKENS
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import DraftKind
+from paceline.runtime.cores import useful_threads
 
 MIN_GAIN = 1.2  # less is within the error of the estimate
 _LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load and prefill
@@ -21,7 +22,8 @@ _MAX_DRAFT_TOKENS = 7
 _PROMPT_SHARE = 0.75  # uncached prompt tokens per output token, in a chat with a system prompt
 
 _THREAD_BYTES_PER_S = 15.5e9
-_MAX_BYTES_PER_S = 80e9  # where more threads no longer read faster
+_DESKTOP_BYTES_PER_S = 80e9  # where more threads no longer read faster from two memory channels
+_SERVER_BYTES_PER_S_PER_CORE = 4e9  # assumed: a server has a memory channel for every six to eight cores
 _THREAD_FLOAT_PRODUCTS_PER_S = 43e9
 _THREAD_INTEGER_PRODUCTS_PER_S = 75e9
 _MAX_QUANTISED_BYTES = 1.5  # per weight
@@ -64,11 +66,17 @@ def _row_seconds(size: Footprint, threads: int) -> float:
     """Return the time of one row's arithmetic."""
     is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
     products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
-    return size.parameters * _used_share(size, 1) / (threads * products_per_s)
+    return size.parameters * _used_share(size, 1) / (_busy_threads(size, threads) * products_per_s)
+
+
+def _busy_threads(size: Footprint, threads: int) -> int:
+    return min(threads, useful_threads(size.parameters))
 
 
 def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
-    read_s = size.weights * _used_share(size, rows) / min(threads * _THREAD_BYTES_PER_S, _MAX_BYTES_PER_S)
+    machine_bytes_per_s = max(_DESKTOP_BYTES_PER_S, threads * _SERVER_BYTES_PER_S_PER_CORE)
+    bytes_per_s = min(_busy_threads(size, threads) * _THREAD_BYTES_PER_S, machine_bytes_per_s)
+    read_s = size.weights * _used_share(size, rows) / bytes_per_s
     row_s = _row_seconds(size, threads)
     memory_bound_s = read_s + _EXPOSED_SHARE * (rows - 1) * row_s
     return size.layers * _LAYER_S + max(memory_bound_s, rows * row_s)

@@ -101,12 +101,18 @@ def test_the_catalogue_and_the_files_give_the_same_size(general):
     assert (listed.weights, listed.kv_per_token) == (from_files.weights, from_files.kv_per_token)
 
 
-@pytest.mark.parametrize("threads", [1, 2, 8, 64])
+@pytest.mark.parametrize("threads", [1, 2, 8, 16])
 @pytest.mark.parametrize("weights", [None, "w8a8", "int4"])
 def test_a_model_without_siblings_gets_the_general_draft(spec, general, weights, threads):
     draft, told = choose(replace(spec, weights=weights, threads=threads))
     assert (draft.engine.model, draft.engine.model_id, draft.target) == (general, resolver.DEMO_MODEL_ID, spec.model)
     assert told.startswith("SmolLM2-135M-Instruct, a small general model: its step takes about")
+
+
+def test_a_server_reads_a_small_target_too_fast_for_a_draft_model(spec, general):
+    draft, told = choose(replace(spec, weights="int4", threads=64))
+    assert draft.engine is None
+    assert "steps are too short" in told
 
 
 def write_adapter(folder, base, accepted_length):

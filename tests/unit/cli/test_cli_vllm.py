@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 
 import psutil
 import pytest
@@ -20,6 +19,7 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import divide_gpus, num_ranks, visible_gpus
+from paceline.runtime.cores import usable_cores
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
@@ -177,7 +177,7 @@ def test_a_model_larger_than_host_memory_is_left_to_vllm(tmp_path):
 def test_draft_workers_stay_on_the_cpus_that_vllm_leaves():
     configs = Configurations(ClusterSpec(engine="vllm"))
     assert configs.draft_devices() == {"cpu"}
-    assert configs.draft.hidden.threads == max(1, len(os.sched_getaffinity(0)) - 1)
+    assert configs.draft.hidden.threads == max(1, usable_cores() - 1)
     assert configs.verifier.projectors == (configs.draft.hidden.checkpoint,)
     assert configs.of("router", {}).cohorts != 1  # drafting overlaps with verification
 

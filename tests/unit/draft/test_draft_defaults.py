@@ -1,10 +1,9 @@
 """The defaults that a draft model's speed depends on."""
 
-import os
-
 import pytest
 from paceline.drafters.selection import draft_weights
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.runtime.cores import usable_cores
 
 
 def configurations(*settings):
@@ -32,4 +31,4 @@ def test_pools_alternate_only_where_they_share_cores():
     assert cohorts() == 1
     assert cohorts("router.cohorts=2") == 2
     assert cohorts("verifier.engine.device=cuda") == 0
-    assert cohorts("verifier.engine.threads=1", "draft.engine.threads=1") == (len(os.sched_getaffinity(0)) < 2)
+    assert cohorts("verifier.engine.threads=1", "draft.engine.threads=1") == (usable_cores() < 2)

@@ -51,7 +51,7 @@ class Options:
     help="Also write the result to this new folder, for --draft-model on other machines.",
 )
 @click.option("--device", default="cpu", help="Device that generates and trains: cpu, cuda or cuda:N.")
-@click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: all CPUs]")
+@click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: up to all cores]")
 def command(**options: Any) -> Options:
     """Fine-tune a draft model on the target's answers to PROMPTS, or to bundled prompts. Needs no cluster.
 

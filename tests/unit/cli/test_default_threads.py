@@ -1,0 +1,62 @@
+"""Default thread counts follow the cores and the models' sizes, in a local cluster and in a worker of its own."""
+
+import pytest
+import torch
+from paceline.engine.loader.resolver import LocalModel
+from paceline.engine.threads import set_threads
+from paceline.local.catalogue import GENERAL_DRAFT
+from paceline.local.spec import ClusterSpec, Configurations
+from paceline.local.threads import ThreadBudget, model_limits
+from paceline.runtime.cores import usable_cores
+
+from tests.unit.cli.test_auto_draft import SMOLLM3, write_model
+
+
+@pytest.fixture
+def models(tmp_path):
+    shapes = {"large": SMOLLM3, "demo": GENERAL_DRAFT.shape}
+    for name, shape in shapes.items():
+        write_model(tmp_path / name, shape)
+    return {name: LocalModel(tmp_path / name, name) for name in shapes}
+
+
+def on_64_cores(models, **options):
+    spec = ClusterSpec(**{"model": "large", "draft_model": "demo", **options})
+    limits = model_limits(Configurations(spec).engines(), models)
+    return Configurations(spec, ThreadBudget(limits, cores=64, logical_cpus=128))
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, "1 verifier × 64 threads, 1 draft × 8 threads"),
+        ({"verifiers": 3, "drafts": 16}, "3 verifier × 21 threads, 16 draft × 4 threads"),
+        ({"draft_model": "self"}, "1 verifier × 64 threads, 1 draft × 64 threads"),
+        ({"model": "demo", "draft_model": None}, "1 verifier × 8 threads, 1 draft × 8 threads"),
+        ({"threads": 100}, "1 verifier × 100 threads, 1 draft × 100 threads"),
+        ({"settings": ("draft.engine.threads=20",)}, "1 verifier × 64 threads, 1 draft × 20 threads"),
+    ],
+)
+def test_a_cluster_fits_its_threads_to_the_models(models, options, expected):
+    assert on_64_cores(models, **options).cpu_allocation() == f"64 of 128 CPUs, shared: {expected}"
+
+
+@pytest.mark.parametrize(("model", "expected"), [("large", (1, "never")), ("demo", (0, "auto"))])
+def test_steps_overlap_only_on_spare_physical_cores(models, model, expected):
+    router = on_64_cores(models, model=model).of("router", {})
+    assert (router.cohorts, router.draft_ahead) == expected
+
+
+@pytest.mark.parametrize(
+    ("requested", "variable", "expected"), [(None, "", min(8, usable_cores())), (9, "", 9), (None, "12", 12)]
+)
+def test_a_worker_lowers_only_a_count_that_nobody_chose(models, requested, variable, expected, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", variable)
+    monkeypatch.delenv("MKL_NUM_THREADS", raising=False)
+    before = torch.get_num_threads()
+    torch.set_num_threads(12)
+    try:
+        set_threads(requested, models["demo"])
+        assert torch.get_num_threads() == expected
+    finally:
+        torch.set_num_threads(before)
