@@ -16,10 +16,13 @@ _MTP_TYPES = (
     "deepseek_v4",
     "glm4_moe",
     "glm4_moe_lite",
+    "glm5_next",
     "glm_moe_dsa",
+    "nemotron_h",
     "qwen3_next",
     "qwen3_5",
     "qwen3_5_moe",
+    "qwen4_exp",
 )
 _DSPARK_TYPES = ("deepseek_v4", "deepseek_v41")
 
@@ -40,5 +43,9 @@ def find_own_head(folder: Path) -> OwnHead | None:
         if model_type in _DSPARK_TYPES and type(block_size) is int and 1 <= block_size <= MAX_DRAFT_TOKENS:
             return OwnHead("dspark", block_size)
         return None
-    has_mtp = "mtp" in parts or ("eh_proj" in parts and config.get("num_nextn_predict_layers"))
+    nested = config.get("text_config")
+    is_declared = (nested if isinstance(nested, dict) else config).get("num_nextn_predict_layers")
+    if model_type == "nemotron_h" and not is_declared:  # vLLM recognises this family's head only by the setting
+        return None
+    has_mtp = "mtp" in parts or ("eh_proj" in parts and is_declared)
     return OwnHead("mtp", MTP_TOKENS) if has_mtp and model_type in _MTP_TYPES else None
