@@ -14,6 +14,7 @@ from pathlib import Path
 
 import grpc
 import httpx
+from paceline_client.proxies import DIRECT
 
 from bench.lib import stats
 from bench.lib.checkout import RunningCluster, paceline_up
@@ -99,8 +100,8 @@ async def observe_light_tenant(client: httpx.AsyncClient, during: Awaitable[None
 
 async def measure_kinds(cluster: RunningCluster, kinds: Sequence[str], phase_s: float) -> bool:
     async with (
-        httpx.AsyncClient(base_url=cluster.addresses["http"], timeout=TIMEOUT_S + phase_s) as client,
-        grpc.aio.insecure_channel(cluster.addresses["grpc"]) as channel,
+        httpx.AsyncClient(base_url=cluster.addresses["http"], timeout=TIMEOUT_S + phase_s, trust_env=False) as client,
+        grpc.aio.insecure_channel(cluster.addresses["grpc"], [DIRECT]) as channel,
     ):
 
         async def send_repeatedly(requests: Sequence[LargeRequest], observed: Observed) -> None:

@@ -74,7 +74,7 @@ def cluster_without_drafts(model: str, threads: int, *settings: str) -> LocalClu
 
 
 async def verifier_status(cluster: LocalCluster) -> Any:
-    async with httpx.AsyncClient(base_url=cluster.http_url, timeout=10) as http:
+    async with httpx.AsyncClient(base_url=cluster.http_url, timeout=10, trust_env=False) as http:
         status = (await http.get("/internal/status")).json()
     (verifier,) = [worker for worker in status["stats"]["workers"] if worker["side"] == "verifier"]
     return verifier

@@ -49,7 +49,9 @@ async def stream_chat(cluster: RunningCluster, key: str, seeds: range) -> None:
 async def _stream_http(cluster: RunningCluster, key: str, path: str, bodies: Iterable[dict[str, object]]) -> None:
     headers = {"authorization": f"Bearer {key}"}
     options = {"max_tokens": OUTPUT_TOKENS, "stream": True}
-    async with httpx.AsyncClient(base_url=cluster.addresses["http"], headers=headers, timeout=TIMEOUT_S) as client:
+    async with httpx.AsyncClient(
+        base_url=cluster.addresses["http"], headers=headers, timeout=TIMEOUT_S, trust_env=False
+    ) as client:
         for response in await asyncio.gather(*(client.post(path, json=body | options) for body in bodies)):
             if not response.text.endswith("[DONE]\n\n"):
                 raise RuntimeError(f"a request failed: {response.text[-300:]}")

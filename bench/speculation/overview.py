@@ -182,7 +182,7 @@ def link_counters(status: object) -> Iterator[dict[str, float]]:
 
 async def read_totals(cluster: LocalCluster) -> dict[str, float]:
     """Return the router's committed tokens, and its worker messages and the sessions in them in both directions."""
-    async with httpx.AsyncClient(base_url=cluster.http_url, timeout=10) as http:
+    async with httpx.AsyncClient(base_url=cluster.http_url, timeout=10, trust_env=False) as http:
         status = (await http.get("/internal/status")).json()
     links = list(link_counters(status))
     totals = {

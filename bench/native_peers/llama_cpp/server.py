@@ -72,7 +72,9 @@ async def llama_server(
     command += ["--batch-size", str(_BATCH_TOKENS), "--cache-ram", "0", "--fit", "off", "--offline"]
     with tempfile.TemporaryDirectory(prefix="llama-") as folder:
         socket = f"{folder}/server.sock"
-        transport = httpx.AsyncHTTPTransport(uds=socket, limits=httpx.Limits(max_keepalive_connections=0))
+        transport = httpx.AsyncHTTPTransport(
+            uds=socket, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0)
+        )
         async with (
             peer_process([*command, "--host", socket]) as process,
             httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=RESPONSE_TIMEOUT_S) as http,

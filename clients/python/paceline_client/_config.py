@@ -15,6 +15,7 @@ from paceline_client._errors import InvalidRequestError
 from paceline_client._options import RequestOptions, baggage_metadata, check_timeout, check_traceparent
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
+from paceline_client.proxies import DIRECT, is_local_target
 from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
@@ -46,12 +47,10 @@ CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.min_reconnect_backoff_ms", 5_000),
 )
 
-_LOOPBACK = re.compile(r"localhost:\d+|127(?:\.\d+){3}:\d+|\[::1\]:\d+")
-
 
 def channel_options(address: str) -> tuple[tuple[str, Any], ...]:
-    """Return the channel options for an address. Loopback addresses bypass any proxy set in the environment."""
-    return (*CHANNEL_OPTIONS, ("grpc.enable_http_proxy", 0)) if _LOOPBACK.fullmatch(address) else CHANNEL_OPTIONS
+    """Return the channel options for an address. One on this machine bypasses any proxy set in the environment."""
+    return (*CHANNEL_OPTIONS, DIRECT) if is_local_target(address) else CHANNEL_OPTIONS
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from typing import Any
 import grpc
 
 from paceline_client._types import Partial
+from paceline_client.proxies import grpc_proxy_hint
 from paceline_client.transport import describe_grpc_error
 
 _RETRY_AFTER_KEY = "paceline-retry-after-ms"
@@ -159,7 +160,8 @@ class RpcFailure:
         return error_type(str(self), received=received)
 
     def __str__(self) -> str:
-        return describe_grpc_error(self.details) or f"the call failed ({self.code.name.lower()})"
+        hint = grpc_proxy_hint(self.details) if self.code is grpc.StatusCode.UNAVAILABLE else ""
+        return describe_grpc_error(self.details) + hint or f"the call failed ({self.code.name.lower()})"
 
     @property
     def transient(self) -> bool:

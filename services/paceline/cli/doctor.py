@@ -20,6 +20,7 @@ from typing import Any
 
 import click
 import grpc
+from paceline_client.proxies import DIRECT
 
 from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.loader import resolver
@@ -235,7 +236,7 @@ def check_grpc() -> Iterator[Check]:
     try:
         seconds = asyncio.run(asyncio.wait_for(round_trip_s(), GRPC_TIMEOUT_S))
     except (OSError, RuntimeError, TimeoutError, grpc.aio.AioRpcError) as error:
-        yield Check(Severity.FAIL, "gRPC over loopback", repr(error), "check firewall rules and proxy variables")
+        yield Check(Severity.FAIL, "gRPC over loopback", repr(error), "check firewall rules")
         return
     slow = seconds > 0.005
     hint = "other load on this machine will slow down rounds" if slow else ""
@@ -256,7 +257,7 @@ async def round_trip_s() -> float:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     times = []
-    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", [DIRECT]) as channel:
         call: Any = channel.stream_stream("/doctor/Echo")()
         for _ in range(ROUND_TRIPS):
             start_s = time.perf_counter()

@@ -12,6 +12,7 @@ except ModuleNotFoundError:
 
 from paceline.cli import aliases
 from paceline.runtime.arguments import print_deprecation_warnings
+from paceline.runtime.key_log import ignore_unwritable_key_log
 from paceline.runtime.process import exit_on_sigterm_as_pid_1
 from paceline.terminal.internal_errors import report_internal_errors
 
@@ -97,6 +98,7 @@ def paceline() -> None:
 def main() -> None:
     exit_on_sigterm_as_pid_1()
     report_internal_errors()
+    ignore_unwritable_key_log()
     paceline.main(prog_name="paceline")
 
 

@@ -10,14 +10,16 @@ from typing import Any
 
 import httpx
 
+from paceline.runtime.http.client import create_client
+from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.terminal.errors import Failure
 from paceline.terminal.tls import url_tls_problem
 
 TIMEOUT_S = 5.0
 DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
-_NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # bypass any configured proxy
 _ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
     (httpx.ConnectError, "could not connect"),
+    (httpx.ProxyError, "the proxy refused the connection"),
     (httpx.TimeoutException, "timed out"),
     (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
     (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
@@ -44,10 +46,10 @@ class RouterHttp:
         api_key = self.api_key or os.environ.get("PACELINE_API_KEY")  # as the SDK does
         headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
         try:
-            with httpx.Client(
-                base_url=self.url, timeout=self.timeout_s, headers=headers, mounts=_NO_PROXY, verify=self.tls or True
-            ) as web:
-                return web.get(path).raise_for_status().text
+            with create_client(httpx, self.tls, base_url=self.url, timeout=self.timeout_s, headers=headers) as web:
+                return str(web.get(path).raise_for_status().text)
+        except BrokenSetting as error:
+            raise Failure(f"{self.url}{path}: {error}") from error
         except httpx.HTTPStatusError as error:
             raise Failure(f"{self.url}{path}: HTTP status {error.response.status_code}") from error
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
@@ -56,4 +58,5 @@ class RouterHttp:
             )
             if not isinstance(error, httpx.TimeoutException):
                 message = url_tls_problem(self.url, self.tls) or message
-            raise Failure(f"{self.url}{path}: {message}") from error
+            hint = settings_hint(self.url, error, has_own_authorities=self.tls is not None)
+            raise Failure(f"{self.url}{path}: {message}{hint}") from error

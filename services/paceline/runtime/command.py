@@ -17,6 +17,7 @@ from paceline.config.base import StrictConfig
 from paceline.config.loading import field_help
 from paceline.runtime import process
 from paceline.runtime.arguments import Command, redirect_deprecation_warnings
+from paceline.runtime.key_log import ignore_unwritable_key_log
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import InvalidRequest
 
@@ -78,6 +79,7 @@ def init_service(
 ) -> ServiceOptions:
     """Parse arguments, set up logging, and arrange to exit with the parent if ``--parent-pid`` is given."""
     process.exit_on_sigterm_as_pid_1()
+    ignore_unwritable_key_log()
     options: ServiceOptions = service_command(service, description, kind).run(arguments)
     handler = logging.StreamHandler()
     handler.addFilter(ErrorRateLimitFilter())

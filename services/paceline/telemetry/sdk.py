@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import importlib
 import logging
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import grpc
 import requests
@@ -15,8 +17,10 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, Sampler, SamplingResult, TraceIdRatioBased
+from paceline_client.proxies import DIRECT, is_local_host
 
 from paceline.config.common import Telemetry
+from paceline.runtime import network_settings
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.telemetry.environment import Destination
 from paceline.types.errors import InvalidRequest
@@ -118,6 +122,7 @@ def create_exporter(config: Telemetry, destination: Destination, default_timeout
     url = destination.url
     headers = {name.lower(): value for name, value in config.otlp_headers.items()}
     options = {"timeout": destination.timeout_s(default_timeout_s), "headers": headers or None}
+    is_local = is_local_host(urlsplit(url).hostname or "")
     if destination.protocol == "grpc":
         # Left to itself, this exporter rejects the compression `none`, lets INSECURE override the URL's scheme, and
         # uses a client certificate only together with a CA file.
@@ -128,16 +133,32 @@ def create_exporter(config: Telemetry, destination: Destination, default_timeout
             compression=_GRPC_COMPRESSION.get(
                 destination.option("COMPRESSION").lower(), grpc.Compression.NoCompression
             ),
+            channel_options=(DIRECT,) if is_local else None,
             **options,
         )
-    if ca_pem is None:
+    _warn_about_broken_settings(url, has_own_authorities=bool(ca_file))
+    if not ca_file and not is_local:
         return exporter_class(url, **options)
     # The exporter is built on requests and takes no other client. In its default session, REQUESTS_CA_BUNDLE, which
-    # many images set, would override the CA file. Passing a session is the only public way to prevent that.
+    # many images set, would override the CA file, and a local collector would be called through the proxy. Passing a
+    # session is the only public way to prevent that.
     session = requests.Session()
     session.trust_env = False
-    session.proxies = requests.utils.get_environ_proxies(url)
-    return exporter_class(url, certificate_file=ca_file, session=session, **options)
+    session.proxies = {} if is_local else requests.utils.get_environ_proxies(url)
+    if not ca_file and (variable := network_settings.first_set(network_settings.REQUESTS_CA_VARIABLES)):
+        ca_file = os.environ[variable]
+    return exporter_class(url, certificate_file=ca_file or None, session=session, **options)
+
+
+def _warn_about_broken_settings(url: str, *, has_own_authorities: bool) -> None:
+    """A failed export would not name the variable. Telemetry is no reason to refuse to serve."""
+    try:
+        if variable := network_settings.proxy_variable(url):
+            network_settings.proxy_url(variable)
+        if url.lower().startswith("https:") and not has_own_authorities:
+            network_settings.trusted_authorities(network_settings.REQUESTS_CA_VARIABLES)
+    except network_settings.BrokenSetting as error:
+        log.warning("telemetry cannot be exported: %s", error)
 
 
 def _client_identity(destination: Destination) -> list[bytes]:

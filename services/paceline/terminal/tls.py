@@ -9,6 +9,8 @@ import socket
 import ssl
 from collections.abc import Sequence
 
+from paceline.runtime.network_settings import proxy_variable, trusted_authorities
+
 TIMEOUT_S = 2.0
 _NAME_MISMATCH = (62, 64)  # OpenSSL's verification codes for a host name and for an IP address
 _UNKNOWN_CA = (2, 7, 18, 19, 20, 21)  # no trusted issuer, or a trusted name with another key
@@ -52,8 +54,11 @@ def url_tls_problem(url: str, context: ssl.SSLContext | None = None) -> str:
         return ""
     if not parts.host or parts.scheme not in {"http", "https"}:
         return ""
+    if proxy_variable(url):  # a direct handshake would say nothing about that route
+        return ""
     if parts.scheme == "https":
-        return tls_problem(f"{parts.host}:{parts.port or 443}", context or httpx.create_ssl_context())
+        context = context or trusted_authorities() or httpx.create_ssl_context(trust_env=False)
+        return tls_problem(f"{parts.host}:{parts.port or 443}", context)
     return tls_problem(f"{parts.host}:{parts.port or 80}")
 
 

@@ -183,3 +183,19 @@ async def test_an_unsupported_value_gets_one_warning_and_export_continues(otel, 
     assert "secret" not in warning
     assert collector.spans
     assert collector.metrics.latest
+
+
+async def test_a_local_collector_bypasses_the_proxy(otel, monkeypatch):
+    paths = []
+
+    async def handle(request):
+        paths.append(request.raw_path)  # a proxy gets the whole URL
+        return web.Response()
+
+    async with collecting() as collector, test_utils.RawTestServer(handle) as server:
+        monkeypatch.setenv("http_proxy", str(server.make_url("")))
+        monkeypatch.setenv("no_proxy", "")
+        otel(OTLP_TRACES_ENDPOINT=collector.endpoint)
+        otel(OTLP_METRICS_ENDPOINT=server.make_url("/m"), OTLP_METRICS_PROTOCOL="http/protobuf")
+        await export()
+    assert (len(collector.spans), set(paths)) == (1, {"/m"})

@@ -16,6 +16,8 @@ from typing import Any
 
 import httpx
 
+from paceline.runtime.http.client import create_client
+from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.telemetry import names
 from paceline.terminal.errors import Failure
 from paceline.terminal.tls import url_tls_problem
@@ -41,14 +43,16 @@ def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Spa
     problems = []
     for api, find in (("/api/v3/traces", _find_v3), ("/api/traces", _find_legacy)):
         try:
-            with httpx.Client(base_url=url, timeout=TIMEOUT_S) as client:
+            with create_client(httpx, base_url=url, timeout=TIMEOUT_S) as client:
                 return find(client, lookup_id, service, since)
+        except BrokenSetting as error:
+            raise Failure(f"{url}: {error}") from error
         except httpx.HTTPStatusError as error:
             problems.append(f"HTTP status {error.response.status_code} from {api} ({error.response.text[:200]!r})")
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             if problem := url_tls_problem(url):
-                raise Failure(f"{url}: {problem}") from error
-            problems.append(repr(error))
+                raise Failure(f"{url}: {problem}{settings_hint(url, error)}") from error
+            problems.append(repr(error) + settings_hint(url, error))
             break
         except MALFORMED:
             problems.append(f"an unexpected response from {api}")
