@@ -97,7 +97,7 @@ def choose_draft_model(spec: ClusterSpec, target: LocalModel, available: int, pr
 
 
 def _fetcher(spec: ClusterSpec, progress: Progress) -> Fetcher:
-    is_local = os.path.exists(os.path.expanduser(Configurations(spec).verifier.engine.model))
+    is_local = resolver.parse(Configurations(spec).verifier.engine.model).local_path is not None
     return Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
 
 

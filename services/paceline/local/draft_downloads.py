@@ -9,6 +9,7 @@ from pathlib import Path
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import hub, resolver
 from paceline.engine.loader.footprint import file_bytes
+from paceline.engine.loader.hub_client import Unreachable
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.runtime.interpreter import module_command
@@ -39,7 +40,7 @@ class Fetcher:
         try:
             return resolver.resolve(name, self._progress)
         except (PacelineError, OSError) as error:
-            if hub.was_unreachable(error):  # each further attempt could wait for a timeout
+            if isinstance(error, Unreachable):  # each further attempt could wait for a timeout
                 self._obstacle = "the hub cannot be reached"
             raise Unusable(str(error)) from error
 

@@ -1,5 +1,6 @@
 """Downloads from a mock hub. The hub client reads its environment on import, so each runs in a subprocess."""
 
+import errno
 import json
 import os
 import subprocess
@@ -10,11 +11,15 @@ import pytest
 import torch
 import transformers
 from paceline.engine.fake.engine import fake_tokenizer_files
+from paceline.engine.loader.hub_client import Unreachable, connected
 from paceline.engine.loader.hub_id import HubId
+from paceline.engine.loader.hub_progress import HubProgress
+from paceline.types.errors import Unavailable
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model
 from tests.congruence.gguf_kit import write_gguf
 from tests.mock_hub import TOKEN, mock_hub
+from tests.waiting import until_blocking
 
 CONFIG = {"config.json": configs()["llama"].to_json_string().encode()}
 SINGLE = CONFIG | {"model.safetensors": b"weights"}
@@ -209,3 +214,43 @@ def test_a_commit_that_keeps_the_weights_needs_no_disk_space(hub, run):
     repository.claimed_sizes["model.safetensors"] = 1 << 60
     assert Path(run("a/b")).name == sha
     assert hub.downloads.count("model.safetensors") == 1
+
+
+@pytest.mark.parametrize("change", [{"README.md": b"new"}, {"model.safetensors": b"new"}], ids=["card", "weights"])
+def test_a_cached_gated_model_outlives_a_new_commit(change, hub, run):
+    repository = hub.add("a/b", SINGLE, gated=True)
+    run("a/b", HF_TOKEN=TOKEN)
+    repository.commit(SINGLE | change)
+    *_, warning, folder = run("a/b", "print(resolver.fetch(name, print))").splitlines()
+    assert (Path(folder) / "model.safetensors").read_bytes() == b"weights"
+    assert warning.startswith("warning: using the cached copy of a/b")
+    assert "is gated" in warning
+
+
+def test_a_proxy_is_used_and_a_broken_one_stops_only_downloads(hub, run):
+    hub.add("a/b", SINGLE)
+    remote = {"HF_ENDPOINT": "http://hub.invalid", "no_proxy": "fd00::/8", "SSL_CERT_FILE": "/missing"}
+    assert "(http_proxy: expected a proxy's URL" in run("a/b", http_proxy="socks4://proxy", **remote)
+    folder = run("a/b", http_proxy=hub.endpoint, ALL_PROXY="socks5://proxy.invalid", **remote)
+    assert (Path(folder) / "model.safetensors").is_file()
+    assert run("a/b", http_proxy="socks4://proxy", **remote) == folder
+
+
+@pytest.mark.parametrize("error", [OSError(errno.EROFS, "Read-only"), OSError("no space"), RuntimeError("Xet")])
+def test_a_local_fault_does_not_mark_the_hub_unreachable(error):
+    with pytest.raises(Unavailable, match="cannot fetch") as failure, connected(HubId("a/b")):
+        raise error
+    assert not isinstance(failure.value, Unreachable)
+
+
+def test_the_memory_check_counts_the_growth_of_small_types(hub, run):
+    hub.add("a/b", {"m-IQ1_S.gguf": bytes(1000)})
+    assert run("a/b", "resolver.locate(name, memory_bytes=1200)").startswith("memory: expected about")
+
+
+def test_a_wait_is_reported_with_the_bytes_so_far():
+    lines = []
+    with HubProgress(lines.append, max_silence_s=0.01) as progress:
+        progress("downloading")
+        progress.bar_class()(unit="B").update(3 << 30)
+        until_blocking(lambda: lines[-1].startswith("still downloading: 3.00 GiB after"), "a report")

@@ -1,18 +1,17 @@
 """Downloads models from the Hugging Face hub.
 
 The configuration and the tokenizer come first, so that a model can be refused before its weights are downloaded. All
-files come from one commit. If the hub cannot be reached, a complete copy in the Hugging Face cache is used.
+files come from one commit. If the hub does not deliver them, a complete copy in the Hugging Face cache is used.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import gc
 import glob
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,16 +19,16 @@ import huggingface_hub as hf  # imports its submodules on first use
 
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import gguf_files, model_files
+from paceline.engine.loader.hub_client import TIMEOUT_S, Unreachable, connected
 from paceline.engine.loader.hub_id import HubId
-from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+from paceline.engine.loader.hub_progress import HubProgress
+from paceline.types.errors import InvalidRequest, Unavailable
 
 Progress = Callable[[str], None]
 
-_LOOKUP_TIMEOUT_S = 30.0
-_MAX_MESSAGE_CHARS = 200
-_CHECK_ENDPOINT = "check HF_ENDPOINT and any proxy, or pass a local folder"
-_CHECK_ACCESS = "check that HF_TOKEN and any proxy give access to it"
-_REMEDIES = {401: _CHECK_ACCESS, 403: _CHECK_ACCESS, 429: "try again later, or set HF_TOKEN for a higher rate limit"}
+_UPDATE_CHECK_TIMEOUT_S = 5.0  # of the look-up if there is a cached copy to fall back on
+# Low estimates of how much a file grows in memory, where its smallest types need a wider format.
+_MIN_GROWTH = {"IQ1_": 1.6, "TQ1_": 1.6, "TQ2_": 1.4, "IQ2_": 1.4, "IQ3_": 1.1, "Q2_K": 1.1, "NVFP4": 2.0}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,18 +46,22 @@ class _Commit:
     local_dir: Path | None  # None is the Hugging Face cache
     gguf_architecture: str  # as the hub read it from a GGUF file; empty if unknown
 
-    def download(self, names: Sequence[str]) -> Path:
-        with self._explained():
+    def download(self, names: Sequence[str], progress: HubProgress) -> Path:
+        with connected(self.hub_id, self.licence):
             patterns = list(map(glob.escape, names))
             repository = self.hub_id.repository
             folder = hf.snapshot_download(
-                repository, revision=self.sha, allow_patterns=patterns, local_dir=self.local_dir
+                repository,
+                revision=self.sha,
+                allow_patterns=patterns,
+                local_dir=self.local_dir,
+                tqdm_class=progress.bar_class(),
             )
         gc.collect()  # the hub client's progress bars redraw over later output until they are collected
         return Path(folder)
 
     def blobs(self, names: Collection[str]) -> dict[str, _Blob]:
-        with self._explained():
+        with connected(self.hub_id, self.licence):
             entries = hf.list_repo_tree(self.hub_id.repository, revision=self.sha, recursive=True)
             files = (one for one in entries if isinstance(one, hf.RepoFile) and one.path in names)
             return {one.path: _Blob(one.lfs.sha256 if one.lfs else one.blob_id, one.size) for one in files}
@@ -75,15 +78,8 @@ class _Commit:
         """
         repository, revision = self.hub_id.repository, self.hub_id.revision
         if self.local_dir is None and _cached_folder(repository, revision) != _cached_folder(repository, self.sha):
-            with contextlib.suppress(*_hub_errors()):
-                hf.hf_hub_download(repository, name, revision=revision, etag_timeout=_LOOKUP_TIMEOUT_S)
-
-    @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
-        try:
-            yield
-        except _hub_errors() as error:
-            raise _explain(self.hub_id, error, self.licence) from error
+            with contextlib.suppress(Unavailable), connected(self.hub_id):
+                hf.hf_hub_download(repository, name, revision=revision, etag_timeout=TIMEOUT_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,11 +94,28 @@ class PendingWeights:
         return sum(blob.size for blob in self.blobs.values())
 
     def download(self, progress: Progress) -> Path:
-        """Return the folder. Raises Unavailable if the disk is too small or the download fails."""
+        """Return the folder, or an earlier commit's if the download fails.
+
+        Raises Unavailable if there is none, or if the disk is too small.
+        """
+        self.check_disk()
+        try:
+            with HubProgress(progress) as reporter:
+                return self.transfer(reporter)
+        except Unavailable as error:
+            return _fall_back(self.commit.hub_id, self.commit.local_dir, error, progress)
+
+    def transfer(self, progress: HubProgress) -> Path:
+        if needed := self._missing_bytes():
+            progress(f"downloading the weights of {self.commit.hub_id.repository} ({format_bytes(needed)})")
+        folder = self.commit.download(list(self.blobs), progress)
+        self.commit.remember_revision(min(self.blobs))
+        return folder
+
+    def check_disk(self) -> None:
         commit, repository = self.commit, self.commit.hub_id.repository
-        folder = commit.local_dir or _cached_folder(repository, commit.sha) or Path(hf.constants.HF_HUB_CACHE)
-        missing = (blob for name, blob in self.blobs.items() if not (folder / name).is_file())
-        needed = sum(blob.size for blob in missing if not commit.can_link(blob))
+        folder = self._destination()
+        needed = self._missing_bytes()
         free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
         if needed > free:
             variable = "PACELINE_HOME" if commit.local_dir else "HF_HOME"
@@ -110,11 +123,17 @@ class PendingWeights:
                 f"model {repository} needs {format_bytes(needed)} of disk space, but {folder} has "
                 f"{format_bytes(free)} free; free some space, or set {variable} to a folder on another disk"
             )
-        if needed:
-            progress(f"downloading the weights of {repository} ({format_bytes(needed)})")
-        folder = commit.download(list(self.blobs))
-        commit.remember_revision(min(self.blobs))
-        return folder
+
+    def _destination(self) -> Path:
+        commit = self.commit
+        return (
+            commit.local_dir or _cached_folder(commit.hub_id.repository, commit.sha) or Path(hf.constants.HF_HUB_CACHE)
+        )
+
+    def _missing_bytes(self) -> int:
+        folder = self._destination()
+        missing = (blob for name, blob in self.blobs.items() if not (folder / name).is_file())
+        return sum(blob.size for blob in missing if not self.commit.can_link(blob))
 
 
 def locate(
@@ -126,10 +145,11 @@ def locate(
     Unavailable if it cannot be fetched now.
     """
     try:
-        commit = _look_up(hub_id, progress, local_dir)
-        if _means_gguf(hub_id, commit.files):
-            return _fetch_gguf(commit, progress, memory_bytes), None
-        return _fetch_metadata(commit)
+        with HubProgress(progress) as reporter:
+            commit = _look_up(hub_id, reporter, local_dir)
+            if _means_gguf(hub_id, commit.files):
+                return _fetch_gguf(commit, reporter, memory_bytes), None
+            return _fetch_metadata(commit, reporter)
     except Unavailable as error:
         return _fall_back(hub_id, local_dir, error, progress), None
 
@@ -151,8 +171,8 @@ def _fall_back(hub_id: HubId, local_dir: Path | None, error: Unavailable, progre
     cached = None if local_dir else cached_model(hub_id)
     if cached is None:
         raise error
-    if not hf.constants.HF_HUB_OFFLINE:
-        reason = "the hub cannot be reached" if was_unreachable(error) else error
+    if not hf.is_offline_mode():
+        reason = f"the hub cannot be reached ({error.reason})" if isinstance(error, Unreachable) else error
         progress(f"warning: using the cached copy of {hub_id}, which may be out of date: {reason}")
     return cached
 
@@ -162,14 +182,15 @@ def _means_gguf(hub_id: HubId, files: Collection[str]) -> bool:
     return hub_id.quantisation is not None or has_only_gguf
 
 
-def _fetch_metadata(commit: _Commit) -> tuple[Path, PendingWeights | None]:
+def _fetch_metadata(commit: _Commit, progress: HubProgress) -> tuple[Path, PendingWeights | None]:
     hub_id = commit.hub_id
     if model_files.CONFIG not in commit.files:
         raise _no_model(hub_id, commit.files, model_files.CONFIG)
     metadata = sorted(filter(model_files.is_metadata, commit.files))
     folder = commit.local_dir or _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, metadata):
-        folder = commit.download(metadata)
+        progress(f"downloading the configuration and tokenizer of {hub_id.repository}")
+        folder = commit.download(metadata, progress)
     weights = model_files.weight_names(folder, commit.files.__contains__)
     if not weights:
         raise _no_model(hub_id, commit.files, f"{model_files.SAFETENSORS} or {model_files.INDEX}")
@@ -179,19 +200,20 @@ def _fetch_metadata(commit: _Commit) -> tuple[Path, PendingWeights | None]:
     return folder, None
 
 
-def _fetch_gguf(commit: _Commit, progress: Progress, memory_bytes: int | None) -> Path:
+def _fetch_gguf(commit: _Commit, progress: HubProgress, memory_bytes: int | None) -> Path:
     hub_id = commit.hub_id
     names = _select_gguf(hub_id, commit.files)
     if not names:
         expected = f"a {hub_id.quantisation} GGUF file" if hub_id.quantisation else "a language model"
         raise _no_model(hub_id, commit.files, expected)
     if hub_id.quantisation is None:
-        progress(f"using {names[0]}; {hub_id.repository}:QUANTISATION selects another file")
+        progress(f"selecting {names[0]} (append :QUANTISATION to the name for another file)")
     folder = _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, names):
         weights = PendingWeights(commit, commit.blobs(names))
         _check_gguf(weights, memory_bytes)
-        folder = weights.download(progress)
+        weights.check_disk()
+        folder = weights.transfer(progress)
     commit.remember_revision(names[0])
     return folder / names[0]
 
@@ -204,14 +226,6 @@ def complete_copy(repository: str, *, has_tokenizer: bool = True) -> Path | None
     return folder if is_complete else None
 
 
-def was_unreachable(error: Exception) -> bool:
-    """Whether a fetch failed without an answer from the hub, so that other models would fail too."""
-    cause = error.__cause__
-    if not isinstance(cause, _hub_errors()):
-        return False
-    return all(getattr(one, "response", None) is None for one in (cause, cause.__cause__))  # a refusal may be wrapped
-
-
 def _check_gguf(weights: PendingWeights, memory_bytes: int | None) -> None:
     """Raise InvalidRequest if the hub's description of a GGUF model shows that it could not be loaded."""
     architecture, repository = weights.commit.gguf_architecture, weights.commit.hub_id.repository
@@ -219,18 +233,20 @@ def _check_gguf(weights: PendingWeights, memory_bytes: int | None) -> None:
         expected = f"a GGUF architecture among {', '.join(model_files.GGUF_ARCHITECTURES)}"
         hint = "use the model's safetensors version, on a GPU with --engine vllm"
         raise InvalidRequest("model", expected=expected, got=architecture, hint=hint)
-    if memory_bytes is not None and weights.num_bytes > memory_bytes:
-        expected = f"about {format_bytes(weights.num_bytes)} for the weights of {repository}"
+    name = Path(min(weights.blobs)).name.upper()
+    growth = next((factor for kind, factor in _MIN_GROWTH.items() if kind in name), 1.0)
+    needed = int(growth * weights.num_bytes)
+    if memory_bytes is not None and needed > memory_bytes:
+        expected = f"about {format_bytes(needed)} for the weights of {repository}"
         got = f"{format_bytes(memory_bytes)} available"
         raise InvalidRequest("memory", expected=expected, got=got, hint="use a smaller model or quantisation")
 
 
 def _look_up(hub_id: HubId, progress: Progress, local_dir: Path | None = None) -> _Commit:
     progress(f"looking up {hub_id.repository} on the Hugging Face hub")
-    try:
-        info = hf.model_info(hub_id.repository, revision=hub_id.revision, timeout=_LOOKUP_TIMEOUT_S)
-    except _hub_errors() as error:
-        raise _explain(hub_id, error) from error
+    timeout_s = _UPDATE_CHECK_TIMEOUT_S if local_dir is None and _is_cached(hub_id) else TIMEOUT_S
+    with connected(hub_id):
+        info = hf.model_info(hub_id.repository, revision=hub_id.revision, timeout=timeout_s)
     if not info.sha or not re.fullmatch(r"[0-9a-f]{40}", info.sha):
         raise Unavailable(f"the hub named no commit for {hub_id.repository}; check HF_ENDPOINT")
     card = info.card_data
@@ -239,6 +255,13 @@ def _look_up(hub_id: HubId, progress: Progress, local_dir: Path | None = None) -
     return _Commit(
         hub_id, info.sha, files, str(licence or ""), local_dir, str((info.gguf or {}).get("architecture") or "")
     )
+
+
+def _is_cached(hub_id: HubId) -> bool:
+    try:
+        return cached_model(hub_id) is not None
+    except InvalidRequest:  # ambiguous in the cache, but perhaps not on the hub
+        return False
 
 
 def _cached_folder(repository: str, revision: str | None) -> Path | None:
@@ -290,59 +313,3 @@ def _no_model(hub_id: HubId, files: Collection[str], expected: str) -> InvalidRe
     elif "adapter_config.json" in files:
         hint = "it is an adapter; merge it into its base model"
     return InvalidRequest("model", expected=f"a repository with {expected}", got=hub_id.repository, hint=hint)
-
-
-def _hub_errors() -> tuple[type[Exception], ...]:
-    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]  # noqa: PLC0415  # slow to import
-
-    return OSError, ValueError, httpx.HTTPError
-
-
-def _explain(hub_id: HubId, error: BaseException, licence: str = "") -> PacelineError:
-    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
-
-    repository = hub_id.repository
-    if isinstance(error.__cause__, errors.HfHubHTTPError):  # the client reports some refusals as a lost connection
-        error = error.__cause__
-    if isinstance(error, errors.GatedRepoError):
-        terms = f"its licence ({licence})" if licence else "its licence"
-        return Unavailable(
-            f"model {repository} is gated; accept {terms} at {hf.constants.ENDPOINT}/{repository}, "
-            "and set HF_TOKEN to an access token of that account"
-        )
-    if isinstance(error, errors.RepositoryNotFoundError):
-        return Unavailable(
-            f"model {repository} is not on the Hugging Face hub; check the name, or set HF_TOKEN if it is private"
-        )
-    if isinstance(error, errors.RevisionNotFoundError):
-        return Unavailable(f"model {repository} has no branch, tag or commit named {hub_id.revision or 'main'}")
-    if failure := _describe_failure(error):
-        return Unavailable(f"cannot fetch model {repository}: {failure}")
-    reason = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
-    return Unavailable(
-        f"model {repository} is neither in the local Hugging Face cache nor reachable on the hub ({reason}); "
-        "download it on a machine with network access, or pass a local folder"
-    )
-
-
-def _describe_failure(error: BaseException) -> str | None:
-    """Return the cause and a remedy, or None if the hub was not reached."""
-    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
-
-    if isinstance(error, errors.HfHubHTTPError):
-        response = error.response
-        remedy = "try again later" if response.is_server_error else _REMEDIES.get(response.status_code, _CHECK_ENDPOINT)
-        message = f" ({error.server_message[:_MAX_MESSAGE_CHARS]!r})" if error.server_message else ""
-        path = response.url.path  # the rest of the URL may hold credentials
-        return f"the hub answered {response.status_code} {response.reason_phrase}{message} for {path}; {remedy}"
-    if isinstance(error, errors.HFValidationError):
-        return _first_line(error)
-    if isinstance(error, ValueError) or isinstance(error.__cause__, errors.FileMetadataError):
-        return f"the hub's response is invalid ({_first_line(error.__cause__ or error)}); {_CHECK_ENDPOINT}"
-    if isinstance(error, OSError) and (error.filename or error.errno in {errno.ENOSPC, errno.EDQUOT}):
-        return f"{error}; HF_HOME and PACELINE_HOME must be writable and have free space"
-    return None
-
-
-def _first_line(error: BaseException) -> str:
-    return str(error).strip().partition("\n")[0] or type(error).__name__
