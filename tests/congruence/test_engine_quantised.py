@@ -114,6 +114,20 @@ def test_a_wrong_kernel_result_is_told_apart_from_quantisation_error(weight_form
         check_quantised_matmul(kernels, matrix, layout, packed)
 
 
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_packing_kernel_writes_the_bytes_that_torch_does(name) -> None:
+    parts = [random_blocks(name, outputs, 768, seed=outputs) for outputs in (45, 30)]
+    if name == "Q3_K":  # torch cannot recover the integers of a group whose multiplier is 0
+        for blocks in parts:
+            blocks.view(-1, 110)[:, 96:104] |= 0x11
+    matrix = Matrix(tuple(stored(name, blocks, torch.bfloat16) for blocks in parts))
+    layout = PackedLayout(*matrix.shape, torch.bfloat16, FORMATS[name])
+    expected, packed = torch.full((2, layout.num_bytes), 0xAA, dtype=torch.uint8)
+    layout.pack(matrix, expected)
+    layout.pack(matrix, packed, kernels_or_skip())
+    assert torch.equal(packed, expected)
+
+
 def prefill_logits(engine: TorchEngine) -> Tensor:
     assert engine.reserve("a", len(TOKENS))
     out = engine.forward(plan(greedy_slice("a", 0, TOKENS))).float()

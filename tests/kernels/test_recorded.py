@@ -41,7 +41,7 @@ def test_the_recording_is_up_to_date() -> None:
 
 
 def test_every_function_of_the_kernels_is_recorded() -> None:
-    without_results = {"limits", "team", "amx_dense", "amx_blocks"}
+    without_results = {"limits", "team", "amx_dense", "amx_blocks", "pack"}
     sources = (source.read_text() for source in SOURCES.glob("*.cpp") if source.stem not in without_results)
     declared = {name for source in sources for name in re.findall(r"\b(paceline_\w+)\(", source)}
     called = {name for case in all_cases() for name, _ in case.calls}

@@ -21,9 +21,11 @@ from paceline.engine.layers.quantisation import Quantised, WeightFormat, quantis
 _CHUNK_ELEMENTS = 1 << 19  # a chunk's float32 temporaries fit the CPU caches
 
 
-def row_chunks(outputs: int, inputs: int, multiple: int = 1) -> Iterator[tuple[int, int]]:
+def row_chunks(
+    outputs: int, inputs: int, multiple: int = 1, elements: int = _CHUNK_ELEMENTS
+) -> Iterator[tuple[int, int]]:
     """Yield the start and end of row ranges that are small enough to convert at once."""
-    step = max(1, _CHUNK_ELEMENTS // (inputs * multiple)) * multiple
+    step = max(1, elements // (inputs * multiple)) * multiple
     return ((start, min(start + step, outputs)) for start in range(0, outputs, step))
 
 
@@ -141,8 +143,12 @@ class Matrix:
         stored = self.block_format
         if stored is None or stored != target:
             return quantise(self.dense(start, stop), target)
+        return stored.decode(self.stored_rows(start, stop))
+
+    def stored_rows(self, start: int, stop: int) -> Tensor:
+        """Return the bytes of some rows of a matrix that has a ``block_format``."""
         ranges = self._ranges(start, stop)
-        return stored.decode(_concatenate([p.read_rows(a, b) for p, a, b in ranges if isinstance(p, StoredMatrix)]))
+        return _concatenate([part.read_rows(*rows) for part, *rows in ranges if isinstance(part, StoredMatrix)])
 
     def _ranges(self, start: int, stop: int) -> Iterator[tuple[Weight, int, int]]:
         for part in self.parts:

@@ -59,7 +59,7 @@ class CpuBackend:
         # The kernels read four quantised inputs at a time, or two bfloat16 ones.
         scheme = options.scheme
         make = partial(NativeLinear, kernels=self._kernels, temporary=True)
-        cached = partial(NativeLinear, kernels=self._kernels, cache=options.cache)
+        cached = partial(NativeLinear, kernels=self._kernels, cache=options.cache, checked=set())
         if (scheme is not None or has_block_weights(model)) and inputs_divisible(model, 4):
             formats = (None, None) if scheme is None else (scheme.layer_format, scheme.head_format)
             make_layer, make_head = (partial(cached, quantise_to=weight_format) for weight_format in formats)

@@ -27,6 +27,7 @@ class NativeLinear(Linear):
     Args:
         quantise_to: the format to round the weights to. By default they keep the format that they are stored in.
         cache: provides or receives the packed weights of a named matrix.
+        checked: the shapes and formats whose matmul has been checked, shared by a model's layers.
         temporary: expand the weights, and keep them out of the arena, where they would never be freed.
 
     Raises InvalidRequest if a quantised matmul does not compute what its weights imply.
@@ -40,11 +41,13 @@ class NativeLinear(Linear):
         kernels: Kernels,
         quantise_to: WeightFormat | None = None,
         cache: PackedCache | None = None,
+        checked: set[PackedLayout] | None = None,
         temporary: bool = False,
     ) -> None:
         matrix = weight if isinstance(weight, Matrix) else Matrix((weight,))
         super().__init__(*matrix.shape)
         self._kernels = kernels
+        self._checked = set() if checked is None else checked
         self._bias = None if bias is None else bias.detach().contiguous()
         self._packed: list[Tensor] = []
         self._chain: list[LinearArguments] = []  # one per run of outputs in the same format
@@ -65,8 +68,10 @@ class NativeLinear(Linear):
         if cached is not None and len(cached) == layout.num_bytes:
             return cached
         packed = torch.empty(layout.num_bytes, dtype=torch.uint8) if temporary else arena.allocate(layout.num_bytes)
-        layout.pack(matrix, packed)
-        check_quantised_matmul(self._kernels, matrix, layout, packed)
+        layout.pack(matrix, packed, self._kernels)
+        if layout not in self._checked:
+            check_quantised_matmul(self._kernels, matrix, layout, packed)
+            self._checked.add(layout)
         if cache is not None:
             cache.put(matrix.name, packed)
         return packed

@@ -218,6 +218,7 @@ class Kernels:
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
         self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)
         self.inject = _function(library, f"inject_{name}", pointer, long, *[pointer] * 5, long, long)
+        self.pack_blocks = _function(library, "pack_blocks", pointer, pointer, *[long] * 6)
         self.team = ThreadTeam(_function(library, "hold_team", pointer, ctypes.py_object, long))
 
     @property

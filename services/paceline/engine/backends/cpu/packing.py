@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from paceline.engine.backends.cpu.native import LinearArguments
+from paceline.engine.backends.cpu.native import Kernels, LinearArguments
 from paceline.engine.hardware import map_huge_pages
 from paceline.engine.layers.block_formats import FORMATS, BlockFormat, BlockQuantised
 from paceline.engine.layers.matrix import Matrix, row_chunks
@@ -17,6 +17,7 @@ from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, WeightFormat
 
 PANEL = 32  # outputs read together
 _CHUNK_BYTES = 64 << 20
+_MAPPED_ELEMENTS = 1 << 25  # of a file's weights at a time, which are resident while a kernel reorders them
 _CACHE_LINE_BYTES = 64
 _LOW_NIBBLES = 0x0F0F0F0F
 
@@ -81,9 +82,13 @@ class PackedLayout:
         number = _kernel_number(self.format) if isinstance(self.format, BlockFormat) else 0
         return LinearArguments(address, scales, bias_address, number, self.outputs, None)
 
-    def pack(self, matrix: Matrix, out: Tensor) -> None:
-        """Fill ``out``, uint8 [num_bytes], a few panels at a time."""
+    def pack(self, matrix: Matrix, out: Tensor, kernels: Kernels | None = None) -> None:
+        """Fill ``out``, uint8 [num_bytes], a few panels at a time. ``kernels`` only make that faster."""
         panels = out[: self._num_panels * self._panel_bytes].view(self._num_panels, -1)
+        stored = matrix.block_format
+        if kernels is not None and stored is not None and stored == self.format and stored.name in FORMATS:
+            _reorder_blocks(kernels, matrix, stored, panels)
+            return
         scales = out[panels.numel() :].view(torch.bfloat16)
         for start, stop in row_chunks(self.outputs, self.inputs, PANEL):
             target = panels[start // PANEL : -(-stop // PANEL)]
@@ -96,6 +101,23 @@ class PackedLayout:
                 packed = _pack_int8_pairs(integers) if self.pairs else integers.view(torch.uint8).transpose(1, 2)
                 target.view(packed.shape).copy_(packed)
                 scales[start : start + PANEL * len(target)] = _panels(quantised.scales).flatten()
+
+
+def _reorder_blocks(kernels: Kernels, matrix: Matrix, block_format: BlockFormat, panels: Tensor) -> None:
+    num_blocks = matrix.shape[1] // block_format.block_size
+    for start, stop in row_chunks(*matrix.shape, PANEL, _MAPPED_ELEMENTS):
+        rows = matrix.stored_rows(start, stop).contiguous()
+        assert rows.shape == (stop - start, num_blocks * block_format.gguf_block_bytes)  # the kernel checks no bounds
+        kernels.pack_blocks(
+            rows.data_ptr(),
+            panels[start // PANEL].data_ptr(),
+            _kernel_number(block_format),
+            len(rows),
+            num_blocks,
+            block_format.gguf_block_bytes,
+            panels.shape[1],
+            torch.get_num_threads(),
+        )
 
 
 def _kernel_number(block_format: BlockFormat) -> int:
