@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass, field
@@ -24,6 +25,7 @@ from paceline.engine.layers.experts import EXPERTS, ROUTERS
 from paceline.engine.layers.linear import linear_weights
 from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES
 from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.models.layer_sample import only_layers, representatives
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 from paceline.types.params import SamplingParams
@@ -139,6 +141,7 @@ class ModelTrace:
     layers: dict[int, LayerTrace]  # omits layers that are not called as Llama's are
     verdicts: dict[str, bool] = field(default_factory=dict)
     recurrent_shapes: Sequence[RecurrentShape] = ()  # in the order of their layers
+    representatives: Sequence[int] = ()  # by layer; one that is not its own was run with stand-ins for its matrices
 
     def verify(self, name: str, check: Callable[[], bool]) -> bool:
         """Run a check, unless its verdict is known."""
@@ -160,12 +163,18 @@ class ModelTrace:
         )
 
 
-def trace_model(model: Any, device: torch.device) -> ModelTrace:
-    """Run TRACE_ROWS tokens, at positions spread from the start of the context to its end."""
-    config = model.config.get_text_config()
+def trace_inputs(config: Any, device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return tokens and positions, int64 [1, TRACE_ROWS]. The positions spread over the whole context."""
     context = getattr(config, "max_position_embeddings", None) or TRACE_ROWS
     rows = torch.arange(TRACE_ROWS, device=device)[None]
-    positions = rows * (context - 1) // (TRACE_ROWS - 1)
+    return (7 + 31 * rows) % config.vocab_size, rows * (context - 1) // (TRACE_ROWS - 1)
+
+
+def trace_model(model: Any, device: torch.device) -> ModelTrace:
+    """Run ``trace_inputs``, with the real matrices of only one layer of each kind."""
+    config = model.config.get_text_config()
+    tokens, positions = trace_inputs(config, device)
+    sample = representatives(model)
     layers: dict[int, LayerTrace] = {}
 
     def record(index: int, layer: Any, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
@@ -180,8 +189,11 @@ def trace_model(model: Any, device: torch.device) -> ModelTrace:
     with ExitStack() as hooks, as_invalid_request(type(model).__name__), use_attention(probe):
         for index, layer in enumerate(decoder_layers(model)):
             hooks.enter_context(layer.register_forward_hook(partial(record, index), with_kwargs=True))
-        model.get_decoder()(input_ids=(7 + 31 * rows) % config.vocab_size, position_ids=positions, use_cache=False)
-    return ModelTrace(probe.shapes(config), probe.options, layers, recurrent_shapes=probe.recurrent_shapes)
+        hooks.enter_context(only_layers(model, sample))
+        model.get_decoder()(input_ids=tokens, position_ids=positions, use_cache=False)
+    return ModelTrace(
+        probe.shapes(config), probe.options, layers, recurrent_shapes=probe.recurrent_shapes, representatives=sample
+    )
 
 
 def check_config(config: Any) -> None:
@@ -303,11 +315,20 @@ def check_invariance(
         yield forward(_plan(_slice("probe", history + rows - 1, tokens[-1:])), scratch.table, scratch.store)
 
     if not torch.equal(whole, torch.cat(list(pieces()))):
+        require_usable(whole)  # NaN differs even from itself
         raise Unsupported(
             "model",
             got="logits that depend on the batch",
             hint="these kernels are not batch-invariant; try another row_tile or dtype",
         )
+
+
+def require_usable(logits: Tensor) -> None:
+    """Raise InvalidRequest if logits are constant or not finite."""
+    std = float(logits.float().std())
+    if not 0 < std < math.inf:  # also true for NaN
+        expected = "weights that give finite, varying logits"
+        raise InvalidRequest("model", expected=expected, got=f"a standard deviation of {std}")
 
 
 def cost_sessions(rows: int) -> int:

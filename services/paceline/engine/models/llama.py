@@ -282,9 +282,15 @@ class Llama(nn.Module):
         """Do nothing: this model always uses the engine's attention."""
 
     def forward(
-        self, input_ids: Tensor, position_ids: Tensor, logits_to_keep: Tensor | None = None, **options: Any
+        self,
+        input_ids: Tensor,
+        position_ids: Tensor | None = None,
+        logits_to_keep: Tensor | None = None,
+        **options: Any,
     ) -> _Output:
         """Return logits [1, R, V] for the rows in ``logits_to_keep`` (int64 [R]), or for all rows."""
+        if position_ids is None:
+            position_ids = torch.arange(input_ids.shape[1], device=input_ids.device)[None]
         rows = self.model(input_ids, position_ids, **options)
         return _Output(self.lm_head(rows if logits_to_keep is None else rows[:, logits_to_keep, :]))
 

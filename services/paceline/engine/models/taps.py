@@ -58,6 +58,7 @@ class LayerStack(nn.Module):
     """A module that replaces all decoder layers. Hooks cannot reach inside it, so it feeds ``recorder`` itself."""
 
     recorder: StateRecorder | None = None
+    only_layers: Collection[int] | None = None  # if set, the others are skipped
 
 
 class Taps:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import ctypes
 import weakref
+from collections.abc import Iterable
+from itertools import pairwise
 from typing import Any, TypeVar
 
 import torch
@@ -251,10 +253,7 @@ class FusedStack(LayerStack):
             layer_inputs = layer_inputs.contiguous()
             self._bind_inputs(layer_inputs)
         workspace = rows.new_empty(len(rows), self._workspace_width)
-        # The native call is split after every layer whose output is recorded.
-        ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
-        start = 0
-        for end in sorted(ends | {len(self.decoders)}):
+        for start, end in self._runs():
             self._kernels.layers(
                 ctypes.addressof(self.decoders) + start * ctypes.sizeof(DecoderArguments),
                 end - start,
@@ -265,10 +264,16 @@ class FusedStack(LayerStack):
                 workspace.data_ptr(),
                 len(rows),
             )
-            start = end
             if self.recorder is not None:
                 self.recorder.record(end - 1, rows)
         return rows[None]
+
+    def _runs(self) -> Iterable[tuple[int, int]]:
+        """Return the range of layers for each native call. One ends after every layer whose output is recorded."""
+        if self.only_layers is not None:
+            return [(layer, layer + 1) for layer in sorted(self.only_layers)]
+        ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
+        return pairwise([0, *sorted(ends | {len(self.decoders)})])
 
     def _bind_inputs(self, values: Tensor) -> None:
         width = self.decoders[0].layer_input.width

@@ -2,14 +2,14 @@
 
 A layer counts as Llama-shaped if it has the modules of ``layer_parts``, and ``layer_formula`` reproduces its output
 bitwise at positions across the whole context. Other layers stay as transformers runs them, because their differences
-may be small or appear only late in the context.
+may be small or appear only late in the context. The kernels are compared with one layer of each kind.
 """
 
 from __future__ import annotations
 
 import ctypes
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar
 
@@ -30,6 +30,7 @@ from paceline.engine.layers.attention import attention_function, use_attention
 from paceline.engine.layers.linear import Linears
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.models import llama
+from paceline.engine.models.layer_sample import only_layers, stand_ins
 from paceline.engine.models.taps import decoder_layers
 
 T = TypeVar("T")
@@ -98,17 +99,16 @@ class NativeModel:
 
 def fuse_layers(kernels: Kernels, model: Any, trace: probe.ModelTrace, linears: Linears, layout: Layout) -> int:
     layers = decoder_layers(model)
-    fusers: Iterable[Callable[[], FusedLayer] | None] = (
-        _verify_layer(kernels, layers[index], index, trace, linears=linears, layout=layout)
+    # All are verified before any is packed, so that a layer's expanded weights do not add to the peak memory.
+    fusers = {
+        index: _verify_layer(kernels, layers[index], index, trace, linears=linears, layout=layout)
         for index in range(min(len(layers), len(trace.shapes)))
-    )
-    if getattr(model.config.get_text_config(), "num_kv_shared_layers", 0):
-        fusers = list(fusers)
-        if not all(fusers):  # an unfused layer could not get the keys and values of a fused one
-            return 0
+    }
+    if getattr(model.config.get_text_config(), "num_kv_shared_layers", 0) and not all(fusers.values()):
+        return 0  # an unfused layer could not get the keys and values of a fused one
     num_fused = 0
-    for index, fuse in enumerate(fusers):
-        if fuse is not None:
+    for index in list(fusers):
+        if fuse := fusers.pop(index):  # which releases the original weights
             layers[index] = fuse()
             num_fused += 1
     return num_fused
@@ -118,7 +118,7 @@ def _verify_layer(
     kernels: Kernels, layer: Any, index: int, trace: probe.ModelTrace, *, linears: Linears, layout: Layout
 ) -> Callable[[], FusedLayer] | None:
     """Return what fuses the layer, or None if the result would differ from it."""
-    shape, options, recorded = trace.shapes[index], trace.attention_options[index], trace.layers.get(index)
+    options, recorded = trace.attention_options[index], trace.layers.get(index)
     parts = find_parts(layer, trace.shapes)
     if parts is None or (parts.needs_native_linears and linears.make_experts is None):
         return None
@@ -137,10 +137,13 @@ def _verify_layer(
         return bool(close.all() if parts.mixture is None else close.float().mean() >= _MIN_SAME_ROUTING)
 
     def reproduces_the_layer() -> bool:
-        if recorded is None or not _follows_formula(layer, parts, options, recorded):
+        if recorded is None:
             return False
-        # Expanding all experts is slow, so one layer stands for those of its kind.
-        return kernels_agree() if parts.mixture is None else trace.verify(f"experts after {shape}", kernels_agree)
+        if (representative := trace.representatives[index]) == index:
+            return _follows_formula(layer, parts, options, recorded) and kernels_agree()
+        with stand_ins(layer):
+            follows_formula = _follows_formula(layer, parts, options, recorded)
+        return follows_formula and trace.verdicts.get(f"layer {representative}", False)
 
     return fuse if trace.verify(f"layer {index}", reproduces_the_layer) else None
 
@@ -189,7 +192,7 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
         attention, num_rows = _scratch_attention(kernels, trace, layout)
         positions = torch.arange(num_rows)[None]
         tokens = (5 + 17 * positions) % model.config.get_text_config().vocab_size
-        with use_attention(attention):
+        with use_attention(attention), only_layers(model, set(trace.representatives)):
             expected = model(input_ids=tokens, position_ids=positions, use_cache=False).logits[0]
             ours = fused.logits(fused.hidden_states(tokens, positions), positions[0])
         if fused.logit_cap:  # tanh is rounded differently
