@@ -56,7 +56,7 @@ def write_quantised(path, name, formats=tuple(FORMATS), split=0):
 
 
 def convert(path):
-    assert main(["gguf-blocks", str(path), str(path.with_suffix(""))]) == 0
+    assert main(["gguf-links", str(path), str(path.with_suffix(""))]) == 0
     return path.with_suffix("")
 
 
@@ -142,7 +142,7 @@ def test_wrong_tensors_are_named(damage, message, tmp_path, capsys):
         damage(tensors)
 
     write_gguf(tmp_path / "model.gguf", tiny_model(MODELS["llama"][1], torch.float32), "llama", change=change)
-    assert main(["gguf-blocks", str(tmp_path / "model.gguf"), str(tmp_path / "model")]) != 0
+    assert main(["gguf-links", str(tmp_path / "model.gguf"), str(tmp_path / "model")]) != 0
     assert message in capsys.readouterr().err
 
 

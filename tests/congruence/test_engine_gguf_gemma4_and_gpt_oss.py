@@ -15,7 +15,7 @@ from paceline.types.errors import InvalidRequest
 from tests.congruence.gemma4_and_gpt_oss import save_model
 from tests.congruence.gguf_kit import write_tensors
 from tests.congruence.test_engine_families import TOKENS, assert_matches, load
-from tests.congruence.test_engine_gguf_blocks import convert
+from tests.congruence.test_engine_gguf_links import assert_links_equal_a_copy
 
 MXFP4 = gguf.GGMLQuantizationType.MXFP4
 OWN_NAMES = {
@@ -74,7 +74,7 @@ def write_gemma4(family, tmp_path, rope_factors=(1.0,) * 4 + (1e30,) * 12):
 @pytest.mark.parametrize("family", ["gemma4_small", "gemma4_moe"])
 def test_gemma4(family, tmp_path):
     model, path = write_gemma4(family, tmp_path)
-    engine = load(convert(path))
+    engine = load(assert_links_equal_a_copy(path))
     assert engine.prepared.portable
     assert_matches(engine, model, TOKENS)
 
@@ -104,7 +104,7 @@ def test_gpt_oss_keeps_its_experts_in_mxfp4(tmp_path):
     }  # fmt: skip
     write_tensors(path, "gpt-oss", common_metadata(model.config) | own, model.config.vocab_size, tensors)
     check_header([path])
-    folder, tokens = convert(path), torch.tensor([TOKENS])
+    folder, tokens = assert_links_equal_a_copy(path), torch.tensor([TOKENS])
     logits = load_model(folder, dtype=torch.float32)(tokens).logits
     torch.testing.assert_close(logits, model(tokens).logits, atol=2e-4, rtol=0)
     assert load(folder).prepared.linears.name.startswith("native blocks")

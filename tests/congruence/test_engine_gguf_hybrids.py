@@ -16,7 +16,7 @@ from tests.congruence.engine_tiny import random_tokens
 from tests.congruence.gguf_kit import write_tensors
 from tests.congruence.hybrids import ALIGNED, FAMILIES, Head, hybrid_model
 from tests.congruence.test_engine_families import assert_matches, load, logits_of
-from tests.congruence.test_engine_gguf_blocks import convert
+from tests.congruence.test_engine_gguf_links import assert_links_equal_a_copy
 from tests.congruence.test_mtp_head import expected_logits, served_logits
 
 ARCHITECTURES = {"qwen3_5": "qwen35", "qwen3_5_moe": "qwen35moe", "qwen3_next": "qwen3next", "lfm2": "lfm2"}
@@ -99,7 +99,7 @@ def write(path, family, model, head, change=lambda tensors: tensors):
     tensors = change(gguf_tensors(family, model, head))
     write_tensors(path, ARCHITECTURES[family], metadata(family, config), config.vocab_size, tensors)
     check_header([path])
-    return convert(path)
+    return assert_links_equal_a_copy(path)
 
 
 @pytest.mark.parametrize("family", FAMILIES)

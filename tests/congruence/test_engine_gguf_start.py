@@ -148,7 +148,7 @@ def test_a_damaged_header_raises_only_invalid_request(llama, path):
         (lambda tensors: tensors.update({"output.weight": tensors["output.weight"].astype("int8")}), "tensor type 24"),
     ],
 )
-def test_wrong_tensors_are_refused_before_hashing(change, message, llama, path):
+def test_wrong_tensors_are_refused_before_indexing(change, message, llama, path):
     write_gguf(path, llama, "llama", change=change)
     with pytest.raises(InvalidRequest, match=message):
         resolver.resolve(str(path), pytest.fail)
@@ -160,7 +160,7 @@ def test_up_refuses_an_unsupported_file_without_slow_imports(llama, path):
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
     assert done.returncode
     assert "general.architecture" in done.stderr
-    assert "hashing model.gguf" not in done.stderr
+    assert "indexing model.gguf" not in done.stderr
     imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
     assert imported & {"click", "torch", "transformers", "ray", "gguf"} == {"click"}
 
@@ -172,10 +172,10 @@ def test_the_cached_conversion_of_an_earlier_release_is_not_reused(llama, path, 
     (path.parent / "models" / f"gguf-blocks-{digest[:32]}").mkdir(parents=True)
 
     def stop_at_conversion(line):
-        if line.startswith("converting"):
+        if line.startswith("indexing"):
             raise LookupError(line)
 
-    with pytest.raises(LookupError, match="converting"):
+    with pytest.raises(LookupError, match="indexing"):
         resolver.resolve(str(path), stop_at_conversion)
 
 

@@ -15,8 +15,9 @@ import transformers
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
+from paceline.engine.load_checks import LoadChecks
 from paceline.engine.loader import reference, resolver
-from paceline.engine.model_loading import compare
+from paceline.engine.loader.quality import Distributions, Quality
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
@@ -43,11 +44,15 @@ def make_engine(model: Any, weights: str = "") -> TorchEngine:
     return TorchEngine(model, model_id="tiny", fingerprint="tiny", options=options)
 
 
+def check(model: Any, folder: Path, weights: str = "") -> Quality | None:
+    return LoadChecks(model, TorchOptions(weights=weights), folder).run(make_engine(model, weights))
+
+
 @pytest.mark.parametrize("family", sorted(FAMILIES))
-def test_engines_agree_with_transformers_and_quantisation_has_a_measured_cost(family: str) -> None:
-    expected = reference.compute(tiny_model(FAMILIES[family], torch.bfloat16))
-    engines = {name: make_engine(tiny_model(FAMILIES[family], torch.bfloat16), name) for name in ("", "w8a8", "int4")}
-    exact, fine, coarse = (compare(engine, expected, quantised=bool(name)) for name, engine in engines.items())
+def test_engines_agree_with_transformers_and_quantisation_has_a_measured_cost(family: str, tmp_path: Path) -> None:
+    exact, fine, coarse = (
+        check(tiny_model(FAMILIES[family], torch.bfloat16), tmp_path, weights) for weights in ("", "w8a8", "int4")
+    )
     assert exact is None
     assert 0 < 3 * fine.kl_divergence < coarse.kl_divergence < 0.2
     assert fine.top_token_agreement > 0.8
@@ -55,13 +60,14 @@ def test_engines_agree_with_transformers_and_quantisation_has_a_measured_cost(fa
 
 def test_the_divergence_is_that_of_the_full_distributions() -> None:
     model = tiny_model(configs()["llama"], torch.float32)
-    expected = reference.compute(model)
+    tokens = reference.prompt(model.config)
+    expected = Distributions(model, tokens)
     with torch.no_grad():
-        logits = model(expected.tokens[None]).logits[0]
+        logits = model(tokens[None]).logits[0]
     noisy = logits + 0.3 * torch.randn(logits.shape, generator=torch.Generator().manual_seed(0))
     divergence = (logits.softmax(1) * (logits.log_softmax(1) - noisy.log_softmax(1))).sum(1).mean()
     assert expected.quality(noisy).kl_divergence == pytest.approx(float(divergence), rel=0.05)
-    assert expected.quality(logits) == reference.Quality(0.0, 1.0, 64)
+    assert expected.quality(logits) == Quality(0.0, 1.0, 64)
     with pytest.raises(InvalidRequest, match="finite logits"):
         expected.quality(logits * torch.inf)
 
@@ -79,13 +85,13 @@ def _flipped(model: Any) -> None:
 
 
 @pytest.mark.parametrize("change", [_zeroed, _randomised, _flipped])
-def test_one_wrong_tensor_is_detected(change: Callable[[Any], None]) -> None:
+def test_one_wrong_tensor_is_detected(change: Callable[[Any], None], tmp_path: Path) -> None:
     model = tiny_model(configs()["llama"], torch.bfloat16)
-    expected = reference.compute(model)
+    checks = LoadChecks(model, TorchOptions(), tmp_path)
     with torch.no_grad():
         change(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
-        compare(make_engine(model), expected, quantised=False)
+        checks.run(make_engine(model))
 
 
 @pytest.mark.parametrize("weights", ["", "int4"])

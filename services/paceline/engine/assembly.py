@@ -18,6 +18,7 @@ from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.numa import interleaved_memory
 from paceline.engine.threads import set_threads
 from paceline.runtime.heap import release_free_memory
 from paceline.runtime.process import NOTE, WARNING
@@ -132,15 +133,15 @@ def _load_torch(
     )
     model_id = spec.model_id or resolver.quantised_model_id(local.model_id, spec.weights)
     loader = ModelLoader(local, model_id, _DTYPES[spec.dtype], options, spec.weight_cache_bytes, report)
-    engine, quality = loader.load(projectors)
+    with interleaved_memory():
+        engine, quality = loader.load(projectors)
     report(str(engine.prepared))
     if fallback := engine.prepared.choice.warning:
         report(f"{WARNING}{fallback}")
     if quality is not None:
         if quality.kl_divergence > max_divergence:
             raise InvalidRequest("weights", expected=f"a KL divergence up to {max_divergence}", got=str(quality))
-        cause = f"{spec.weights} quantisation" if spec.weights else "int8 activations"
-        report(f"{NOTE}quality with {cause}, against the weights as stored: {quality}")
+        report(f"{NOTE}quality with {spec.weights} quantisation, against the weights as stored: {quality}")
     curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
     release_free_memory()
     info = engine.info

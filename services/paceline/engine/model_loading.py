@@ -11,21 +11,19 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from paceline.engine import probe, timing
 from paceline.engine.backends.interface import torch_matmuls_requested
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.hardware import processor
-from paceline.engine.layers.attention import use_attention
-from paceline.engine.layers.linear import has_block_weights
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import reference, resolver
+from paceline.engine.load_checks import LoadChecks
+from paceline.engine.loader import packed_file, resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.reference import Quality, Reference
+from paceline.engine.loader.quality import Quality
 from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.engine.loader.weight_cache import WeightCache
 from paceline.engine.loader.weights import as_invalid_request
@@ -47,15 +45,16 @@ class ModelLoader:
     progress: resolver.Progress
 
     def load(self, projectors: Sequence[Projector]) -> tuple[TorchEngine, Quality | None]:
-        """Return the engine and, if it is quantised, what that costs. Raises as ``assembly.load_engine``."""
+        """Return the engine and, if it quantised the weights, what that costs. Raises as ``assembly.load_engine``."""
         model_fingerprint = fingerprint(self.local.folder, self.local.layers, scheme_of(self.options.weights))
         with _pointing_to_vllm(), contextlib.closing(self._open_cache(model_fingerprint)) as cache:
             known = cache.results
             model = self._load_model()
             model.generation_config.eos_token_id = end_token_ids(self.local.folder)
             if known is None:
-                quantised = bool(self.options.weights) or has_block_weights(model)
-                expected, warm = self._reference(model, check_model=quantised), WarmStart(cache)
+                self.progress(f"{NOTE}checking the model against transformers, on its first load only")
+                checks = LoadChecks(model, self.options, self.local.folder, self.local.layers)
+                warm = WarmStart(cache)
             else:
                 self.progress("using cached packed weights")
                 curve = tuple(map(tuple, known["cost_curve"])) if known["threads"] == torch.get_num_threads() else ()
@@ -72,9 +71,11 @@ class ModelLoader:
             if known is not None:
                 engine.cost_curve()  # also warms it up
                 return engine, known["quality"] and Quality(**known["quality"])
-            quality = compare(engine, expected, quantised=quantised)
+            quality = checks.run(engine)
             cache.commit(
                 {
+                    "source": str((self.local.gguf or self.local.folder).absolute()),
+                    "reference": fingerprint(self.local.folder, self.local.layers),
                     "trace": engine.prepared.trace.to_json(),
                     "numerics_class": engine.info.numerics_class,
                     "threads": torch.get_num_threads(),
@@ -95,7 +96,7 @@ class ModelLoader:
         key = (model_fingerprint, self.dtype, options, backend, sorted(processor().flags))
         suffix = "-torch" if torch_matmuls_requested() else ""
         return WeightCache(
-            resolver.cache_root() / "packed",
+            resolver.cache_root() / packed_file.FOLDER,
             hashlib.sha256(repr(key).encode()).hexdigest()[:32] + suffix,
             _code_version(),
             expected_bytes=footprint(self.local, str(self.dtype).removeprefix("torch."), options.weights).weights,
@@ -115,31 +116,6 @@ class ModelLoader:
             maximum = model.config.max_position_embeddings
             self.progress(f"{NOTE}the context is {context} tokens; engine.context_length allows {maximum}")
         return model
-
-    def _reference(self, model: Any, *, check_model: bool) -> Reference:
-        """``check_model`` also tests our own model definition, for which quantised logits are too inexact."""
-        self.progress(f"{NOTE}checking the model against transformers, on its first load only")
-        folder = self.local.folder
-        if not isinstance(model, llama.Llama):
-            with as_invalid_request(folder):
-                return reference.compute(model, folder).first(self.options.context_length)
-        expected = reference.cached(folder, dtype=self.dtype, layers=self.local.layers)
-        if check_model:
-            tokens = expected.tokens[None]
-            with torch.inference_mode(), use_attention(probe.ShapeProbe()):
-                expected.check(model(tokens, torch.arange(tokens.shape[1])[None]).logits[0])
-        return expected.first(self.options.context_length)
-
-
-def compare(engine: TorchEngine, expected: Reference, *, quantised: bool) -> Quality | None:
-    """Measure a quantised engine's quality. Any other raises InvalidRequest unless it reproduces the reference."""
-    tokens = tuple(expected.tokens.tolist())
-    scratch = engine.scratch(len(tokens))
-    logits: Tensor = engine.forward(scratch.prefill_plan(tokens), scratch)
-    if quantised:
-        return expected.quality(logits)
-    expected.check(logits)
-    return None
 
 
 def _code_version() -> str:

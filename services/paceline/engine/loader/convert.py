@@ -1,6 +1,6 @@
 """Format conversions. They run in a subprocess so that the caller need not import transformers.
 
-python -m paceline.engine.loader.convert gguf-blocks|gguf-blocks-0.3|gguf SOURCE.gguf TARGET_FOLDER
+python -m paceline.engine.loader.convert gguf-links|gguf-blocks-0.3|gguf SOURCE.gguf TARGET_FOLDER
 python -m paceline.engine.loader.convert pickled SOURCE_FOLDER TARGET_FOLDER
 python -m paceline.engine.loader.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 """
@@ -21,7 +21,7 @@ from transformers import AutoTokenizer
 from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.loader import reference, resolver
 from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_blocks import convert_blocks
+from paceline.engine.loader.gguf_blocks import GgufModel
 from paceline.engine.loader.gguf_header import read_header
 from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
 from paceline.engine.loader.model_files import (
@@ -36,18 +36,23 @@ from paceline.engine.loader.model_types import OWN_MODEL_TYPES
 from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
-def convert_gguf(
-    source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = GGUF_FORMATS
-) -> None:
-    """Convert a GGUF model to a safetensors folder.
+def convert_gguf(source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = ()) -> None:
+    """Make a model folder from a GGUF model.
 
-    With ``expand``, all weights are dequantised. Otherwise tensors of the GGUF types in ``kept_types`` stay quantised.
+    With ``expand``, it gets a safetensors copy, in which only tensors of the ``kept_types`` stay quantised. Otherwise
+    it links to the file's tensors. GPT-2 is always expanded, because its matrices are transposed.
     """
     shards = resolver.gguf_shards(source)
     header = read_header(shards)
     with as_invalid_request(source):
-        if not convert_blocks(header, target, () if expand else kept_types):
+        is_gpt2 = header.metadata["general.architecture"] == "gpt2"
+        model = None if is_gpt2 else GgufModel(header, kept_types if expand else GGUF_FORMATS)
+        if model is None or (expand and model.is_read_by_transformers):
             read_gguf(shards, target.parent).save_pretrained(target)
+        elif expand:
+            model.write_copy(target)
+        else:
+            model.write_links(target)
         for name, content in gguf_tokenizer_files(header.metadata).items():
             (target / name).parent.mkdir(exist_ok=True)
             (target / name).write_bytes(content)
@@ -73,8 +78,8 @@ def convert_tokenizer(source: Path, target: Path) -> None:
 def main(arguments: list[str]) -> int:
     converters: dict[str, Callable[[Path, Path], None]] = {
         "gguf": convert_gguf,
-        "gguf-blocks": partial(convert_gguf, expand=False),
-        "gguf-blocks-0.3": partial(convert_gguf, expand=False, kept_types=EARLIER_BLOCK_TYPES),
+        "gguf-links": partial(convert_gguf, expand=False),
+        "gguf-blocks-0.3": partial(convert_gguf, kept_types=EARLIER_BLOCK_TYPES),
         "pickled": convert_pickled,
         "tokenizer": convert_tokenizer,
     }
@@ -85,9 +90,9 @@ def main(arguments: list[str]) -> int:
 
     def run() -> None:
         converters[kind](source, target)
-        # Llama models load without transformers, so cache their reference logits while it is imported.
+        # Llama models load without transformers, so compute their reference logits while it is imported.
         if kind != "tokenizer" and read_json(target / CONFIG).get("model_type") in OWN_MODEL_TYPES:
-            reference.cached(target, dtype=torch.bfloat16, layers=None)
+            reference.store_beside(target, dtype=torch.bfloat16)
 
     return resolver.exit_code(run)
 

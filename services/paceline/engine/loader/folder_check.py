@@ -6,6 +6,7 @@ from pathlib import Path
 
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.loader.weight_links import has_links
 from paceline.types.errors import InvalidRequest
 
 
@@ -14,7 +15,8 @@ def check_folder(folder: Path) -> None:
     from safetensors import SafetensorError, safe_open  # noqa: PLC0415  # a router lacks it
 
     read_json(folder / CONFIG)
-    for path in weight_files(folder):
+    files = weight_files(folder)  # which checks any links
+    for path in () if has_links(folder) else files:
         try:
             safe_open(path, "numpy")
         except (OSError, SafetensorError) as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, weight_files
+from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, stored_bytes
 from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES, has_mxfp4_experts
 from paceline.engine.loader.resolver import LocalModel
 
@@ -32,7 +32,7 @@ def file_bytes(model: LocalModel) -> int:
     """Size of the weight files, downloaded or not."""
     if model.pending is not None:
         return model.pending.num_bytes
-    return sum(path.stat().st_size for path in weight_files(model.folder))
+    return stored_bytes(model.folder)
 
 
 def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprint:

@@ -24,7 +24,7 @@ from paceline.engine.loader.model_files import MIXED_ARCHITECTURES
 from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
 from paceline.types.errors import Unsupported
 
-_FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
+FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
 _HEAD = "output.weight"
 ROPE_FACTORS = "rope_freqs.weight"  # divisors of the rotary frequencies
 _LLAMA3 = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
@@ -122,9 +122,9 @@ def _read(header: Header, path: Path) -> Any:
 def expanded_dtype(header: Header) -> torch.dtype:
     """Choose a dtype from the matrices' actual types, ignoring the declared file type."""
     kinds = {tensor.type_name for tensor in header.tensors.values() if len(tensor.shape) > 1}
-    if not kinds <= _FLOATS.keys():
+    if not kinds <= FLOATS.keys():
         return torch.bfloat16
-    return _FLOATS[kinds.pop()] if len(kinds) == 1 else torch.float32
+    return FLOATS[kinds.pop()] if len(kinds) == 1 else torch.float32
 
 
 def has_experts(config: Any) -> bool:

@@ -1,21 +1,21 @@
-"""Converts a quantised GGUF model to a safetensors folder that keeps the file's blocks, a few tensors at a time.
+"""Makes a model folder from a GGUF file, with links to the file's tensors or with a copy of them.
 
-Tensors get transformers' names and row order, and experts are stored one by one. A matrix in one of
-``GGUF_FORMATS`` is copied byte for byte; one in another quantised format is expanded to bfloat16.
-Unquantised models that transformers cannot read from GGUF are converted here too.
+Tensors get transformers' names and row order, and experts are listed one by one. A matrix in one of ``GGUF_FORMATS``
+keeps its bytes; one in another quantised format is expanded to bfloat16. Links and copy have the same fingerprint.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, TypeVar
 
 import gguf
 import numpy as np
 import torch
+from huggingface_hub import split_state_dict_into_shards_factory
 from safetensors.torch import save_file
 from torch import Tensor
 
@@ -34,48 +34,117 @@ from paceline.engine.loader.model_files import (
     TILED_INPUTS,
     read_json,
 )
+from paceline.engine.loader.weight_links import OWN_TENSORS, Link, Source, WeightLinks
 from paceline.engine.loader.weights import empty_model
 
+T = TypeVar("T")
+
+# Fingerprints depend on these three.
+_SHARD_NAME = "model-{:05}.safetensors"
 _SHARD_BYTES = 128 << 20
+_TRANSFORMERS_SHARD_SIZE = "50GB"
+_DTYPE_NAMES = {dtype: name for name, dtype in reading.FLOATS.items()}
+_ALIGNMENT = 64
 
 
-def convert_blocks(header: Header, target: Path, kept_types: Collection[str]) -> bool:
-    """Write the weights and configuration, or return False if that is left to ``read_gguf``.
+class GgufModel:
+    """The model in a GGUF file other than GPT-2's. Only tensors of the ``kept_types`` stay quantised."""
 
-    Only tensors of the ``kept_types`` stay quantised.
-    """
-    config, architecture = reading.read_config(header), header.metadata["general.architecture"]
-    quantised = any(tensor.type_name in kept_types for tensor in header.tensors.values())
-    keep_blocks = quantised or (reading.has_experts(config) and bool(kept_types))
-    is_unknown_to_transformers = architecture in reading.LLAMA_VARIANTS | MIXED_ARCHITECTURES
-    is_only_read_here = is_unknown_to_transformers and not reading.has_experts(config)
-    if architecture == "gpt2" or not (keep_blocks or is_only_read_here):  # GPT-2's matrices are transposed
-        return False
-    model = empty_model(config, header.tensor_sizes)
-    split_experts(model)
-    shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
-    shapes |= {name: tuple(buffer.shape) for name, buffer in model.named_buffers() if name.endswith("layer_scalar")}
-    shapes |= head_shapes(header, config, shapes)
-    tensors = GgufTensors(header, config, shapes)
-    kept = {name: entry for name in shapes if _stays_quantised(entry := tensors.entry(name), kept_types)}
-    formats = {name: entry.type_name for name, entry in kept.items()}
-    target.mkdir()
-    _write_shards(target, ((name, _convert(tensors, name, as_blocks=name in formats)) for name in shapes))
-    model.config.architectures = [type(model).__name__]
-    model.config.save_pretrained(target)
-    extra: dict[str, Any] = {"dtype": str(reading.expanded_dtype(header)).removeprefix("torch.")}
-    if keep_blocks:
-        extra = {BLOCK_FORMATS: formats, NUM_PARAMETERS: sum(map(math.prod, shapes.values()))}
-    if growth := sum(map(_growth_bytes, kept.values())):
-        extra[GROWTH_BYTES] = growth
-    if tiled := list(filter(tensors.has_tiled_inputs, formats)):
-        extra[TILED_INPUTS] = tiled
-    (target / CONFIG).write_text(json.dumps(read_json(target / CONFIG) | extra, indent=2))
-    return True
+    def __init__(self, header: Header, kept_types: Collection[str]) -> None:
+        self._header = header
+        self._kept_types = kept_types
+        config = reading.read_config(header)
+        quantised = any(tensor.type_name in kept_types for tensor in header.tensors.values())
+        self._keeps_blocks = quantised or (reading.has_experts(config) and bool(kept_types))
+        is_unknown = header.metadata["general.architecture"] in reading.LLAMA_VARIANTS | MIXED_ARCHITECTURES
+        # Then a copy is transformers' own, with one dtype for all tensors.
+        self.is_read_by_transformers = not self._keeps_blocks and (not is_unknown or reading.has_experts(config))
+        self._dtype = reading.expanded_dtype(header)
+        model = empty_model(config, header.tensor_sizes)
+        split_experts(model)
+        self._config = model.config
+        self._config.architectures = [type(model).__name__]
+        shapes = {name: tuple(parameter.shape) for name, parameter in model.named_parameters()}
+        shapes |= {name: tuple(buffer.shape) for name, buffer in model.named_buffers() if name.endswith("layer_scalar")}
+        self._shapes = shapes | head_shapes(header, config, shapes)
+        self._tensors = GgufTensors(header, config, self._shapes)
 
+    def write_links(self, folder: Path) -> None:
+        self._write_config(folder)
+        paths = list(dict.fromkeys(tensor.path for tensor in self._header.tensors.values()))
+        sources = [Source.of(path) for path in paths]
+        row_orders: list[list[int]] = []
+        with (folder / OWN_TENSORS).open("wb") as own:
+            links = {
+                name: self._link(name, paths, row_orders) or _append(own, self._read(name)) for name in self._shapes
+            }
+        if self.is_read_by_transformers:
+            shards, metadata = _transformers_shards(links), {"format": "pt"}
+        else:
+            shards, metadata = dict(_shards(links.items(), lambda link: link.num_bytes)), {}
+        WeightLinks(folder, sources, shards, row_orders, metadata).write()
 
-def _stays_quantised(tensor: TensorEntry, kept_types: Collection[str]) -> bool:
-    return tensor.type_name in kept_types and len(tensor.shape) > 1 and "ffn_gate_inp" not in tensor.name
+    def write_copy(self, folder: Path) -> None:
+        """Write safetensors files, a few tensors at a time."""
+        self._write_config(folder)
+        weight_map: dict[str, str] = {}
+        converted = ((name, self._read(name)) for name in self._shapes)
+        for file, tensors in _shards(converted, lambda tensor: tensor.nbytes):
+            save_file(tensors, folder / file)
+            weight_map |= dict.fromkeys(tensors, file)
+        (folder / INDEX).write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
+
+    def _write_config(self, folder: Path) -> None:
+        folder.mkdir()
+        self._config.save_pretrained(folder)
+        kept = {name: self._tensors.entry(name) for name in self._shapes if self._stays_quantised(name)}
+        extra: dict[str, Any] = {"dtype": str(self._dtype).removeprefix("torch.")}
+        if self._keeps_blocks:
+            formats = {name: entry.type_name for name, entry in kept.items()}
+            extra = {BLOCK_FORMATS: formats, NUM_PARAMETERS: sum(map(math.prod, self._shapes.values()))}
+        if growth := sum(map(_growth_bytes, kept.values())):
+            extra[GROWTH_BYTES] = growth
+        if tiled := list(filter(self._tensors.has_tiled_inputs, kept)):
+            extra[TILED_INPUTS] = tiled
+        (folder / CONFIG).write_text(json.dumps(read_json(folder / CONFIG) | extra, indent=2))
+
+    def _stays_quantised(self, name: str) -> bool:
+        entry = self._tensors.entry(name)
+        return entry.type_name in self._kept_types and len(entry.shape) > 1 and "ffn_gate_inp" not in entry.name
+
+    def _keeps_its_floats(self, name: str) -> bool:
+        entry = self._tensors.entry(name)
+        dtype = reading.FLOATS.get(entry.type_name)
+        if dtype is None or (self.is_read_by_transformers and dtype != self._dtype):
+            return False
+        return len(entry.shape) == 2 and entry.shape == self._shapes[name] and not self._tensors.has_tiled_inputs(name)
+
+    def _link(self, name: str, paths: list[Path], row_orders: list[list[int]]) -> Link | None:
+        """Return None if more than the order of the rows must change. A new order is added to ``row_orders``."""
+        as_blocks = self._stays_quantised(name)
+        if not as_blocks and not self._keeps_its_floats(name):
+            return None
+        entry = self._tensors.entry(name)
+        row_bytes = entry.num_bytes // entry.shape[0]
+        stored_order = torch.arange(entry.shape[0])[:, None]
+        order = self._tensors.restore(name, stored_order, as_blocks=True)
+        dtype, shape = ("U8", (len(order), row_bytes)) if as_blocks else (entry.type_name, entry.shape)
+        link = Link(dtype, shape, len(order) * row_bytes, paths.index(entry.path), entry.start)
+        if torch.equal(order, stored_order):
+            return link
+        if (rows := order.flatten().tolist()) not in row_orders:
+            row_orders.append(rows)
+        return link._replace(row_order=row_orders.index(rows))
+
+    def _read(self, name: str) -> Tensor:
+        entry, as_blocks = self._tensors.entry(name), self._stays_quantised(name)
+        data, kind = reading.map_tensor(entry), gguf.GGMLQuantizationType[entry.type_name]
+        if as_blocks or kind.name in {"F32", "F16"}:
+            stored = torch.from_numpy(np.array(data))
+        else:
+            stored = torch.from_numpy(gguf.dequantize(data, kind)).to(torch.bfloat16)
+        restored = self._tensors.restore(name, stored, as_blocks=as_blocks)
+        return restored.to(self._dtype) if self.is_read_by_transformers else restored
 
 
 def _growth_bytes(tensor: TensorEntry) -> int:
@@ -86,29 +155,32 @@ def _growth_bytes(tensor: TensorEntry) -> int:
     return tensor.num_bytes // block_format.gguf_block_bytes * block_format.packed_block_bytes - tensor.num_bytes
 
 
-def _convert(tensors: GgufTensors, name: str, *, as_blocks: bool) -> Tensor:
-    entry = tensors.entry(name)
-    data, kind = reading.map_tensor(entry), gguf.GGMLQuantizationType[entry.type_name]
-    if as_blocks or kind.name in {"F32", "F16"}:
-        stored = torch.from_numpy(np.array(data))
-    else:
-        stored = torch.from_numpy(gguf.dequantize(data, kind)).to(torch.bfloat16)
-    return tensors.restore(name, stored, as_blocks=as_blocks)
+def _append(file: BinaryIO, tensor: Tensor) -> Link:
+    link = Link(_DTYPE_NAMES[tensor.dtype], tuple(tensor.shape), tensor.nbytes, None, file.tell())
+    file.write(tensor.flatten().view(torch.uint8).numpy().data)
+    file.write(bytes(-tensor.nbytes % _ALIGNMENT))
+    return link
 
 
-def _write_shards(folder: Path, tensors: Iterator[tuple[str, Tensor]]) -> None:
-    weight_map: dict[str, str] = {}
-    pending: dict[str, Tensor] = {}
-
-    def flush() -> None:
-        file = f"model-{len(weight_map):05}.safetensors"
-        save_file(pending, folder / file)
-        weight_map.update(dict.fromkeys(pending, file))
-        pending.clear()
-
+def _shards(tensors: Iterable[tuple[str, T]], size_of: Callable[[T], int]) -> Iterator[tuple[str, dict[str, T]]]:
+    """Group named tensors, or their links, into named files."""
+    shard: dict[str, T] = {}
+    num_earlier = num_bytes = 0
     for name, tensor in tensors:
-        if sum(other.nbytes for other in pending.values()) >= _SHARD_BYTES:
-            flush()
-        pending[name] = tensor
-    flush()
-    (folder / INDEX).write_text(json.dumps({"metadata": {}, "weight_map": weight_map}))
+        if num_bytes >= _SHARD_BYTES:
+            yield _SHARD_NAME.format(num_earlier), shard
+            num_earlier += len(shard)
+            shard, num_bytes = {}, 0
+        shard[name] = tensor
+        num_bytes += size_of(tensor)
+    yield _SHARD_NAME.format(num_earlier), shard
+
+
+def _transformers_shards(links: dict[str, Link]) -> dict[str, dict[str, Link]]:
+    split = split_state_dict_into_shards_factory(
+        links,
+        get_storage_size=lambda link: link.num_bytes,
+        filename_pattern="model{suffix}.safetensors",
+        max_shard_size=_TRANSFORMERS_SHARD_SIZE,
+    )
+    return {file: {name: links[name] for name in names} for file, names in split.filename_to_tensors.items()}

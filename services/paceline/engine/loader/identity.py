@@ -5,15 +5,15 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from paceline.engine.loader import resolver
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.weight_links import CHUNK_BYTES, has_links, read_links
 from paceline.types.errors import InvalidRequest
 
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}
-_CHUNK_BYTES = 1 << 22
 
 
 def fingerprint(folder: Path, layers: int | None = None, scheme: object = None) -> str:
@@ -25,7 +25,7 @@ def fingerprint(folder: Path, layers: int | None = None, scheme: object = None) 
     weights = weight_files(folder)
     settings = read_json(folder / CONFIG)
     config = json.dumps({key: value for key, value in settings.items() if key not in _IGNORED_KEYS}, sort_keys=True)
-    digest = resolver.cached_digest(weights, config, lambda: _hash_files(weights, config))
+    digest = resolver.cached_digest(weights, config, lambda: _hash_weights(folder, config))
     for change in (None if layers is None else f"layers={layers}", scheme):
         if change is not None:
             digest = hashlib.sha256(f"{digest}@{change}".encode()).hexdigest()
@@ -50,11 +50,23 @@ def is_same_model(model: resolver.LocalModel, recorded: str, schemes: Collection
         return False
 
 
-def _hash_files(paths: list[Path], config: str) -> str:
+def _hash_weights(folder: Path, config: str) -> str:
     digest = hashlib.sha256(config.encode())
-    for path in paths:
-        digest.update(os.fsencode(path.name))
-        with path.open("rb") as file:
-            while chunk := file.read(_CHUNK_BYTES):
-                digest.update(chunk)
+    for name, chunks in _safetensors_files(folder).items():
+        digest.update(os.fsencode(name))
+        for chunk in chunks:
+            digest.update(chunk)
     return digest.hexdigest()
+
+
+def _safetensors_files(folder: Path) -> dict[str, Iterator[bytes]]:
+    if has_links(folder):
+        links = read_links(folder)
+        return {name: links.shard_bytes(name) for name in sorted(links.shards)}
+    return {path.name: _chunks(path) for path in weight_files(folder)}
+
+
+def _chunks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            yield chunk

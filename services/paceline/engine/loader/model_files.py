@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from paceline.engine.loader.weight_links import has_links, read_links
 from paceline.types.errors import InvalidRequest, Unsupported
 
 CONFIG = "config.json"
@@ -65,7 +66,9 @@ def refuse_peft_adapter(folder: Path) -> None:
 
 
 def weight_files(folder: Path) -> list[Path]:
-    """Return the safetensors files. Raises InvalidRequest if any is missing, and Unsupported for an adapter."""
+    """Return the files with the weights. Raises InvalidRequest if any is missing, and Unsupported for an adapter."""
+    if has_links(folder):
+        return read_links(folder).files
     refuse_peft_adapter(folder)
     files = _find_weights(folder, SAFETENSORS, INDEX)
     if not files:
@@ -73,11 +76,20 @@ def weight_files(folder: Path) -> list[Path]:
     return files
 
 
+def stored_bytes(folder: Path) -> int:
+    """Return the size of the stored weights. Raises as ``weight_files``."""
+    if has_links(folder):
+        return sum(link.num_bytes for link in read_links(folder).tensors.values())
+    return sum(path.stat().st_size for path in weight_files(folder))
+
+
 def stored_tensor_names(folder: Path) -> list[str]:
-    """List the tensors of a safetensors folder. A damaged one has none; loading it reports what is wrong."""
+    """List the tensors of a folder. A damaged one has none; loading it reports what is wrong."""
     from safetensors import SafetensorError, safe_open  # noqa: PLC0415  # a router lacks it
 
     try:
+        if has_links(folder):
+            return list(read_links(folder).tensors)
         if (folder / SAFETENSORS).is_file():
             with safe_open(folder / SAFETENSORS, "numpy") as file:
                 return list(file.keys())

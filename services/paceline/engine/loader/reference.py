@@ -1,5 +1,7 @@
 """Reference logits from transformers for a short text, which an engine is compared with at a model's first load.
 
+Only one layer of each kind and the last layer are run; see ``layer_sample``.
+
 Importing transformers takes longer than loading a model. For models that do not otherwise need it, the reference is
 computed once in a subprocess and cached:
 
@@ -9,10 +11,9 @@ computed once in a subprocess and cached:
 from __future__ import annotations
 
 import contextlib
-import math
 import sys
 import tempfile
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -23,10 +24,16 @@ from safetensors.torch import load, save
 from tokenizers import Tokenizer
 from torch import Tensor
 
+from paceline.engine import probe
+from paceline.engine.layers import attention
+from paceline.engine.layers.linear import select_outputs
+from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.loader import reference_files, resolver
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.models.layer_sample import only_layers, replaced_forward, representatives, stand_ins
+from paceline.engine.models.taps import decoder_layers
 from paceline.text.codec import TOKENIZER_FILE
 from paceline.types.errors import InvalidRequest
 
@@ -37,61 +44,56 @@ _TEXT = (
 )
 _MAX_TOKENS = 64
 _MIN_COLUMNS = 4096  # evenly spaced vocabulary entries that are compared; fewer than twice as many are kept
-_TOP_TOKENS = 256  # the divergence treats all less likely tokens as one
+_WIRING_COLUMNS = 256
+_VERSION = 2  # of the cached files
 _CHECKSUM_BYTES = 8
 # Bounds on the RMS error relative to the logits' standard deviation. Rounding causes about 1e-5 in float32 and a few
 # hundredths in bfloat16. One wrong tensor causes about 1.
 _TOLERANCE_FLOAT32 = 0.01
 _TOLERANCE_HALF = 0.15
-
-
-@dataclass(frozen=True, slots=True)
-class Quality:
-    """How far quantisation moves the next-token distributions of the text."""
-
-    kl_divergence: float  # the mean, in nats
-    top_token_agreement: float
-    positions: int
-
-    def __str__(self) -> str:
-        agreement = f"same top token at {self.top_token_agreement:.0%} of {self.positions} positions"
-        return f"mean KL divergence {self.kl_divergence:.2g}, {agreement}"
+_TOLERANCE_INT8 = 0.3  # at the median position, because rounded activations choose other experts at some
+_TOLERANCE_WIRING = 0.05  # one layer's rounding on another processor
 
 
 @dataclass(frozen=True, slots=True)
 class Reference:
     tokens: Tensor  # int64 [N]
+    layers: Tensor  # int64; those that were run
     logits: Tensor  # [N, some columns]
-    top_tokens: Tensor  # int64 [N, K], the likeliest first
-    top_probabilities: Tensor  # float64 [N, K]
+    wiring: Tensor = field(default_factory=lambda: torch.empty(0))  # see ``_wiring``; set by ``cached``
 
     def first(self, count: int | None) -> Reference:
         """Keep at most ``count`` positions."""
-        return Reference(*(tensor[:count] for tensor in asdict(self).values()))
+        return replace(self, tokens=self.tokens[:count], logits=self.logits[:count])
 
-    def check(self, logits: Tensor) -> None:
-        """Raise InvalidRequest unless ``logits`` [N, V] for the tokens are the same up to rounding."""
-        error = float((_subsample(logits) - self.logits).square().mean().sqrt() / self.logits.std())
-        if not error <= (_TOLERANCE_FLOAT32 if logits.dtype == torch.float32 else _TOLERANCE_HALF):  # or is NaN
-            raise InvalidRequest(
-                "model",
-                expected="the logits transformers computes",
-                got=f"a relative error of {error:.2g}",
-                hint="PACELINE_KERNELS=torch disables the CPU kernels; please report this",
-            )
+    def check(self, logits: Tensor, *, int8_activations: bool = False) -> None:
+        """Raise InvalidRequest unless ``logits`` [N, V] for the tokens and layers are the same up to rounding."""
+        squared_errors = (_subsample(logits) - self.logits).square().mean(1) / self.logits.var()
+        if int8_activations:
+            _require_within(float(squared_errors.median().sqrt()), _TOLERANCE_INT8)
+        else:
+            tolerance = _TOLERANCE_FLOAT32 if logits.dtype == torch.float32 else _TOLERANCE_HALF
+            _require_within(float(squared_errors.mean().sqrt()), tolerance)
 
-    def quality(self, logits: Tensor) -> Quality:
-        """Compare the logits [N, V] of a quantised model. Raises InvalidRequest if they are not finite."""
-        logits = logits.cpu()
-        if not bool(logits.isfinite().all()):
-            raise InvalidRequest("weights", expected="finite logits after quantisation", got="NaN or infinity")
-        expected, actual = (
-            torch.cat([top, (1 - top.sum(1, keepdim=True))], 1).clamp_(min=1e-12)
-            for top in (self.top_probabilities, _probabilities(logits, self.top_tokens))
+    def check_wiring(self, model: Any) -> None:
+        """Raise InvalidRequest unless every layer of our own definition has transformers' weights and formula."""
+        outputs = _wiring(model)
+        if len(outputs) != len(self.wiring):
+            raise InvalidRequest("model", expected=f"{len(self.wiring) - 1} layers", got=len(outputs) - 1)
+        for index, (ours, expected) in enumerate(zip(outputs, self.wiring, strict=True)):
+            place = f" in layer {index}" if index < len(outputs) - 1 else " after the last layer"
+            error = torch.dist(ours, expected) / expected.norm().clamp(min=1e-9)
+            _require_within(float(error), _TOLERANCE_WIRING, place)
+
+
+def _require_within(error: float, tolerance: float, place: str = "") -> None:
+    if not error <= tolerance:  # or is NaN
+        raise InvalidRequest(
+            "model",
+            expected="the logits transformers computes",
+            got=f"a relative error of {error:.2g}{place}",
+            hint="PACELINE_KERNELS=torch disables the CPU kernels; please report this",
         )
-        divergence = float((expected * (expected / actual).log()).sum(1).mean())
-        agreement = logits.gather(1, self.top_tokens[:, :1]) == logits.amax(1, keepdim=True)
-        return Quality(max(0.0, divergence), float(agreement.float().mean()), len(logits))
 
 
 def prompt(config: Any, folder: Path | None = None) -> Tensor:
@@ -109,13 +111,39 @@ def prompt(config: Any, folder: Path | None = None) -> Tensor:
 def compute(model: Any, folder: Path | None = None) -> Reference:
     """Run ``prompt`` through an unmodified model. Raises InvalidRequest if the logits are constant or not finite."""
     tokens = prompt(model.config.get_text_config(), folder)
-    logits = model(input_ids=tokens[None], use_cache=False).logits[0]
-    std = float(_subsample(logits).std())
-    if not 0 < std < math.inf:  # also true for NaN
-        expected = "weights that give finite, varying logits"
-        raise InvalidRequest("model", expected=expected, got=f"a standard deviation of {std}")
-    top_tokens = logits.topk(min(_TOP_TOKENS, logits.shape[1])).indices
-    return Reference(tokens, _subsample(logits), top_tokens, _probabilities(logits, top_tokens))
+    layers = sorted(set(representatives(model)))
+    with only_layers(model, layers), _only_compared_columns(model.get_output_embeddings()):
+        logits = model(input_ids=tokens[None], use_cache=False).logits[0]
+    probe.require_usable(logits)
+    return Reference(tokens, torch.tensor(layers, dtype=torch.int64), _subsample(logits))
+
+
+def _only_compared_columns(head: Any) -> contextlib.AbstractContextManager[None]:
+    if not isinstance(getattr(head, "weight", None), StoredMatrix) or head.bias is not None:
+        return contextlib.nullcontext()
+    columns = torch.arange(0, head.out_features, _column_step(head.out_features))
+    return replaced_forward(head, select_outputs(head, columns))
+
+
+@torch.inference_mode()
+def _wiring(model: Any) -> Tensor:
+    """Return the output of every layer, and then the logits, with a stand-in for each matrix.
+
+    The positions span the whole context, where an error in the slowest rotary frequencies shows.
+    """
+    attention.register()
+    model.set_attn_implementation(attention.NAME)
+    outputs: list[Tensor] = []
+    with contextlib.ExitStack() as stack:
+        for layer in decoder_layers(model):
+            stack.enter_context(layer.register_forward_hook(lambda _layer, _args, output: outputs.append(output)))
+        stack.enter_context(only_layers(model, (), by_weights=True))
+        stack.enter_context(stand_ins(model.get_output_embeddings(), by_weights=True))
+        stack.enter_context(attention.use_attention(probe.ShapeProbe()))
+        tokens, positions = probe.trace_inputs(model.config, torch.device("cpu"))
+        outputs.append(model(input_ids=tokens, position_ids=positions, use_cache=False).logits)
+    width = min(_WIRING_COLUMNS, *(output.shape[-1] for output in outputs))
+    return torch.cat([output[..., :width] for output in outputs]).float()
 
 
 def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference:
@@ -123,35 +151,58 @@ def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference
 
     Raises what ``load_model`` raises, and Unavailable if the subprocess fails.
     """
-    dtype_name = str(dtype).removeprefix("torch.")
-    path = reference_files.path(fingerprint(folder, layers), f"{dtype_name}-{version('transformers')}")
-    with contextlib.suppress(OSError):
-        content = path.read_bytes()
-        if xxhash.xxh3_64_digest(content[_CHECKSUM_BYTES:]) == content[:_CHECKSUM_BYTES]:
-            return Reference(**load(content[_CHECKSUM_BYTES:]))
+    path = reference_files.path(fingerprint(folder, layers), _variant(dtype))
+    for candidate in (path, _path_beside(folder, dtype, layers)):
+        with contextlib.suppress(OSError):
+            content = candidate.read_bytes()
+            if _with_checksum(content[_CHECKSUM_BYTES:]) == content:
+                return Reference(**load(content[_CHECKSUM_BYTES:]))
     if "transformers.modeling_utils" in sys.modules:
         content = _serialised(folder, dtype, layers)
     else:
         with tempfile.TemporaryDirectory() as directory:
             target = Path(directory) / path.name
-            arguments = [str(folder), dtype_name, "all" if layers is None else str(layers), str(target)]
+            arguments = [str(folder), _dtype_name(dtype), "all" if layers is None else str(layers), str(target)]
             resolver.run_reader("loader.reference", folder, arguments)
             content = target.read_bytes()
-    resolver.write_cache_file(path, xxhash.xxh3_64_digest(content) + content)
+    resolver.write_cache_file(path, _with_checksum(content))
     return Reference(**load(content))
 
 
+def store_beside(folder: Path, *, dtype: torch.dtype) -> None:
+    """Leave the reference in a folder that is being converted. Unlike ``cached``, this needs no hash of the weights."""
+    _path_beside(folder, dtype, None).write_bytes(_with_checksum(_serialised(folder, dtype, None)))
+
+
+def _path_beside(folder: Path, dtype: torch.dtype, layers: int | None) -> Path:
+    return folder / f"{layers or 'all'}-{_variant(dtype)}.reference"
+
+
+def _variant(dtype: torch.dtype) -> str:
+    return f"{_dtype_name(dtype)}-{version('transformers')}-{_VERSION}"
+
+
+def _dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _with_checksum(content: bytes) -> bytes:
+    return xxhash.xxh3_64_digest(content) + content
+
+
+def _column_step(num_columns: int) -> int:
+    return max(1, num_columns // _MIN_COLUMNS)
+
+
 def _subsample(logits: Tensor) -> Tensor:
-    return logits[:, :: max(1, logits.shape[1] // _MIN_COLUMNS)].float().cpu().contiguous()
-
-
-def _probabilities(logits: Tensor, tokens: Tensor) -> Tensor:
-    return torch.stack([row.double().softmax(0)[ids] for row, ids in zip(logits, tokens, strict=True)])
+    return logits[:, :: _column_step(logits.shape[1])].float().cpu().contiguous()
 
 
 def _serialised(folder: Path, dtype: torch.dtype, layers: int | None) -> bytes:
     with as_invalid_request(folder):
-        return save(asdict(compute(load_model(folder, dtype=dtype, layers=layers, lazy=True), folder)))
+        model = load_model(folder, dtype=dtype, layers=layers, lazy=True)
+        expected = compute(model, folder)  # first, while the model has transformers' attention
+        return save(asdict(replace(expected, wiring=_wiring(model))))
 
 
 def main(arguments: list[str]) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import glob
 import hashlib
 import json
 import os
@@ -35,7 +36,7 @@ from paceline.engine.loader.model_files import (
     metadata_files,
     pickled_files,
     read_json,
-    weight_files,
+    stored_bytes,
 )
 from paceline.engine.loader.names import DEMO as DEMO
 from paceline.engine.loader.names import DEMO_MODEL_ID as DEMO_MODEL_ID
@@ -49,6 +50,7 @@ from paceline.engine.loader.names import expand_path
 from paceline.engine.loader.names import is_fake as is_fake
 from paceline.engine.loader.names import parse as parse
 from paceline.engine.loader.names import quantised_model_id as quantised_model_id
+from paceline.engine.loader.weight_links import has_links, read_links
 from paceline.runtime.interpreter import module_command
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
@@ -56,8 +58,10 @@ Progress = Callable[[str], None]
 
 DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors, but not in the model's files
 
+SOURCE_FILE = ".source"  # in a folder that was made here: the path of what it was made from
+
 # Versions of convert.py's outputs. Changing one invalidates the cached conversions of that kind.
-_CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-blocks": "5", "gguf-blocks-0.3": "4"}
+_CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-links": "1", "gguf-blocks-0.3": "4"}
 _MIN_ANNOUNCED_GROWTH = 1.02
 _EXIT_INVALID_MODEL = 3
 _LOCK_TIMEOUT_S = 1800.0
@@ -117,7 +121,7 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
         return _merged(parsed, adapter, progress)
     path, pending = _file_or_folder(parsed, progress, memory_bytes)
     if path.is_file():
-        folder = _converted("gguf-blocks", path, gguf_shards(path), progress)
+        folder = _linked(path, progress)
         _announce_growth(path, folder, progress)
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=path)
     folder = path if pending else _with_safetensors(path, progress)
@@ -129,7 +133,7 @@ def _announce_growth(gguf: Path, folder: Path, progress: Progress) -> None:
     if config.get("dtype") == "float32":  # an unquantised file of mixed types, which is served in --dtype
         return
     stored = sum(path.stat().st_size for path in gguf_shards(gguf))
-    served = sum(path.stat().st_size for path in weight_files(folder)) + config.get(GROWTH_BYTES, 0)
+    served = stored_bytes(folder) + config.get(GROWTH_BYTES, 0)
     if served > _MIN_ANNOUNCED_GROWTH * stored:
         sizes = f"from {format_bytes(stored)} to {format_bytes(served)}"
         progress(f"warning: {gguf.name} grows {sizes} in memory, because some of its tensors need a wider format")
@@ -144,12 +148,13 @@ def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalM
 
 
 def expanded(model: LocalModel, progress: Progress | None = None) -> LocalModel:
-    """Return a bfloat16 copy of a quantised GGUF model, as vLLM needs. Other models are returned as they are."""
-    if not model.is_block_quantised:
-        return model
-    if model.gguf is None:
+    """Return an unquantised safetensors copy of a GGUF model, as vLLM needs. Other models are returned as they are."""
+    if has_links(model.folder):
+        gguf = model.gguf or Path(read_links(model.folder).sources[0].path)
+        return replace(model, folder=_converted("gguf", gguf, gguf_shards(gguf), progress or _ignore))
+    if model.is_block_quantised:
         raise InvalidRequest("model", expected="the GGUF file that this folder was made from", got=str(model.folder))
-    return replace(model, folder=_converted("gguf", model.gguf, gguf_shards(model.gguf), progress or _ignore))
+    return model
 
 
 def earlier_conversions(model: LocalModel) -> Iterator[LocalModel]:
@@ -161,7 +166,9 @@ def earlier_conversions(model: LocalModel) -> Iterator[LocalModel]:
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
-    return resolve(name, progress).folder
+    """Return a model's folder. Other programs can read it too, unless it is that of a quantised GGUF file."""
+    model = resolve(name, progress)
+    return (model if model.is_block_quantised else expanded(model, progress)).folder
 
 
 def check_local_gguf(name: str) -> None:
@@ -194,7 +201,7 @@ def _merged(name: ModelName, adapter: Path, progress: Progress) -> LocalModel:
     def build(staging: Path) -> Path:
         progress(f"merging {name.model_id} into {base.model_id}, on its first load only")
         run_reader("loader.merge", adapter, [str(base.folder), str(adapter), str(staging / "model")])
-        return staging / "model"
+        return _with_source(staging / "model", adapter)
 
     folder = ensure_built(merged_folder(config), build, progress)
     return LocalModel(folder, name.model_id, name.layers or base.layers, base.sampling, adapter=adapter, base=base)
@@ -254,6 +261,8 @@ def ensure_built(
     with _lock(target.with_name(f".{target.name}.lock"), progress):
         if target.is_dir():  # another process was faster
             return target
+        for abandoned in target.parent.glob(f".{glob.escape(target.name)}.*/"):  # by a process that was killed
+            shutil.rmtree(abandoned, ignore_errors=True)
         with tempfile.TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent) as staging:
             try:
                 build(Path(staging)).replace(target)
@@ -305,41 +314,68 @@ def _with_safetensors(folder: Path, progress: Progress) -> Path:
     return _converted("pickled", folder, [*pickled, *metadata_files(folder)], progress) if pickled else folder
 
 
+def _linked(gguf: Path, progress: Progress) -> Path:
+    """Return a folder that links to a GGUF file's tensors. It is cached until the file changes, and needs no hash."""
+    files = gguf_shards(gguf)
+    folder = cache_entry("models", f"gguf-links-{_state_key(files, _CONVERSIONS['gguf-links'])[:32]}")
+    if not folder.is_dir():
+        gguf_checks.check_header(files)
+
+    def build(staging: Path) -> Path:
+        progress(f"indexing {gguf.name}, on its first load only")
+        convert("gguf-links", gguf, staging / "model")
+        return _with_source(staging / "model", gguf)
+
+    return ensure_built(folder, build, progress)
+
+
 def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -> Path:
     """Convert to safetensors. The result is cached under a hash of ``files``, which must be all the inputs."""
 
+    def build(staging: Path) -> Path:
+        progress(f"converting {source.name} to safetensors, on its first load only")
+        convert(kind, source, staging / "model")
+        return _with_source(staging / "model", source)
+
+    return ensure_built(cache_entry("models", f"{kind}-{_content_key(kind, source, files, progress)}"), build, progress)
+
+
+def earlier_copies(gguf: Path, progress: Progress) -> list[Path]:
+    """Return where 0.3.0 put its copies of a GGUF file."""
+    key = _content_key("gguf-blocks-0.3", gguf, gguf_shards(gguf), progress)
+    return [cache_root() / "models" / f"{kind}-{key}" for kind in ("gguf", "gguf-blocks")]
+
+
+def _content_key(kind: str, source: Path, files: list[Path], progress: Progress) -> str:
     def hash_files() -> str:
-        version = _CONVERSIONS[kind]
-        if kind != "pickled":  # checked here, so that later starts skip it
-            types = {tensor.type_name for tensor in gguf_checks.check_header(files).tensors.values()}
-            if kind == "gguf-blocks" and types <= {*EARLIER_BLOCK_TYPES, "F32", "F16", "BF16"}:
-                version = _CONVERSIONS["gguf-blocks-0.3"]  # the result is the same, so its cached copy stays valid
         progress(f"hashing {source.name}")
-        digest = hashlib.sha256(version.encode())
+        digest = hashlib.sha256(_CONVERSIONS[kind].encode())
         for file in files:
             with file.open("rb") as stream:
                 digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())
         return digest.hexdigest()
 
-    def build(staging: Path) -> Path:
-        progress(f"converting {source.name} to safetensors, on its first load only")
-        convert(kind, source, staging / "model")
-        return staging / "model"
+    return cached_digest(files, f"conversion {_CONVERSIONS[kind]} {[file.name for file in files]}", hash_files)[:32]
 
-    digest = cached_digest(files, f"conversion {_CONVERSIONS[kind]} {[file.name for file in files]}", hash_files)
-    return ensure_built(cache_entry("models", f"{kind}-{digest[:32]}"), build, progress)
+
+def _with_source(folder: Path, source: Path) -> Path:
+    (folder / SOURCE_FILE).write_bytes(os.fsencode(source.absolute()))
+    return folder
 
 
 def cached_digest(files: Sequence[Path], context: str, compute: Callable[[], str]) -> str:
     """Return the SHA-256 that ``compute`` gives, which is cached until the files or ``context`` change."""
-    key = hashlib.sha256(json.dumps([[_file_state(path) for path in files], context]).encode()).hexdigest()
-    cached = cache_entry("fingerprints", key)
+    cached = cache_entry("fingerprints", _state_key(files, context))
     with contextlib.suppress(OSError, ValueError):
         if re.fullmatch(r"[0-9a-f]{64}", digest := cached.read_text()):
             return digest
     digest = compute()
     write_cache_file(cached, digest.encode())
     return digest
+
+
+def _state_key(files: Sequence[Path], context: str) -> str:
+    return hashlib.sha256(json.dumps([[_file_state(path) for path in files], context]).encode()).hexdigest()
 
 
 def _file_state(path: Path) -> tuple[str, int, int, int]:

@@ -1,8 +1,7 @@
 """A bounded on-disk cache of packed weights and of the results of load-time checks.
 
-An entry is one file: the packed matrices, a JSON index, and a trailer with the index's length and checksum. It is
-renamed into place when complete, and later starts map it. An entry that is damaged, or that other code wrote, is
-rebuilt. No failure here stops a model from loading.
+An entry is one ``packed_file``. It is renamed into place when complete, and later starts map it. An entry that is
+damaged, or that other code wrote, is rebuilt. No failure here stops a model from loading.
 """
 
 from __future__ import annotations
@@ -10,11 +9,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
-import json
 import mmap
 import os
 import shutil
-import struct
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -23,14 +20,13 @@ import torch
 import xxhash
 from torch import Tensor
 
+from paceline.engine.hardware import advise_huge_pages
 from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.engine.loader.packed_file import SUFFIX, encode_index, read_index
 
-_SUFFIX = ".weights"
-_TRAILER = struct.Struct("<QQ")
 _ALIGNMENT = 64
-_WRITE_BYTES = 8 << 20  # whole, aligned huge pages let the page cache keep the file in them
+_WRITE_BYTES = 2 << 20  # whole, aligned huge pages let the page cache keep the file in them
 _MAX_ENTRIES = 1024
-_MAX_INDEX_BYTES = 64 << 20
 _MIN_FREE_BYTES = 2 << 30  # left on the disk
 _MLOCK_ONFAULT = 1
 
@@ -49,7 +45,7 @@ class WeightCache:
         self, folder: Path, key: str, version: str, *, expected_bytes: int, max_bytes: int, log: Callable[[str], None]
     ) -> None:
         self.results: dict[str, Any] | None = None  # as given to ``commit``, if the entry exists
-        self._path = folder / f"{key}{_SUFFIX}"
+        self._path = folder / f"{key}{SUFFIX}"
         self._version = version
         self._max_bytes = max_bytes
         self._log = log
@@ -86,8 +82,7 @@ class WeightCache:
         def finish() -> None:
             self._make_room(writer.size)
             fields = {"version": self._version, "checksum": writer.checksum.hexdigest(), "ranges": self._ranges}
-            index = json.dumps({**fields, "results": results}).encode()
-            writer.append(index, _TRAILER.pack(len(index), xxhash.xxh3_64_intdigest(index)))
+            writer.append(encode_index({**fields, "results": results}))
             writer.publish(self._path)
 
         self._attempt(finish)
@@ -108,20 +103,12 @@ class WeightCache:
 
     def _read(self) -> None:
         with self._path.open("rb") as file:
+            index, num_bytes = read_index(file)
             memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        with contextlib.suppress(OSError):
-            memory.madvise(mmap.MADV_HUGEPAGE)
-        end = len(memory) - _TRAILER.size
-        length, checksum = _TRAILER.unpack(memory[end:]) if end > 0 else (0, 0)
-        if (
-            not 0 < length <= min(end, _MAX_INDEX_BYTES)
-            or xxhash.xxh3_64_intdigest(memory[end - length : end]) != checksum
-        ):
-            raise ValueError("the file is damaged")
-        index = json.loads(memory[end - length : end])
+        advise_huge_pages(memory)
         if index["version"] != self._version:
             raise ValueError("another version wrote them")
-        data = torch.frombuffer(memory, dtype=torch.uint8)[: end - length]
+        data = torch.frombuffer(memory, dtype=torch.uint8)[:num_bytes]
         _keep_resident(data)
         if xxhash.xxh3_64_hexdigest(data.numpy().data) != index["checksum"]:
             raise ValueError("the file is damaged")
@@ -138,6 +125,9 @@ class WeightCache:
         except BlockingIOError:  # another process is writing the same entry
             return
         self._path.unlink(missing_ok=True)
+        for path in folder.glob("*.partial"):  # before the free space is judged
+            with contextlib.suppress(BlockingIOError):  # its writer is alive
+                _Writer(path).close()
         free = shutil.disk_usage(folder).free
         if expected_bytes > free - _MIN_FREE_BYTES:
             raise OSError(f"they need {format_bytes(expected_bytes)}, and {folder} has {format_bytes(free)} free")
@@ -148,13 +138,10 @@ class WeightCache:
         if num_bytes > self._max_bytes:
             raise OSError(f"their {format_bytes(num_bytes)} exceed engine.weight_cache_bytes")
         others = []
-        for path in self._path.parent.iterdir():
-            with contextlib.suppress(FileNotFoundError, BlockingIOError):
-                if path.suffix == _SUFFIX:
-                    status = path.stat()
-                    others.append((status.st_mtime_ns, status.st_size, path))
-                elif path.suffix == ".partial":  # remove it if its writer has died
-                    _Writer(path).close()
+        for path in self._path.parent.glob(f"*{SUFFIX}"):
+            with contextlib.suppress(FileNotFoundError):
+                status = path.stat()
+                others.append((status.st_mtime_ns, status.st_size, path))
         total = num_bytes
         for count, (_, size, path) in enumerate(sorted(others, reverse=True), 2):
             total += size
@@ -169,7 +156,7 @@ class _Writer:
         self.size = 0
         self.checksum = xxhash.xxh3_64()
         self._path: Path | None = path
-        self._pending = bytearray()
+        self._pending = memoryview(bytearray(_WRITE_BYTES))
         self._file: BinaryIO = path.open("ab")
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -182,18 +169,23 @@ class _Writer:
 
     def append(self, *parts: bytes | memoryview) -> None:
         for part in parts:
-            self.size += len(part)
             self.checksum.update(part)
-            for start in range(0, len(part), _WRITE_BYTES):
-                self._pending += part[start : start + _WRITE_BYTES]
-                if len(self._pending) >= _WRITE_BYTES:
-                    self._file.write(memoryview(self._pending)[:_WRITE_BYTES])
-                    del self._pending[:_WRITE_BYTES]
+            rest = memoryview(part)
+            while rest:
+                num_pending = self.size % _WRITE_BYTES
+                piece, rest = rest[: _WRITE_BYTES - num_pending], rest[_WRITE_BYTES - num_pending :]
+                self.size += len(piece)
+                if len(piece) == _WRITE_BYTES:
+                    self._file.write(piece)
+                    continue
+                self._pending[num_pending : num_pending + len(piece)] = piece
+                if self.size % _WRITE_BYTES == 0:
+                    self._file.write(self._pending)
 
     def publish(self, target: Path) -> None:
         """Rename the file. It is not synced, since the checksums reveal what a crash loses."""
         assert self._path is not None
-        self._file.write(self._pending)
+        self._file.write(self._pending[: self.size % _WRITE_BYTES])
         self._file.flush()
         self._path.replace(target)
         self._path = None

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from paceline.engine.layers.block_formats import GGUF_FORMATS, BlockFormat
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json, weight_files
+from paceline.engine.loader.weight_links import has_links, read_links
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
 
 _FLOATS = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64}
@@ -127,6 +128,7 @@ class _TensorLocation:
     start: int  # bytes from the beginning of the file
     shape: tuple[int, ...]
     dtype: torch.dtype
+    row_order: Tensor | None = None  # the stored row of each row, if they differ
 
     @property
     def num_bytes(self) -> int:
@@ -134,6 +136,8 @@ class _TensorLocation:
 
     def map(self) -> Tensor:
         """Map the tensor lazily and copy-on-write, so that writing to it leaves the file unchanged."""
+        if self.row_order is not None:
+            return self.map_rows(0, self.shape[0])
         count = math.prod(self.shape)
         if not count:
             return torch.empty(self.shape, dtype=self.dtype)
@@ -144,6 +148,9 @@ class _TensorLocation:
         return torch.frombuffer(memory, dtype=self.dtype, count=count, offset=begin).view(self.shape)
 
     def map_rows(self, start: int, stop: int) -> Tensor:
+        if self.row_order is not None:
+            rows = self.row_order[start:stop]
+            return replace(self, row_order=None).map_rows(0, int(rows.max()) + 1).index_select(0, rows)
         width = self.shape[1]
         return replace(self, start=self.start + start * width * self.dtype.itemsize, shape=(stop - start, width)).map()
 
@@ -171,19 +178,14 @@ class _RowReader:
 
 
 class Weights:
-    """The tensors of a safetensors folder, by name. ``in`` is true only for tensors with floating-point values."""
+    """The tensors of a model folder, by name. ``in`` is true only for tensors with floating-point values."""
 
     def __init__(self, folder: Path, *, quantised: bool = False) -> None:
         """Read only the headers. ``quantised`` permits integer weights, which otherwise raise Unsupported.
 
         Raises InvalidRequest for missing or corrupt files and duplicate tensors.
         """
-        self._locations: dict[str, _TensorLocation] = {}
-        files: dict[str, Path] = {}
-        for path in weight_files(folder):
-            for name, location in _read_header(path).items():
-                _register_once(files, name, path)
-                self._locations[name] = location
+        self._locations = _linked_locations(folder) if has_links(folder) else _safetensors_locations(folder)
         self._block_formats = _read_block_formats(folder, self._locations)
         self.shapes: dict[str, tuple[int, ...]] = {name: location.shape for name, location in self._locations.items()}
         for name, block_format in self._block_formats.items():
@@ -214,6 +216,26 @@ class Weights:
             module.weight = nn.Parameter(matrix.dense(), requires_grad=False)
         else:
             matrix.install(module)
+
+
+def _safetensors_locations(folder: Path) -> dict[str, _TensorLocation]:
+    locations: dict[str, _TensorLocation] = {}
+    files: dict[str, Path] = {}
+    for path in weight_files(folder):
+        for name, location in _read_header(path).items():
+            _register_once(files, name, path)
+            locations[name] = location
+    return locations
+
+
+def _linked_locations(folder: Path) -> dict[str, _TensorLocation]:
+    links, dtypes = read_links(folder), _FLOATS | _OTHERS
+    orders = [torch.tensor(order, device="cpu") for order in links.row_orders]
+    locations = {}
+    for name, link in links.tensors.items():
+        order = None if link.row_order is None else orders[link.row_order]
+        locations[name] = _TensorLocation(links.path(link), link.start, tuple(link.shape), dtypes[link.dtype], order)
+    return locations
 
 
 def _read_block_formats(folder: Path, locations: Mapping[str, _TensorLocation]) -> dict[str, BlockFormat]:

@@ -1,0 +1,167 @@
+"""The checks of a first load read few layers of a deep model, and still catch faults that are planted in it."""
+
+import pytest
+import torch
+import transformers
+from paceline.engine.layers.matrix import StoredMatrix
+from paceline.engine.load_checks import LoadChecks
+from paceline.engine.loader.convert import main
+from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.models import llama
+from paceline.engine.models.layer_sample import representatives
+from paceline.engine.prepare import TorchOptions
+from paceline.types.errors import InvalidRequest
+
+from tests.congruence.engine_tiny import COMMON, tiny_model
+from tests.congruence.gguf_kit import write_gguf
+from tests.congruence.test_engine_gguf_start import quantise
+from tests.congruence.test_engine_native import kernels_or_skip
+from tests.congruence.test_engine_reference import make_engine
+
+CONFIG = transformers.SmolLM3Config(
+    **COMMON | {"hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 10, "tie_word_embeddings": False}
+)
+LAST = 9
+
+
+@pytest.fixture(scope="module", params=["safetensors", "Q8_0"])
+def folder(request, tmp_path_factory):
+    kernels_or_skip(torch.bfloat16)
+    folder, model = tmp_path_factory.mktemp("deep") / "model", tiny_model(CONFIG, torch.float32)
+    with torch.no_grad():
+        for weight in model.parameters():
+            if weight.dim() == 1:  # norms start out equal, which would hide a mix-up
+                weight.add_(torch.rand(weight.shape) - 0.5)
+    if request.param == "safetensors":
+        model.save_pretrained(folder)
+    else:
+        write_gguf(folder.with_suffix(".gguf"), model, "smollm3", change=quantise)
+        assert main(["gguf-links", str(folder.with_suffix(".gguf")), str(folder)]) == 0
+    return folder
+
+
+def load_own(folder):
+    return llama.load(folder, llama.config_of(folder), dtype=torch.bfloat16, lazy=True)
+
+
+def load_with_transformers(folder):
+    return load_model(folder, dtype=torch.bfloat16, lazy=True)
+
+
+def swap(first, second):
+    first.weight, second.weight = second.weight, first.weight
+
+
+def swapped_keys_and_values(model, index):
+    swap(model.model.layers[index].self_attn.k_proj, model.model.layers[index].self_attn.v_proj)
+
+
+def swapped_gate_and_up(model, index):
+    swap(model.model.layers[index].mlp.gate_proj, model.model.layers[index].mlp.up_proj)
+
+
+def swapped_norms(model, index):
+    swap(model.model.layers[index].input_layernorm, model.model.layers[index].post_attention_layernorm)
+
+
+def weights_of_the_previous_layer(model, index):
+    model.model.layers[index].mlp = model.model.layers[index - 1].mlp
+
+
+def rope_in_the_wrong_layer(model, index):
+    attention = model.model.layers[index].self_attn
+    attention.use_rope = not attention.use_rope
+
+
+def interleaved_rope(model, index):
+    projection = model.model.layers[index].self_attn.q_proj
+    projection.weight = projection.weight.select_rows(torch.arange(64).view(4, 2, 8).transpose(1, 2).flatten())
+
+
+def wrong_rope_base(model, _):
+    model.model.rotary_emb.inv_freq.pow_(0.5)
+
+
+def missing_last_layer(model, _):
+    del model.model.layers[LAST]
+
+
+def wrong_final_norm(model, _):
+    model.model.norm = model.model.layers[LAST].input_layernorm
+
+
+def tied_head(model, _):
+    model.lm_head.weight = model.model.embed_tokens.weight
+
+
+IN_A_LAYER = [
+    swapped_keys_and_values, swapped_gate_and_up, swapped_norms, weights_of_the_previous_layer, rope_in_the_wrong_layer,
+    interleaved_rope,
+]  # fmt: skip
+ELSEWHERE = [wrong_rope_base, missing_last_layer, wrong_final_norm, tied_head]
+
+
+@pytest.mark.parametrize(
+    ("fault", "index"),
+    [*((fault, index) for fault in IN_A_LAYER for index in (0, 5, LAST)), *((fault, 0) for fault in ELSEWHERE)],
+)
+def test_a_fault_of_our_own_loader_is_caught_in_any_layer(fault, index, folder):
+    model = load_own(folder)
+    fault(model, index)
+    place = f"in layer {index}" if fault in IN_A_LAYER else "layer"
+    with pytest.raises(InvalidRequest, match=place):
+        LoadChecks(model, TorchOptions(), folder)
+
+
+@pytest.mark.parametrize("load", [load_own, load_with_transformers])
+@pytest.mark.parametrize(
+    ("fault", "index"),
+    [
+        (swapped_keys_and_values, 0),
+        (swapped_gate_and_up, 3),
+        (wrong_rope_base, 0),
+        (weights_of_the_previous_layer, LAST),
+    ],
+)
+def test_a_fault_in_building_the_engine_is_caught(fault, index, load, folder):
+    model = load(folder)
+    checks = LoadChecks(model, TorchOptions(), folder)
+    fault(model, index)
+    engine = make_engine(model)
+    with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
+        checks.run(engine)
+
+
+@pytest.mark.parametrize("load", [load_own, load_with_transformers])
+def test_most_layers_are_read_only_to_be_packed(load, folder):
+    model, rows_read = load(folder), [0] * (LAST + 1)
+
+    def count_reads(index, weight):
+        def read_rows(start, stop):
+            rows_read[index] += stop - start
+            return weight.read_rows(start, stop)
+
+        return StoredMatrix(weight.shape, weight.dtype, read_rows, weight.block_format)
+
+    for index, layer in enumerate(model.model.layers):
+        layer.mlp.up_proj.weight = count_reads(index, layer.mlp.up_proj.weight)
+    assert representatives(model) == [0, 0, 0, 3, 0, 0, 0, 3, 0, LAST]  # every fourth layer lacks RoPE
+    checks = LoadChecks(model, TorchOptions(), folder)
+    engine = make_engine(model)
+    assert checks.run(engine) is None
+    assert engine.prepared.num_fused_layers == LAST + 1
+    assert [index for index, rows in enumerate(rows_read) if rows > 1.1 * CONFIG.intermediate_size] == [0, 3, LAST]
+
+
+def test_a_layer_that_only_looks_like_its_kind_is_not_fused(folder):
+    model = load_with_transformers(folder)
+    model.model.layers[5].mlp.register_forward_hook(lambda _module, _args, output: 1.1 * output)
+    assert make_engine(model).prepared.num_fused_layers == LAST
+
+
+def test_invalid_weights_in_a_layer_that_is_not_compared_are_named(folder):
+    model = load_with_transformers(folder)
+    with torch.no_grad():
+        model.model.layers[5].input_layernorm.weight.fill_(torch.nan)
+    with pytest.raises(InvalidRequest, match="weights that give finite, varying logits"):
+        LoadChecks(model, TorchOptions(), folder).run(make_engine(model))
