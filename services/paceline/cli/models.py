@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import sys
 import time
-from pathlib import Path
 
 import click
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cached_models, resolver
 from paceline.engine.loader.folder_check import check_folder
+from paceline.runtime.reminders import Reminders
 from paceline.terminal.errors import handle_cli_errors
+from paceline.terminal.table import printable
+from paceline.types.errors import NotFound
 
 
 @click.group("models")
 def command() -> None:
-    """Fetch and list models on this machine."""
+    """Fetch, list and remove models on this machine."""
 
 
 @command.command("fetch")
@@ -28,25 +30,57 @@ def fetch(name: str) -> None:
     """
     start_s = time.monotonic()
     # No spinner: it would draw over the hub client's progress bar.
-    folder = resolver.fetch(name, lambda line: click.echo(line, err=True))
+    with _progress(f"preparing {name}") as progress:
+        folder = resolver.fetch(name, progress)
     if (path := resolver.parse(name).local_path) and path.is_dir():
         check_folder(folder)
     click.echo(folder)
     if sys.stderr.isatty():
-        click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - start_s:.1f} s", err=True)
+        click.echo(f"{name}: {_size(cached_models.Entry(folder))}, {time.monotonic() - start_s:.1f} s", err=True)
 
 
 @command.command("list")
 @handle_cli_errors
 def list_() -> None:
-    """List the models stored on this machine. For the models that a cluster serves, use `paceline status`."""
-    root = resolver.cache_root() / "models"
-    folders = sorted(path for path in root.glob("[!.]*") if path.is_dir())
-    for folder in folders:
-        click.echo(f"{folder.name}\t{_mebibytes(folder):.0f} MiB\t{folder}")
-    if not folders:
+    """List the model folders and packed weights in the cache folder: name, size, path, and source if it is known.
+
+    For the models that a cluster serves, use `paceline status`.
+    """
+    entries = cached_models.entries()
+    for entry in entries:
+        columns = filter(None, (entry.path.name, _size(entry), entry.path, entry.source))
+        click.echo("\t".join(printable(str(column)) for column in columns))
+    if not entries:
+        root = resolver.cache_root() / "models"
         click.echo(f"no models in {root}; get one with `paceline models fetch demo`", err=True)
 
 
-def _mebibytes(folder: Path) -> float:
-    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) / 2**20
+@command.command("remove")
+@click.argument("name")
+@click.option("--dry-run", is_flag=True, help="Only list what would be removed.")
+@handle_cli_errors
+def remove(name: str, *, dry_run: bool) -> None:
+    """Remove the conversions and packed weights that Paceline has cached for model NAME.
+
+    NAME is a model as `up` takes it, or a name from `paceline models list`. Your own files, adapted drafts and the
+    Hugging Face cache are never removed.
+    """
+    with _progress(f"looking for copies of {name}") as progress:
+        entries = cached_models.entries_of(name, progress)
+    if not entries:
+        raise NotFound(f"Paceline has cached nothing for {name}; see `paceline models list`")
+    for entry in entries:
+        size = _size(entry)
+        if not dry_run:
+            entry.remove()
+        click.echo(f"{'would remove' if dry_run else 'removed'} {entry.path} ({size})")
+    if hub_id := resolver.parse(name).hub_id:
+        click.echo(f"other programs share the download; `hf cache rm model/{hub_id.repository}` removes it", err=True)
+
+
+def _progress(activity: str) -> Reminders:
+    return Reminders(lambda line: click.echo(line, err=True), lambda: activity)
+
+
+def _size(entry: cached_models.Entry) -> str:
+    return f"{entry.num_bytes / 2**20:.0f} MiB"
