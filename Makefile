@@ -51,10 +51,11 @@ install: $(STAMP) ## Create .venv with all dependencies
 
 run: install ## Run the demo model with and without speculation, side by side
 	$(BIN)/paceline models fetch demo
-	$(BIN)/paceline up --demo
+	$(BIN)/paceline up --demo --engine native
 
 run-large: install ## The same with a 1.7B target and a 135M draft model (downloads 3.7 GB)
-	$(BIN)/paceline up --demo --model HuggingFaceTB/SmolLM2-1.7B-Instruct --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
+	$(BIN)/paceline up --demo --engine native --model HuggingFaceTB/SmolLM2-1.7B-Instruct \
+	  --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
 
 proto: install ## Regenerate the protobuf stubs
 	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
@@ -242,10 +243,13 @@ parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and v
 vllm-bench: $(VLLM_STAMP) ## Compare Paceline's throughput with that of `vllm serve`, on a simulated GPU
 	$(VLLM_PYTHON) -m tests.vllm.on_cpu vllm_pace --check --report
 
+# Without its downloaded kernels, FlashInfer compiles them, for which it looks for ninja on PATH.
 gpu: ## Check correctness and measure speed on your GPU
 	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
+	PYTHONPATH=services .venv-gpu/bin/python -c 'from bench.vllm_engine.gpu.preflight import require_gpu; require_gpu()'
 	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
-	.venv-gpu/bin/python -m bench gpu --check $(GPU_ARGS)
+	.venv-gpu/bin/vllm download-kernels || echo "warning: no prebuilt FlashInfer kernels; see the backends below"
+	PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench gpu --check $(GPU_ARGS)
 
 clean: ## Remove the virtual environments, wheels and caches
 	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import sys
 import time
@@ -51,6 +52,15 @@ async def vllm_serve(folder: Path, args: Sequence[str], log: Path) -> AsyncItera
             with suppress(ProcessLookupError, TimeoutError):
                 os.killpg(server.pid, signum)
                 await asyncio.wait_for(server.wait(), STOP_GRACE_S)
+
+
+def describe_backends(log: Path) -> str:
+    """Name the kernels that vLLM chose. Without FlashInfer, plain vLLM is a slower baseline than usual."""
+    text = log.read_text(errors="replace")
+    attention = ", ".join(dict.fromkeys(re.findall(r"Using (\S+) attention backend", text))) or "not logged"
+    sampler = "yes" if "Using FlashInfer for top-p" in text else "no"
+    disabled = "; FlashInfer is disabled, so run `vllm download-kernels`" if "kernels are disabled" in text else ""
+    return f"attention backend: {attention}; FlashInfer's sampler: {sampler}{disabled}"
 
 
 async def _is_healthy(url: str) -> bool:

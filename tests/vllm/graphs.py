@@ -9,12 +9,14 @@ from vllm.v1.worker.gpu.cudagraph_utils import CudaGraphManager
 MODE = CUDAGraphMode.FULL_AND_PIECEWISE
 
 
-def h100_dispatcher(vllm_config):
+def h100_dispatcher(vllm_config, batch_sizes=None):
     """Call it while an engine with this configuration runs in this process. Only Blackwell has other defaults."""
     config = copy.copy(vllm_config)
     config.model_config = copy.copy(config.model_config)
     config.model_config.enforce_eager = False
-    config.compilation_config = CompilationConfig(cudagraph_mode=MODE)
+    config.compilation_config = CompilationConfig(
+        cudagraph_mode=MODE, decode_cudagraph_capture_request_sizes=batch_sizes
+    )
     config._set_cudagraph_sizes()
     lengths = config.get_decode_cudagraph_query_lens(config.uniform_decode_query_len)
     manager = CudaGraphManager(config, torch.device("cpu"), CUDAGraphMode.NONE, lengths)  # which needs no memory pool

@@ -8,18 +8,16 @@ from pathlib import Path
 
 import pytest
 from paceline.advisor.advice import DrafterOption, Method, Target
-from paceline.advisor.emit import up_command
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.__main__ import main as drafter_command
 from paceline.engine.loader.identity import fingerprint
-from paceline.vllm_adapter import arguments
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 from vllm.config import SpeculativeConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.entrypoints.cli.serve import ServeSubcommand
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from tests.unit.advisor.emit_kit import CHECKPOINTS, TARGET, K, emitted, noted_commands, shell_words
+from tests.unit.advisor.emit_kit import CHECKPOINTS, K, emitted, noted_commands, shell_words
 from tests.unit.drafters import eagle_kit, hidden_kit
 
 
@@ -107,8 +105,3 @@ def test_vllm_refuses_wrong_settings(parser: FlexibleArgumentParser, target: Tar
     path.write_text(json.dumps(json.loads(path.read_text()) | {"vocab_size": 2 * hidden_kit.VOCAB}))
     with pytest.raises(ValueError, match="same vocabulary size"):  # as the comment warns
         speculative_config(parser, text)
-
-
-def test_the_verifier_accepts_the_arguments_of_the_up_command() -> None:
-    words = shell_words(up_command(dataclasses.replace(TARGET, engine="vllm"), DrafterOption("small", "model", "a/b")))
-    assert arguments.parse(words[words.index("--") + 1 :]) != arguments.parse([])

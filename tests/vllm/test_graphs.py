@@ -4,6 +4,7 @@ import random
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
@@ -11,7 +12,7 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.vllm_adapter import loading
+from paceline.vllm_adapter import arguments, loading
 from paceline.vllm_adapter.widths import captured_widths
 from vllm.v1.outputs import ModelRunnerOutput
 
@@ -45,11 +46,23 @@ class RecordingExecutor:
         return self._output
 
 
+def verifier_config(*args):
+    return VerifierConfig(engine=TargetEngineConfig(name="vllm", vllm=VllmConfig(args=args)))
+
+
+def batch_sizes(*args):
+    return arguments.build(verifier_config(*args), Path()).compilation_config.decode_cudagraph_capture_request_sizes
+
+
+@pytest.fixture(scope="module")
+def dispatcher(engine):
+    return h100_dispatcher(engine.core.vllm_config, batch_sizes())
+
+
 @pytest.fixture(scope="module")
 def engine(tmp_path_factory):
     save_tiny(folder := tmp_path_factory.mktemp("tiny"))
-    vllm = VllmConfig(args=(*CPU_ARGS, "--max-num-seqs=256", "--block-size=32"))
-    config = VerifierConfig(engine=TargetEngineConfig(name="vllm", model=str(folder), vllm=vllm))
+    config = verifier_config(*CPU_ARGS, "--max-num-seqs=256", "--block-size=32")
     with closing(loading.start(config, LocalModel(folder, "tiny"))) as engine:
         executor = engine.core.model_executor
         yield engine
@@ -83,8 +96,7 @@ def record(engine, num_requests, credit, draft_share):
 
 @pytest.mark.parametrize("credit", [1, 64])
 @pytest.mark.parametrize("draft_share", [0, 0.3, 1])
-def test_every_decode_and_verify_batch_gets_a_full_graph(engine, credit, draft_share):
-    dispatcher = h100_dispatcher(engine.core.vllm_config)
+def test_every_decode_and_verify_batch_gets_a_full_graph(engine, dispatcher, credit, draft_share):
     engine.widths.captured = captured_widths(dispatcher)
     assert engine.widths.captured == {0: 257, 1: 256, 3: 128, 7: 64}
     for num_requests in (1, 2, 16, 17, 64, 65, 128, 129, 256):
@@ -95,7 +107,14 @@ def test_every_decode_and_verify_batch_gets_a_full_graph(engine, credit, draft_s
             assert any(rows[0] > 1 for rows in batches) == draft_share
 
 
-def test_ragged_batches_would_not(engine):
+def test_ragged_batches_would_not(engine, dispatcher):
     engine.widths.captured = {}
-    dispatcher = h100_dispatcher(engine.core.vllm_config)
     assert not any(gets_full_graph(dispatcher, rows) for rows in record(engine, 16, 1, 1))
+
+
+def test_few_graphs_are_captured_unless_the_user_sizes_them(engine, dispatcher):
+    default = h100_dispatcher(engine.core.vllm_config)
+    ours, vllms = (sum(map(len, one._decode_descs.values())) for one in (dispatcher, default))
+    assert ours == 51 < vllms / 4
+    assert batch_sizes("--max-cudagraph-capture-size=64") is None
+    assert batch_sizes('--compilation-config={"decode_cudagraph_capture_request_sizes":[3]}') == [3]

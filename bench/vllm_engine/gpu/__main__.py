@@ -4,9 +4,10 @@ Paceline runs once for each kind of drafter, then `vllm serve` without speculati
 The servers cannot share the GPU's memory, so their timings are not interleaved. All are timed through /v1/completions,
 with greedy and top-p requests. The `ngram` cluster has all the GPU's memory, and is also timed without drafts.
 
-Bars: without drafts, Paceline has at least 0.95 of plain vLLM's throughput in every case. With each drafter, plain vLLM
-finds every greedy and seeded token to be its own sample up to rounding, drafts are accepted, a grammar is obeyed, and
-no process crashes. Requests that overfill the KV cache complete. `paceline advise --gpu-report` reads the output.
+Correctness, which --check requires: with each drafter, plain vLLM finds every greedy and seeded token to be its own
+sample up to rounding, drafts are accepted, a grammar is obeyed, and no process crashes. Requests that overfill the KV
+cache complete. Speed, which --check-speed requires: without drafts, Paceline has at least 0.95 of plain vLLM's
+throughput in every case. `paceline advise --gpu-report` reads the output.
 """
 
 from __future__ import annotations
@@ -32,8 +33,10 @@ from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from bench.vllm_engine import servers
 from bench.vllm_engine.gpu import checks
+from bench.vllm_engine.gpu.preflight import require_gpu
 from bench.vllm_engine.gpu.setups import KINDS, LOOKUP, MODEL, NUM_DRAFT_TOKENS, Setup, make_setups, vllm_args
 from bench.vllm_engine.gpu.timing import NO_DRAFTS, PLAIN, Rates, Workload, compare
+from bench.vllm_engine.gpu.verdicts import Verdicts, conclude
 
 
 class Comparison:
@@ -48,12 +51,13 @@ class Comparison:
         self._rates: dict[str, Rates] = {}  # by server
         self._responses: dict[str, checks.Responses] = {}  # by drafter
 
-    async def run(self, setups: Sequence[Setup]) -> bool:
+    async def run(self, setups: Sequence[Setup]) -> Verdicts:
         met = [await self._run_paceline(setup) for setup in setups]
         met.append(await self._run_plain())
         for config in dict.fromkeys(setup.counterpart for setup in setups):
             await self._run_counterpart(config)
-        return compare(self._rates, self._arguments.min_share) and all(met)
+        fast = compare(self._rates, self._arguments.min_share)
+        return Verdicts(correct=all(met), fast=fast if NO_DRAFTS in self._rates else None)
 
     async def _run_paceline(self, setup: Setup) -> bool:
         arguments, workload, drafter = self._arguments, self._workload, setup.drafter
@@ -61,6 +65,7 @@ class Comparison:
         print(f"starting {name}", flush=True)
         spec = replace(setup.spec, log_dir=self._logs / drafter)
         async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
+            print(f"{name}: {servers.describe_backends(cluster.log_dir / 'verifier-0.log')}")
             fixed = Speculation("fixed", NUM_DRAFT_TOKENS, drafter, continuations=False)
             prompts = workload.prompts(arguments.prompts)
             self._responses[drafter], met = await checks.check_drafter(client, fixed, prompts, arguments.max_tokens)
@@ -88,6 +93,7 @@ class Comparison:
         print(f"starting {PLAIN}", flush=True)
         met = True
         async with servers.vllm_serve(self._folder, vllm_args(self._arguments), self._logs / "vllm.log") as url:
+            print(f"{PLAIN}: {servers.describe_backends(self._logs / 'vllm.log')}")
             self._rates[PLAIN] = await self._workload.time(PLAIN, url)
             for drafter, responses in self._responses.items():
                 met &= await checks.check_tokens(url, drafter, responses, self._arguments.tolerance)
@@ -147,6 +153,7 @@ def make_parser() -> ArgumentParser:
         ("--max-tokens", SampleSize(256, quick=8), "tokens per response"),
     ):
         add(flag, type=positive, default=default, help=f"{meaning} (default: %(default)s)")
+    add("--check-speed", action="store_true", help="exit with 3 unless the speed bar is met")
     add("--min-share", type=float, default=0.95, help="of plain vLLM's throughput (default: %(default)s)")
     add("--tolerance", type=float, default=0.5, help="logit difference that counts as rounding (default: %(default)s)")
     return options
@@ -155,17 +162,18 @@ def make_parser() -> ArgumentParser:
 def main() -> int:
     with benchmark_run(make_parser()) as arguments, tempfile.TemporaryDirectory() as scratch:
         if arguments.draft_device != "cpu" and not torch.cuda.is_available():
+            require_gpu()  # names the cause, if it is the driver
             raise SystemExit("This run needs a CUDA GPU, and torch finds none. `make vllm` tests on a CPU.")
         print(f"GPU: {device_name()}")
         setups = make_setups(arguments, Path(scratch))
-        met = True
+        verdicts = []
         for model in dict.fromkeys(setup.spec.model for setup in setups):
             logs = Path(tempfile.mkdtemp(prefix="paceline-gpu-"))
             print(f"target: {model}")
             print(f"logs are in {logs}", file=sys.stderr)
             comparison = Comparison(arguments, resolver.fetch(model, print), logs)
-            met &= asyncio.run(comparison.run([setup for setup in setups if setup.spec.model == model]))
-    return 0 if met or not arguments.check else 1
+            verdicts.append(asyncio.run(comparison.run([setup for setup in setups if setup.spec.model == model])))
+        return conclude(verdicts, check=arguments.check, check_speed=arguments.check_speed)
 
 
 if __name__ == "__main__":

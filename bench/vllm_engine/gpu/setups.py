@@ -23,7 +23,6 @@ LOOKUP, MODEL, HIDDEN = "ngram", "model", "hidden"
 KINDS = (LOOKUP, MODEL, HIDDEN, HEAD)
 NUM_DRAFT_TOKENS = 4
 CONTEXT = "--max-model-len=4096"
-SHARED_GPU = "--gpu-memory-utilization=0.6"  # leaves memory for the draft worker
 
 
 class Setup(NamedTuple):
@@ -82,8 +81,7 @@ def _speculation(method: str, **options: object) -> str:
 
 
 def _drafting_on(device: str, section: str, spec: ClusterSpec) -> ClusterSpec:
-    args = spec.engine_args if device == "cpu" else (SHARED_GPU, *spec.engine_args)
-    return replace(spec, engine_args=args, settings=(f"draft.{section}.device={device}", *spec.settings))
+    return replace(spec, settings=(f"draft.{section}.device={device}", *spec.settings))
 
 
 def _with_head(spec: ClusterSpec, config: str) -> Setup:

@@ -11,14 +11,13 @@ from pydantic import BaseModel, Field, ValidationError
 from paceline.advisor.gpus import DataSheet
 from paceline.engine.loader.footprint import Footprint
 from paceline.files.text import display_name, open_text
+from paceline.local.gpu.step_time import BANDWIDTH_EFFICIENCY, LAYER_OVERHEAD_S
 from paceline.simulation.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
 
 REPORT_PREFIX = "step costs: "
 # Assumptions of the estimate. None of them has been checked on a GPU.
-BANDWIDTH_EFFICIENCY = 0.75
 COMPUTE_EFFICIENCY = 0.5
-LAYER_OVERHEAD_S = 50e-6  # the latency of a layer's small kernels in a CUDA graph
 EAGER_LAYER_OVERHEAD_S = 850e-6  # the native engine launches about 85 kernels per layer, at 10 µs each
 _MAX_FIRST_STEP_S = 10.0
 _MIN_TIME_RATIO = 0.25  # to a smaller step; noise explains no more

@@ -53,10 +53,11 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 )
 @click.option(
     "--engine",
-    type=click.Choice([NATIVE, VLLM]),
-    default=NATIVE,
+    type=click.Choice([NATIVE, VLLM, AUTO]),
+    default=AUTO,
     show_default=True,
-    help="Engine of the verifiers: `native` for CPUs, or `vllm` for GPUs, which needs the `vllm` extra.",
+    help="Engine of the verifiers: `native` for CPUs, or `vllm` for GPUs, which needs the `vllm` extra. `auto` is "
+    "`vllm` if it is installed, there is a usable GPU, and no other option needs the native engine.",
 )
 @click.option(
     "--draft-model",
@@ -157,8 +158,8 @@ def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, 
     When it is ready, prints one line to stdout: `paceline ready http=URL grpc=HOST:PORT logs=FOLDER`. Ctrl-C shuts it
     down gracefully; a second Ctrl-C kills all processes.
 
-    With `--engine vllm`, everything after `--` goes to vLLM, as in `paceline up --engine vllm --model Qwen/Qwen3-32B --
-    --tensor-parallel-size 2`. Several verifiers divide the visible GPUs among them.
+    Everything after `--` goes to vLLM, as in `paceline serve Qwen/Qwen3-32B -- --tensor-parallel-size 2`. Each verifier
+    gets GPUs of its own.
     """
     require("torch", "transformers", "ray", extra="all")
     is_default = _is_default("draft_model")

@@ -88,13 +88,13 @@ def _to_click_syntax(args: Sequence[str], takes_value: Mapping[str, bool]) -> li
     return [*(f"--model={model}" for model in models), *rewritten, *remaining]
 
 
-def _unknown_option(name: str, known: Collection[str]) -> click.UsageError:
+def _unknown_option(name: str, known: Collection[str]) -> click.NoSuchOption:
     if name in _REPLACEMENTS:
-        return click.UsageError(f"No such option: {name}; {_REPLACEMENTS[name]}.")
+        return click.NoSuchOption(name, f"No such option: {name}; {_REPLACEMENTS[name]}.")
     advice = f"vLLM's engine arguments go after --, as in `paceline serve MODEL -- {name} ...`."
     similar = difflib.get_close_matches(name, known, n=1, cutoff=_MIN_TYPO_SIMILARITY)
     question = f" Did you mean {similar[0]}?" if similar else ""
-    return click.UsageError(f"No such option: {name}.{question} {advice}")
+    return click.NoSuchOption(name, f"No such option: {name}.{question} {advice}")
 
 
 def read_context_length(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:

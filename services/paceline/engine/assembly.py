@@ -70,7 +70,11 @@ def load_engine(
             raise Unsupported("weights", got=spec.weights, hint="a fake model has no weights")
         options = fake.parse_options(spec.model)
         engine = fake.FakeEngine(
-            options, kv_tokens=spec.kv_tokens or MAX_TOKENS, model_id=spec.model_id or spec.model, projectors=projectors
+            options,
+            kv_tokens=spec.kv_tokens or MAX_TOKENS,
+            context_length=spec.context_length,
+            model_id=spec.model_id or spec.model,
+            projectors=projectors,
         )
         return LoadedEngine(engine, fake.fake_tokenizer_files())
     local = _fetch(spec, report)

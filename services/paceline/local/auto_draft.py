@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -20,6 +20,8 @@ from paceline.local import catalogue
 from paceline.local.adapted_drafts import find_adapted
 from paceline.local.draft_downloads import Fetcher, Unusable
 from paceline.local.draft_ranking import DraftOption, RankedDraft, estimate, rank_drafts
+from paceline.local.gpu.drafts import GpuDrafts
+from paceline.local.gpu.inventory import Gpu
 from paceline.local.memory import has_room_for_draft
 from paceline.local.own_head import MTP_TOKENS, OwnHead, find_own_head
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
@@ -68,10 +70,12 @@ def without_draft_model(spec: ClusterSpec) -> ClusterSpec:
     return replace(spec, draft_model=NO_MODEL, draft_weights=None, settings=(*spec.settings, "draft.engine=null"))
 
 
-def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, progress: Progress) -> DraftChoice:
+def choose_draft(
+    spec: ClusterSpec, target: LocalModel | None, available: int, progress: Progress, gpus: Sequence[Gpu] = ()
+) -> DraftChoice:
     """Choose a draft, and download it if need be. Blocks. A draft that cannot be used is reported and passed over.
 
-    ``target`` is None for a fake model, and ``available`` is the host's free memory in bytes.
+    ``target`` is None for a fake model, ``available`` is the host's free memory in bytes, and ``gpus`` are vLLM's.
     """
     configs = Configurations(spec)
     if configs.draft.hidden.checkpoint:
@@ -81,10 +85,12 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
     if target is None:
         return DraftChoice(plain, "lookups only, since no model predicts a fake one")
     fetcher = _fetcher(spec, progress)
-    if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
-        return _choose_vllm_head(spec, target, fetcher, progress) or _lookups(
-            spec, "a draft model is estimated to gain little for most targets on a GPU"
-        )
+    if configs.uses_vllm:
+        drafts = GpuDrafts(without_draft_model(spec), target, gpus)
+        head = _choose_vllm_head(spec, target, drafts, fetcher, progress)
+        return head or _gpu_draft_model(spec, target, drafts, fetcher, progress)
+    if {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
+        return _lookups(spec, "a draft model is estimated to gain little with the native engine on a GPU")
     if target.layers is not None:
         return _lookups(spec, "no model predicts a truncated one")
     hidden = _choose_hidden_drafter(spec, target, available, fetcher, progress)
@@ -136,25 +142,27 @@ def _head_summary(method: str) -> str:
 
 
 def _choose_vllm_head(
-    spec: ClusterSpec, target: LocalModel, fetcher: Fetcher, progress: Progress
+    spec: ClusterSpec, target: LocalModel, drafts: GpuDrafts, fetcher: Fetcher, progress: Progress
 ) -> DraftChoice | None:
     configs, plain = Configurations(spec), without_draft_model(spec)
     verifier = configs.verifier
     if configures_head(verifier.engine.vllm.args):
         return DraftChoice(plain, "the head that vLLM's arguments name, and lookups")
-    if not configs.uses_vllm or verifier.projectors or verifier.initial_projector or plain.learn:
+    if verifier.projectors or verifier.initial_projector or plain.learn:
         return None
     if head := find_own_head(target.folder):
         return _with_vllm_head(plain, head, _head_summary(head.method))
     if (assistant := catalogue.assistant(verifier.engine.model)) is None:
         return None
+    named = plain.with_engine_args(f"--spec-model={assistant}")
+    choice = _with_vllm_head(named, OwnHead(MTP, MTP_TOKENS), f"{assistant}, the model's own head, and lookups")
     try:
-        fetcher.fetch(assistant, has_tokenizer=False)
+        model = fetcher.fetch(assistant, has_tokenizer=False)
+        drafts.require_room(choice.spec, assistant, model)
     except Unusable as reason:
         progress(f"draft: skipping {assistant}: {reason}")
         return None
-    plain = replace(plain, engine_args=(*plain.engine_args, f"--spec-model={assistant}"))
-    return _with_vllm_head(plain, OwnHead(MTP, MTP_TOKENS), f"{assistant}, the model's own head, and lookups")
+    return replace(choice, fetched={assistant: model})
 
 
 def _with_vllm_head(spec: ClusterSpec, head: OwnHead, summary: str) -> DraftChoice:
@@ -194,12 +202,43 @@ def _best_draft_model(
         if model.adapter and (adapted or catalogue.wrote_bundled_text(engine.model)):
             option = replace(option, accepted_length=read_adapter(model.adapter).accepted_length)
         summary = _summary(estimate(size, option, **threads), model.model_id)
-        # Given the folder, the workers neither wait for the hub nor download a newer revision.
-        settings = (f"draft.engine.model_id={json.dumps(draft_engine.model_id or model.model_id)}", *spec.settings)
-        folder = str((model.adapter or model.folder).absolute())
-        chosen = replace(spec, draft_model=folder, settings=settings)
-        return DraftChoice(chosen, summary, {folder: model}, str(bundled.adapter) if bundled else name)
+        return _with_draft_model(spec, model, summary, str(bundled.adapter) if bundled else name)
     return _lookups(spec, "no draft model can be used")
+
+
+def _gpu_draft_model(
+    spec: ClusterSpec, target: LocalModel, drafts: GpuDrafts, fetcher: Fetcher, progress: Progress
+) -> DraftChoice:
+    if not drafts.is_memory_known:
+        return _lookups(spec, "it is not known whether the GPU has room for a draft model")
+    configs = Configurations(replace(spec, draft_model=resolver.DEMO))  # every draft model gets the same settings
+    if not (configs.draft_model_wants_gpu or configs.drafts_with_vllm):
+        return _lookups(spec, "with these settings a draft model would not run on vLLM, and so be too slow for a GPU")
+    for entry, gain in drafts.worthwhile():
+        try:
+            drafts.require_room(replace(spec, draft_model=entry.model), entry.model, entry.shape)
+            model = fetcher.fetch(entry.model)
+            model = _merged(find_adapted(target, model, progress), progress) or model
+            summary = (
+                f"{model.model_id}, {_DESCRIPTIONS[entry.kind]}, for an estimated {gain:.1f} times the decoding speed "
+                "of one request, at an assumed acceptance rate; --draft-model none starts without it"
+            )
+            choice = _with_draft_model(spec, model, summary, entry.model)
+            drafts.require_room(choice.spec, str(choice.spec.draft_model), model)  # it may be larger than listed
+        except Unusable as reason:
+            progress(f"draft: skipping {resolver.parse(entry.model).model_id}: {reason}")
+        else:
+            return choice
+    return _lookups(spec, "no usable draft model is expected to pay off on this GPU")
+
+
+def _with_draft_model(spec: ClusterSpec, model: LocalModel, summary: str, catalogue_model: str) -> DraftChoice:
+    """Given the folder, the workers neither wait for the hub nor download a newer revision."""
+    folder = str((model.adapter or model.folder).absolute())
+    spec = replace(spec, draft_model=folder)
+    model_id = Configurations(spec).engines()["draft"].model_id or model.model_id
+    settings = (f"draft.engine.model_id={json.dumps(model_id)}", *spec.settings)
+    return DraftChoice(replace(spec, settings=settings), summary, {folder: model}, catalogue_model)
 
 
 def _merged(adapter: Path | None, progress: Progress) -> LocalModel | None:

@@ -46,7 +46,7 @@ class DraftOption:
         if measured is None:
             return _ACCEPTANCE[self.kind]
         rates = (percent / 100 for percent in range(100))
-        return min(rates, key=lambda rate: abs(_tokens_per_round(rate, DRAFT_TOKENS) - measured))
+        return min(rates, key=lambda rate: abs(tokens_per_round(rate, DRAFT_TOKENS) - measured))
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class RankedDraft:
     request_gain: float  # the same for a whole chat request, whose prefill gains nothing
 
 
-def _used_share(size: Footprint, rows: int) -> float:
+def used_share(size: Footprint, rows: int) -> float:
     """Each row of a mixture of experts chooses its own experts, so there more rows read more weights."""
     return 1 - size.expert_share * (1 - size.active_expert_share) ** rows
 
@@ -66,7 +66,7 @@ def _row_seconds(size: Footprint, threads: int) -> float:
     """Return the time of one row's arithmetic."""
     is_quantised = size.weights < _MAX_QUANTISED_BYTES * size.parameters
     products_per_s = _THREAD_INTEGER_PRODUCTS_PER_S if is_quantised else _THREAD_FLOAT_PRODUCTS_PER_S
-    return size.parameters * _used_share(size, 1) / (_busy_threads(size, threads) * products_per_s)
+    return size.parameters * used_share(size, 1) / (_busy_threads(size, threads) * products_per_s)
 
 
 def _busy_threads(size: Footprint, threads: int) -> int:
@@ -76,7 +76,7 @@ def _busy_threads(size: Footprint, threads: int) -> int:
 def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
     machine_bytes_per_s = max(_DESKTOP_BYTES_PER_S, threads * _SERVER_BYTES_PER_S_PER_CORE)
     bytes_per_s = min(_busy_threads(size, threads) * _THREAD_BYTES_PER_S, machine_bytes_per_s)
-    read_s = size.weights * _used_share(size, rows) / bytes_per_s
+    read_s = size.weights * used_share(size, rows) / bytes_per_s
     row_s = _row_seconds(size, threads)
     memory_bound_s = read_s + _EXPOSED_SHARE * (rows - 1) * row_s
     return size.layers * _LAYER_S + max(memory_bound_s, rows * row_s)
@@ -99,7 +99,7 @@ def rank_drafts(
     return ranked
 
 
-def _tokens_per_round(acceptance: float, num_draft_tokens: int) -> float:
+def tokens_per_round(acceptance: float, num_draft_tokens: int) -> float:
     return sum(acceptance**position for position in range(num_draft_tokens + 1))
 
 
@@ -107,7 +107,7 @@ def estimate(target: Footprint, option: DraftOption, *, target_threads: int, dra
     plain_s, draft_s = step_seconds(target, target_threads), step_seconds(option.size, draft_threads)
 
     def tokens_per_s(num_draft_tokens: int) -> float:
-        tokens = _tokens_per_round(option.acceptance, num_draft_tokens)
+        tokens = tokens_per_round(option.acceptance, num_draft_tokens)
         verify_s = step_seconds(target, target_threads, 1 + num_draft_tokens)
         return tokens / (num_draft_tokens * draft_s + verify_s + 2 * _ROUND_TRIP_S)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from paceline.engine.kv_cache.host_memory import available_bytes
@@ -11,12 +12,22 @@ from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.auto_draft import choose_draft, choose_draft_model, is_choice_open, without_draft_model
+from paceline.local.checkpoint import Checkpoint
+from paceline.local.context_length import check_context_length
+from paceline.local.gpu.engine_choice import choose_engine, require_vllm
+from paceline.local.gpu.inventory import VISIBLE_DEVICES, Inventory, find_gpus
+from paceline.local.gpu.memory import DoesNotFit
+from paceline.local.gpu.placement import place
+from paceline.local.gpu.plan import GpuPlan, plan_gpus
+from paceline.local.gpu.remedies import Remedies
 from paceline.local.learning import learning_defaults, learning_notes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
 from paceline.local.threads import ThreadBudget, model_limits
 from paceline.runtime.command import Progress
+from paceline.types.capabilities import NATIVE
+from paceline.types.workers import AUTO
 from paceline.vllm_adapter import release
 
 _SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
@@ -47,16 +58,26 @@ class ClusterPlanner:
         self.learning: dict[str, dict[str, Any]] = {}  # default settings, by service
         self.trial: Trial | None = None
         self.start_timeout_s = spec.start_timeout_s  # per process; ``prepare`` extends it for large models
+        self._located: dict[str, LocalModel] = {}  # by name
+        self._is_prepared = False
 
     @property
     def ready_timeout_s(self) -> float:
         configs = self.configurations
         return self.start_timeout_s + (_VLLM_START_S if configs.uses_vllm or configs.drafts_with_vllm else 0)
 
+    @cached_property
+    def _inventory(self) -> Inventory:
+        return find_gpus()
+
+    @property
+    def _uses_gpus(self) -> bool:
+        return self.configurations.uses_vllm and not vllm_launch.runs_on_cpu(release.installed_release())
+
     def prepare(self, progress: Progress) -> None:
         """Download and check the models, and divide memory among the workers. Blocks.
 
-        If the draft model is `auto`, this replaces it in ``spec`` by the chosen one.
+        If the engine or the draft model is `auto`, this replaces it in ``spec`` by the chosen one.
 
         Raises:
             InvalidRequest: the specification is wrong, memory or GPUs are short, or the supported vLLM release is
@@ -66,36 +87,30 @@ class ClusterPlanner:
         self.configurations.check()
         if self.spec.learn:
             learning_defaults(self.configurations)  # wrong settings must fail before any download
-        self._place_draft_model(progress)
-        requested = self.spec
-        if is_choice_open(requested):
-            # The target comes first, so that no draft is downloaded for one that is refused.
-            fetched = self._fetch_models(without_draft_model(requested), progress)
-            available = available_bytes()
-            choice = choose_draft(requested, fetched.get(self.configurations.models()[0]), available, progress)
-            self._use(choice.spec)
-            progress(f"draft: {choice.summary}")
-            fetched |= choice.fetched
-            self.memory = plan_memory(self.spec, fetched, available)
-            if choice.on_trial:
-                self.trial = Trial(choice.on_trial, requested, fetched, available, progress)
-        else:
-            if requested.has_auto_draft:
-                self._use(replace(requested, draft_model=NO_MODEL))
-            fetched = self._fetch_models(self.spec, progress)
+        may_use_cpu = not self.configurations.uses_vllm
+        self._choose_engine(progress)
+        try:
+            fetched = self._plan_models(progress)
+        except DoesNotFit as error:
+            if not (may_use_cpu and self._located[self.configurations.models()[0]].is_block_quantised):
+                raise
+            shortage = f"vLLM would need {error.expected}, which has {error.got}"
+            progress(f"engine: native after all, which keeps the GGUF file quantised; {shortage}")
+            self._use(replace(self.spec, engine=NATIVE))
+            fetched = self._plan_models(progress)
+        if self._uses_gpus:
+            self._apply(self._plan_gpus(self.spec, self._located | fetched), progress)
         self._plan_learning(progress)
         self._limit_threads(fetched)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
+        self._is_prepared = True
 
     def complete(self) -> None:
         """Make the decisions that a start needs and ``prepare`` has not made. Blocks, and raises as ``prepare``."""
         self.configurations.check()
-        if self.spec.has_auto_draft:
+        if not self._is_prepared and (self.spec.has_auto_draft or self.spec.engine == AUTO or self._uses_gpus):
             self.prepare(lambda line: None)
-        elif self.configurations.uses_vllm and not self.environments:
-            self._place_draft_model(lambda line: None)
-            self._plan_vllm(self.configurations, lambda line: None)
         self._plan_learning(lambda line: None)
 
     def replace_drafter(self, trial: Trial) -> None:
@@ -106,6 +121,39 @@ class ClusterPlanner:
         self._use(choice.spec)
         self._limit_threads({**trial.fetched, **choice.fetched})
         trial.progress(f"draft: switching to {choice.summary}")
+
+    def _choose_engine(self, progress: Progress) -> None:
+        if self.spec.engine == AUTO and not self.configurations.overrides("verifier", "engine.name"):
+            self._use(replace(self.spec, engine=choose_engine(self.spec, self._inventory, progress)))
+        if self.configurations.uses_vllm:
+            release.require_supported(release.installed_release())
+        if self._uses_gpus:
+            require_vllm(self.configurations, self._inventory, progress)
+            # Locating a GGUF file downloads it, so count the GPUs first.
+            args = self.configurations.verifier.engine.vllm.args
+            place(self._inventory.gpus, self.spec.verifiers, args, {}, avoid_drafters=False)
+
+    def _plan_models(self, progress: Progress) -> dict[str, LocalModel]:
+        """Choose the draft, and return the downloaded models by name."""
+        requested = self.spec
+        if is_choice_open(requested):
+            # The target comes first, so that no draft is downloaded for one that is refused.
+            fetched = self._fetch_models(without_draft_model(requested), progress)
+            available = available_bytes()
+            gpus = self._inventory.gpus if self._uses_gpus else ()
+            choice = choose_draft(requested, fetched.get(self.configurations.models()[0]), available, progress, gpus)
+            self._use(choice.spec)
+            progress(f"draft: {choice.summary}")
+            fetched |= choice.fetched
+            placed = self._plan_gpus(self.spec, self._located | fetched).spec if self._uses_gpus else self.spec
+            self.memory = plan_memory(placed, fetched, available)
+            if choice.on_trial:
+                self.trial = Trial(choice.on_trial, requested, fetched, available, progress)
+        else:
+            if requested.has_auto_draft:
+                self._use(replace(requested, draft_model=NO_MODEL))
+            fetched = self._fetch_models(self.spec, progress)
+        return fetched
 
     def _limit_threads(self, models: Mapping[str, LocalModel]) -> None:
         """Fit the default thread counts to the models' sizes. This must follow the last change of ``spec``."""
@@ -126,10 +174,17 @@ class ClusterPlanner:
     def _fetch_models(self, spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel]:
         """Check everything that can be checked without weights, then download them. Blocks."""
         configs = Configurations(spec)
-        if configs.uses_vllm:
-            self._plan_vllm(configs, progress)
         located = locate_models(configs.models(), progress)
         engines = configs.engines()
+        self._located |= located
+        if target := located.get(engines["verifier"].model):
+            check_context_length(configs.verifier.engine, target)
+            if configs.uses_vllm and target.is_block_quantised:
+                progress("engine: vLLM needs the GGUF file expanded to 16 bits, on disk and on the GPU")
+        if self._uses_gpus:
+            if head := vllm_launch.head_model(configs.verifier.engine.vllm.args):
+                self._located |= locate_models([head], progress)
+            spec = self._plan_gpus(spec, self._located).spec  # a draft model on a GPU needs no host memory
         if "draft" in engines:
             if needs_translation(engines["draft"].model, engines["verifier"].model, located):
                 progress(f"draft: {engines['draft'].model} has another tokenizer, so its drafts are translated")
@@ -140,38 +195,22 @@ class ClusterPlanner:
             del engines["verifier"]
         return fetch_weights(located, [engine.model for engine in engines.values()], progress)
 
-    def _place_draft_model(self, progress: Progress) -> None:
-        """Move the draft model to a GPU that vLLM's verifiers leave free. Blocks."""
-        spec, configs = self.spec, self.configurations
-        if not configs.draft_model_wants_gpu or vllm_launch.runs_on_cpu(release.installed_release()):
-            return
-        device = vllm_launch.spare_device(vllm_launch.visible_gpus(), spec.verifiers, configs.verifier.engine.vllm.args)
-        if device is not None and configs.draft_devices() == {"cpu"}:
-            self._use(replace(spec, settings=(*spec.settings, f"draft.engine.device={device}")))
-        else:
-            share = "--set draft.engine.device=cuda -- --gpu-memory-utilization=0.7"
-            progress(f"draft: the draft model runs on the CPU; to share a GPU, add {share}")
+    def _plan_gpus(self, spec: ClusterSpec, located: Mapping[str, LocalModel]) -> GpuPlan:
+        models = {name: Checkpoint.read(model) for name, model in located.items()}
+        try:
+            return plan_gpus(spec, models, self._inventory.gpus)
+        except DoesNotFit as error:
+            raise Remedies(spec, models, self._inventory.gpus).added_to(error, located, available_bytes()) from None
 
-    def _plan_vllm(self, configs: Configurations, progress: Progress) -> None:
-        """Check vLLM's release and divide the GPUs among the workers. Blocks."""
-        installed = release.installed_release()
-        release.require_supported(installed)
-        if vllm_launch.runs_on_cpu(installed):
-            return
-        gpus = vllm_launch.visible_gpus()
-        shares = vllm_launch.divide_gpus(
-            gpus, self.spec.verifiers, configs.verifier.engine.vllm.args, configs.draft_devices()
-        )
-        if not gpus:
-            progress("warning: found no NVIDIA GPU; vLLM will fail unless it was built for another device")
-        visible = {f"verifier-{index}": share for index, share in enumerate(shares)}
-        devices = {section: name for section, name in configs.draft_device_by_section().items() if name != "cpu"}
-        draft_gpus = vllm_launch.gpus_of(gpus, devices.values())
-        if draft_gpus and len(set(devices.values())) == 1:  # otherwise CUDA also takes memory on the first GPU
-            visible |= {f"draft-{index}": draft_gpus[0] for index in range(self.spec.drafts)}
-            self.draft_values = {section: {"device": "cuda"} for section in devices}
+    def _apply(self, plan: GpuPlan, progress: Progress) -> None:
+        self._use(plan.spec)
+        placement = plan.placement
+        self.environments = placement.environments(self.spec.drafts)
+        if placement.only_draft_gpu:
+            self.draft_values = {section: {"device": "cuda"} for section in placement.drafters}
         # vLLM counts what other processes allocate during its start as its own, and so would size its cache by chance.
-        self.drafts_start_first = not set(draft_gpus).isdisjoint(",".join(shares or gpus).split(","))
-        for name, share in visible.items():
-            self.environments[name] = {vllm_launch.VISIBLE_DEVICES: share}
-            progress(f"{name}: {vllm_launch.VISIBLE_DEVICES}={share}")
+        self.drafts_start_first = placement.is_shared
+        for name, environment in self.environments.items():
+            progress(f"{name}: {VISIBLE_DEVICES}={environment[VISIBLE_DEVICES]}")
+        for note in plan.notes:
+            progress(note)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -97,7 +97,7 @@ class ClusterSpec:
     )
     """Python arguments that start each service. Tests replace them."""
     engine: str = NATIVE
-    """The verifiers' engine: `native` or `vllm`. The file and the settings win over it."""
+    """The verifiers' engine: `native`, `vllm`, or `auto` for vLLM on a usable GPU. The file and the settings win."""
     engine_args: tuple[str, ...] = ()
     """vLLM's own engine arguments. They follow any in ``verifier.engine.vllm.args``, and so win over them."""
     draft_model_is_default: bool = False
@@ -120,6 +120,12 @@ class ClusterSpec:
     @property
     def has_auto_draft(self) -> bool:
         return self.draft_model == AUTO and (self.draft_model_is_default or not os.path.isdir(AUTO))
+
+    def with_settings(self, *settings: str) -> ClusterSpec:
+        return replace(self, settings=(*self.settings, *settings))
+
+    def with_engine_args(self, *args: str) -> ClusterSpec:
+        return replace(self, engine_args=(*self.engine_args, *args))
 
     def __post_init__(self) -> None:
         for name, minimum in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
@@ -199,6 +205,10 @@ class Configurations:
     def overrides(self, service: str, *keys: str) -> bool:
         """Whether the file or the settings give any of these keys."""
         return any(override.key in keys for override in self._overrides[service])
+
+    def override(self, service: str, key: str) -> object:
+        """Return the value that the file or the settings give this key, or None."""
+        return next((node.value for name, node in reversed(self._overrides[service]) if name == key), None)
 
     @property
     def verifier(self) -> VerifierConfig:
@@ -291,10 +301,16 @@ class Configurations:
         weights = spec.weights if service == "verifier" else spec.draft_weights
         options = {"engine.dtype": spec.dtype, "engine.weights": weights}
         if service == "verifier":
-            options["engine.name"] = spec.engine
+            options["engine.name"] = self._engine_name()
             options["engine.model_id"] = next(iter(spec.served_model_names), None)
         given = {key: value for key, value in options.items() if value is not None}
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
+
+    def _engine_name(self) -> str:
+        """Until `auto` is resolved, it stands for the engine with which the other options are valid."""
+        if self._spec.engine != AUTO:
+            return self._spec.engine
+        return VLLM if self._spec.engine_args or self.override("verifier", "engine.vllm.args") else NATIVE
 
     def _model_aliases(self) -> dict[str, str]:
         engine = self.verifier.engine
@@ -319,7 +335,7 @@ class Configurations:
         spec, engine = self._spec, config.engine
         if engine.name != VLLM:
             if spec.engine_args:
-                hint = "the arguments after -- are vLLM's own"
+                hint = "the arguments after -- are vLLM's own, and it needs a GPU"
                 raise InvalidRequest("--engine", expected=VLLM, got=engine.name, hint=hint)
             engine = engine.model_copy(update={"context_length": engine.context_length or spec.context_length})
             return config.model_copy(update={"engine": engine})

@@ -1,40 +1,23 @@
-"""What a local cluster's vLLM verifiers need from the host: GPUs and processes. Imports neither vLLM nor torch.
-
-vLLM takes most of the memory of every GPU that it uses, so two verifiers never share one.
-"""
+"""Reads what a local cluster must know from vLLM's arguments. Imports neither vLLM nor torch."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
-import subprocess
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from decimal import Decimal
+from typing import TypeVar
 
 from paceline.types.errors import InvalidRequest
 
-VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 LONGEST_THAT_FITS = -1  # as a context length
-_LIST_TIMEOUT_S = 30.0
-_MEMORY_LIMITS = ("--gpu-memory-utilization", "--device-memory-utilization")
-_OTHER_HOSTS = ("--nnodes", "-n", "--distributed-executor-backend")
+_Number = TypeVar("_Number", int, float)
 
 
 def runs_on_cpu(release: str | None) -> bool:
     return os.environ.get("VLLM_TARGET_DEVICE") == "cpu" or (release or "").endswith("+cpu")
-
-
-def visible_gpus() -> list[str]:
-    """Return the GPUs as CUDA_VISIBLE_DEVICES names them, or none if they cannot be listed. Blocks."""
-    if VISIBLE_DEVICES in os.environ:
-        names = (name.strip() for name in os.environ[VISIBLE_DEVICES].split(","))
-        return [name for name in dict.fromkeys(names) if name not in {"", "-1"}]
-    command = ["nvidia-smi", "--query-gpu=index", "--format=csv,noheader"]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=_LIST_TIMEOUT_S, check=True)  # noqa: S603
-    except (OSError, subprocess.SubprocessError):
-        return []
-    return done.stdout.split()
 
 
 def parse_size(text: str) -> int:
@@ -52,13 +35,46 @@ def parse_context_length(text: str) -> int:
     return LONGEST_THAT_FITS if text.strip().lower() == "auto" else parse_size(text)
 
 
+def context_length(args: Sequence[str]) -> int | None:
+    """Return the length, unless vLLM is to choose it. This and the next two raise InvalidRequest for a wrong value."""
+    if (value_of(args, "--max-model-len") or "").lower() in {"auto", str(LONGEST_THAT_FITS)}:
+        return None
+    return _positive(args, parse_size, "--max-model-len")
+
+
+def max_num_seqs(args: Sequence[str]) -> int | None:
+    return _positive(args, parse_size, "--max-num-seqs")
+
+
+def utilization(args: Sequence[str]) -> float | None:
+    share = _positive(args, float, "--gpu-memory-utilization", "--device-memory-utilization")
+    if share is not None and share > 1:
+        raise InvalidRequest("--gpu-memory-utilization", expected="a share of at most 1", got=share)
+    return share
+
+
+def _positive(args: Sequence[str], parse: Callable[[str], _Number], *names: str) -> _Number | None:
+    if (text := value_of(args, *names)) is None:
+        return None
+    with suppress(ValueError):
+        if (value := parse(text)) > 0:
+            return value
+    raise InvalidRequest(names[0], expected="a positive number", got=text)
+
+
+def tensor_parallel_size(args: Sequence[str]) -> int:
+    return _parallel_size(args, "--tensor-parallel-size", "-tp")
+
+
 def num_ranks(args: Sequence[str]) -> int:
-    """Return the number of GPUs that one verifier needs. An invalid size is left for vLLM to report."""
-    ranks = 1
-    for names in (("--tensor-parallel-size", "-tp"), ("--prefill-context-parallel-size", "-pcp")):
-        size = _value_of(args, names) or ""
-        ranks *= max(1, int(size)) if size.isdecimal() else 1
-    return ranks
+    """Return the number of GPUs that one verifier needs."""
+    return tensor_parallel_size(args) * _parallel_size(args, "--prefill-context-parallel-size", "-pcp")
+
+
+def _parallel_size(args: Sequence[str], *names: str) -> int:
+    """An invalid size is left for vLLM to report."""
+    size = value_of(args, *names) or ""
+    return max(1, int(size)) if size.isdecimal() else 1
 
 
 def num_processes(args: Sequence[str]) -> int:
@@ -67,57 +83,32 @@ def num_processes(args: Sequence[str]) -> int:
     return 1 if ranks == 1 else 1 + ranks
 
 
-def gpus_of(gpus: Sequence[str], devices: Collection[str]) -> list[str]:
-    """Return the GPUs that torch devices such as cuda:1 stand for."""
-    indices = {device.partition(":")[2] or "0" for device in devices if device.startswith("cuda")}
-    return [gpu for index, gpu in enumerate(gpus) if str(index) in indices]
-
-
-def spare_device(gpus: Sequence[str], verifiers: int, args: Sequence[str]) -> str | None:
-    """Return the last GPU as a torch device, if the verifiers do not need it."""
-    places_itself = _value_of(args, (*_OTHER_HOSTS, "--device-ids")) is not None
-    return f"cuda:{len(gpus) - 1}" if len(gpus) > verifiers * num_ranks(args) and not places_itself else None
+def places_itself(args: Sequence[str]) -> bool:
+    """Whether the arguments choose the GPUs, perhaps on other hosts."""
+    is_local = value_of(args, "--distributed-executor-backend") in {None, "mp", "uni"}
+    return not is_local or is_given(args, "--nnodes", "-n", "--device-ids")
 
 
 def configures_head(args: Sequence[str]) -> bool:
     """Whether there is a --speculative-config in any spelling, or a shorthand for its method or model."""
-    keys = [arg.partition(".")[0] for arg in args]
-    return _value_of(keys, ("--speculative-config", "-sc", "--spec-method", "--spec-model")) is not None
+    return is_given(args, "--speculative-config", "-sc", "--spec-method", "--spec-model")
 
 
-def divide_gpus(gpus: Sequence[str], verifiers: int, args: Sequence[str], draft_devices: Collection[str]) -> list[str]:
-    """Return each verifier's CUDA_VISIBLE_DEVICES, or nothing if a single verifier may see all GPUs.
-
-    The GPUs of draft workers are left out if enough others remain. Raises InvalidRequest if there are too few.
-    """
-    if verifiers == 1 and (not gpus or _value_of(args, _OTHER_HOSTS) is not None):
-        return []  # only vLLM can tell
-    ranks = num_ranks(args)
-    needed = verifiers * ranks
-    if len(gpus) < needed:
-        raise InvalidRequest(
-            "GPUs",
-            expected=f"{needed} for vLLM ({verifiers} verifier{'s' * (verifiers > 1)} × {ranks})",
-            got=len(gpus),
-            hint=f"lower --verifiers or --tensor-parallel-size, or list the GPUs in {VISIBLE_DEVICES}",
-        )
-    free = [gpu for gpu in gpus if gpu not in gpus_of(gpus, draft_devices)]
-    if len(free) < needed:
-        if _value_of(args, _MEMORY_LIMITS) is None:
-            raise InvalidRequest(
-                "GPUs",
-                expected=f"{needed} for vLLM besides the draft workers'",
-                got=len(free),
-                hint="keep the draft workers on the CPU, or leave them room: -- --gpu-memory-utilization=0.7",
-            )
-        free = list(gpus)
-    if verifiers == 1 and len(free) == len(gpus):
-        return []
-    share = len(free) // verifiers  # vLLM uses the first ones of its share
-    return [",".join(free[index * share : (index + 1) * share]) for index in range(verifiers)]
+def head_model(args: Sequence[str]) -> str:
+    """Return the head's own checkpoint, if it has one. An invalid configuration is left for vLLM to report."""
+    if (config := value_of(args, "--speculative-config", "-sc")) is None:
+        return value_of(args, "--spec-model", "--speculative-config.model", "-sc.model") or ""
+    with suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(config)["model"] or "")
+    return value_of(args, "--spec-model") or ""
 
 
-def _value_of(args: Sequence[str], names: Collection[str]) -> str | None:
+def is_given(args: Sequence[str], *names: str) -> bool:
+    """Also finds an argument of which only a field is set, as in --hf-overrides.key=value."""
+    return value_of([arg.partition(".")[0] for arg in args], *names) is not None
+
+
+def value_of(args: Sequence[str], *names: str) -> str | None:
     """Return an argument's last value. Like vLLM's parser, this accepts underscores and abbreviations."""
     found = None
     for arg, following in zip(args, [*args[1:], ""], strict=False):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -17,7 +18,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import head
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
 from paceline.vllm_adapter.speculator import speculator_options
-from paceline.vllm_adapter.widths import width_schedule
+from paceline.vllm_adapter.widths import captured_batch_sizes, width_schedule
 
 FIELD = "engine.vllm.args"
 _OWN_SAMPLER = "Paceline does the sampling"
@@ -38,6 +39,12 @@ RESERVED = {
     "pipeline_parallel_size": "drafts cannot be injected into a pipeline; use --tensor-parallel-size",
     "data_parallel_size": _MORE_VERIFIERS,
 }
+_GRAPH_SIZE_FIELDS = (
+    "cudagraph_capture_sizes",
+    "max_cudagraph_capture_size",
+    "decode_cudagraph_capture_request_sizes",
+    "max_decode_cudagraph_capture_requests",
+)
 _SHORTHANDS = {"method": "spec_method", "model": "spec_model", "num_speculative_tokens": "spec_tokens"}
 
 
@@ -83,6 +90,9 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.max_num_seqs = min(config.max_sessions, config.max_queue)
     schedule = width_schedule(args.speculative_config["num_speculative_tokens"], args.max_num_seqs)
     args.speculative_config["num_speculative_tokens_per_batch_size"] = schedule
+    if not _sizes_graphs(args):
+        args.compilation_config = copy.copy(args.compilation_config)  # the default is shared
+        args.compilation_config.decode_cudagraph_capture_request_sizes = captured_batch_sizes(schedule)
     args.max_num_active_seqs = args.max_num_active_seqs or args.max_num_seqs
     args.max_num_seqs += 1  # for the schedule only
     if args.max_num_batched_tokens is not None:  # vLLM requires a token for every request
@@ -96,6 +106,12 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
             kv_role="kv_both",
         )
     return args
+
+
+def _sizes_graphs(args: EngineArgs) -> bool:
+    """Some of these settings are also arguments of their own."""
+    owners = (args, args.compilation_config)
+    return any(getattr(owner, name, None) is not None for owner in owners for name in _GRAPH_SIZE_FIELDS)
 
 
 def wants_tiers(cache: CacheConfig) -> bool:

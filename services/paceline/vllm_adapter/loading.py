@@ -22,6 +22,7 @@ from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.tokenizer import end_token_ids
+from paceline.runtime.process import NOTE
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
@@ -71,6 +72,9 @@ def start(
     """Start vLLM without probing it."""
     register()
     args = arguments.build(config, model.folder, projectors)
+    has_default_context = args.max_model_len is None
+    if has_default_context:
+        args.max_model_len = -1  # the longest that fits; vLLM would otherwise refuse to start with less than all
     model_id, head_info = config.engine.model_id or model.model_id, None
     if args.speculative_config["method"] in head.METHODS:
         target = replace(model, model_id=model_id)
@@ -80,6 +84,7 @@ def start(
     try:
         vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
         model_config = vllm_config.model_config
+        full_context = model_config.max_model_len
         for projector in projectors:
             _require_fits(projector, model_config.get_total_num_hidden_layers(), model_config.get_hidden_size())
         if current_platform.is_cpu():  # which turns it off as unnecessary; tests must run what a GPU does
@@ -93,6 +98,8 @@ def start(
     max_padded_rows = config.engine.vllm.max_padded_rows
     widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
     info = describe(vllm_config, model, model_id, weights)
+    if info.context_length < full_context:
+        info = _with_shortened_context(info, full_context, progress, round_down=has_default_context)
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
     engine = VllmEngine(core, replace(info, features=features, head=head_info), widths, rank_died)
     if model_config.use_mla:
@@ -100,6 +107,14 @@ def start(
     if vllm_config.kv_transfer_config is not None:
         engine.block_cache = VllmBlockCache(core)
     return engine
+
+
+def _with_shortened_context(info: EngineInfo, full: int, progress: Progress | None, *, round_down: bool) -> EngineInfo:
+    """Rounding lets replicas agree on a length, although their free memory differs slightly."""
+    length = 1 << (info.context_length.bit_length() - 1) if round_down else info.context_length
+    if progress is not None:
+        progress(f"{NOTE}memory limits the context to {length} of {full} tokens")
+    return replace(info, context_length=length)
 
 
 def _min_width(vllm_config: VllmConfig) -> int:

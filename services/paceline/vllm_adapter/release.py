@@ -19,11 +19,16 @@ def installed_release() -> str | None:
         return None
 
 
+def is_supported(release: str) -> bool:
+    """A release on trial counts, and so do local builds such as 0.35.0+cu129."""
+    return release.partition("+")[0] in (*SUPPORTED_RELEASES, os.environ.get(TRIAL_VARIABLE))
+
+
 def require_supported(release: str | None) -> None:
-    """Raise InvalidRequest unless ``release`` is supported or on trial. Local builds such as 0.35.0+cu129 count."""
+    """Raise InvalidRequest unless ``release`` is supported."""
     expected = f"vLLM {' or '.join(SUPPORTED_RELEASES)}"
     if release is None:
         raise InvalidRequest("engine", expected=expected, got="no vLLM", hint=INSTALL_HINT)
-    if release.partition("+")[0] not in (*SUPPORTED_RELEASES, os.environ.get(TRIAL_VARIABLE)):
+    if not is_supported(release):
         hint = f"Paceline uses vLLM's internals, which change between releases; {INSTALL_HINT}"
         raise InvalidRequest("engine", expected=expected, got=f"vLLM {release}", hint=hint)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 MAX_GRAPH_ROWS = 512  # vLLM's default limit on an H100
 NARROW_WIDTHS = (3, 1)
+_BATCH_SIZES = (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384)
 
 
 def width_schedule(max_width: int, max_requests: int) -> list[tuple[int, int, int]]:
@@ -22,6 +23,12 @@ def width_schedule(max_width: int, max_requests: int) -> list[tuple[int, int, in
             tiers.append((first, last, width))
             first = last + 1
     return [*tiers, (first, max_requests + 1, 0)]
+
+
+def captured_batch_sizes(schedule: Sequence[tuple[int, int, int]]) -> list[int]:
+    """vLLM's default gives every width the batch sizes of all widths, which makes about five times as many graphs."""
+    ends = {min(last, MAX_GRAPH_ROWS) for _, last, _ in schedule}
+    return sorted(ends | {size for size in _BATCH_SIZES if size < max(ends)})
 
 
 def captured_widths(manager: Any) -> dict[int, int]:

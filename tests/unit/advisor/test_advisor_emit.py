@@ -95,7 +95,8 @@ def test_paceline_serves_the_candidate(form: str, target: Target, method: Method
     assert (loaded and loaded.model) == {"model": DRAFT, "self": target.model}.get(method or "")
     assert (draft_weights(draft) == "int4") == (method == "self")
     shares_gpu = target.engine == "vllm" and method not in {None, "ngram"}
-    assert ("cuda" in configs.draft_devices()) == bool(engine.vllm.args) == shares_gpu
+    assert ("cuda" in configs.draft_devices()) == shares_gpu
+    assert not engine.vllm.args  # `up` derives the target's share from the GPU
 
 
 def test_paceline_refuses_a_wrong_option_or_key(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 
 import psutil
 import pytest
@@ -18,29 +19,20 @@ from paceline.local.child import Child, ChildState, ProcessSpec, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
-from paceline.local.vllm_launch import divide_gpus, num_ranks, visible_gpus
+from paceline.local.vllm_launch import num_ranks
 from paceline.runtime.cores import usable_cores
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 
 from tests.unit.cli.cli_scripted import Scripted, service_commands
+from tests.unit.cli.gpu_kit import install_vllm
 from tests.waiting import until_exited
-
-GPUS = ["0", "1", "2", "3"]
 
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Make a vLLM release appear installed, by its metadata alone."""
-    monkeypatch.delenv("VLLM_TARGET_DEVICE", raising=False)
-
-    def install(release=SUPPORTED_RELEASES[0]):
-        folder = tmp_path / release / f"vllm-{release}.dist-info"
-        folder.mkdir(parents=True)
-        (folder / "METADATA").write_text(f"Name: vllm\nVersion: {release}\n")
-        monkeypatch.syspath_prepend(folder.parent)
-
-    return install
+    monkeypatch.setenv("PATH", str(tmp_path))  # hides this machine's nvidia-smi
+    return partial(install_vllm, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +80,7 @@ async def test_verifiers_get_their_arguments_verbatim_and_gpus_of_their_own(inst
     ("gpus", "settings", "expected"),
     [
         ("4,5", (), ("4", "5", "cuda")),
-        ("4,5", ("draft.engine.device=cpu",), ("4,5", "4,5", "cpu")),
+        ("4,5", ("draft.engine.device=cpu",), ("4", "4,5", "cpu")),
         ("4", (), ("4", "4", "cpu")),
         ("4", ("draft.engine.device=cuda:0",), ("4", "4", "cuda")),
     ],
@@ -138,29 +130,6 @@ def test_verifiers_on_a_cpu_need_no_gpus(install, monkeypatch):
 )
 def test_the_number_of_ranks_is_read_in_every_spelling(args, ranks):
     assert num_ranks(args.split()) == ranks
-
-
-def test_gpus_are_divided_around_the_draft_workers():
-    assert divide_gpus(GPUS, 1, ["-tp=2"], {"cpu"}) == []
-    assert divide_gpus(GPUS, 1, ["-tp=2"], {"cuda"}) == ["1,2,3"]
-    assert divide_gpus(GPUS, 3, [], {"cuda:1"}) == ["0", "2", "3"]
-    with pytest.raises(InvalidRequest, match="--gpu-memory-utilization"):
-        divide_gpus(GPUS, 2, ["-tp=2"], {"cuda"})
-    assert divide_gpus(GPUS, 2, ["-tp=2", "--gpu-memory-utilization=0.7"], {"cuda"}) == ["0,1", "2,3"]
-    with pytest.raises(InvalidRequest, match=r"expected 8 .* got 4"):
-        divide_gpus(GPUS, 1, ["-tp=8"], ())
-    assert divide_gpus(GPUS, 1, ["-tp=8", "--nnodes=2"], ()) == divide_gpus([], 1, [], ()) == []
-
-
-def test_gpus_are_listed_by_nvidia_smi_unless_the_environment_names_them(tmp_path, monkeypatch):
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert visible_gpus() == []
-    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 0; echo 1\n")
-    (tmp_path / "nvidia-smi").chmod(0o755)
-    assert visible_gpus() == ["0", "1"]
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-b, GPU-a")
-    assert visible_gpus() == ["GPU-b", "GPU-a"]
 
 
 def test_a_model_larger_than_host_memory_is_left_to_vllm(tmp_path):

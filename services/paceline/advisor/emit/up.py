@@ -11,8 +11,6 @@ from paceline.advisor.emit.settings import Command, Inexpressible, Settings, as_
 from paceline.local.spec import NO_MODEL, SELF, SHIPPED
 from paceline.types.capabilities import VLLM
 
-_SHARE_GPU = "--gpu-memory-utilization=0.8"  # leaves memory for the draft worker
-
 
 def up_command(target: Target, candidate: DrafterOption | None) -> str:
     """Return the shell command that serves the target with a candidate, or without speculation for None."""
@@ -33,7 +31,7 @@ def up_command(target: Target, candidate: DrafterOption | None) -> str:
         words += ["--drafter-checkpoint", NO_MODEL]
     if target.engine == VLLM and candidate and candidate.method != "ngram":
         section = "hidden" if candidate.method in CHECKPOINT_METHODS else "engine"
-        words += ["--set", f"draft.{section}.device=cuda", "--", _SHARE_GPU]
+        words += ["--set", f"draft.{section}.device=cuda"]
     return shlex.join(words)
 
 
@@ -50,8 +48,6 @@ def write(target: Target, candidate: DrafterOption | None) -> Settings:
             draft["hidden"] = {"checkpoint": absolute(candidate.model), "target": engine["model"], **device}
         else:
             draft["engine"] = {"model": SELF if candidate.method == "self" else portable(candidate.model), **device}
-        if device:
-            engine["vllm"] = {"args": [_SHARE_GPU]}
     start = Command(["paceline", "up", "--config", "FILE", *([] if candidate else ["--drafts", "0"])])
     router = {} if candidate else {"router": {"default_draft_tokens": 0}}  # in case --drafts is left out
     return Settings(as_yaml({"verifier": verifier, "draft": draft, **router}), ["Start it with:", start])

@@ -1,0 +1,109 @@
+"""The memory that a model takes on each GPU of a vLLM engine. It differs from the native engine's footprint."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from paceline.engine.loader.footprint import bytes_per_value
+from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES
+from paceline.local.checkpoint import Checkpoint
+from paceline.local.vllm_launch import num_ranks, value_of
+
+FOUR_BIT_BYTES = 0.53  # per weight, with scales
+STEP_TOKENS = 2048  # vLLM's default on all but the largest GPUs
+_FALLBACK_CONTEXT = 2048  # vLLM's, for a model that names none
+_STATE_VALUE_BYTES = 4
+_FULL, _SLIDING, _RECURRENT = "full_attention", "sliding_attention", "mamba"
+_SLIDING_PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3_text": 6}  # their older configurations omit it
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSize:
+    """In bytes on one GPU, apart from the counts."""
+
+    weights: int
+    full_per_token: int  # in layers that attend to the whole context
+    sliding_per_token: int
+    window_tokens: int
+    state_per_request: int  # in recurrent layers
+    vocab_size: int
+    hidden_size: int
+    default_context: int
+
+    def kv_bytes(self, tokens: int) -> int:
+        """Return the KV cache of one request."""
+        return tokens * self.full_per_token + min(tokens, self.window_tokens + STEP_TOKENS) * self.sliding_per_token
+
+
+def model_size(model: Checkpoint, dtype: str, args: Sequence[str]) -> ModelSize:
+    """``args`` are vLLM's. A dimension that the configuration lacks counts as 0, so that it causes no refusal."""
+    dtype = value_of(args, "--dtype") or dtype
+    value_bytes = bytes_per_value("float32" if dtype == "float" else dtype)
+    has_quantised_cache = (value_of(args, "--kv-cache-dtype") or "auto") not in {"auto", "float16", "bfloat16"}
+    ranks = num_ranks(args)
+    layer_bytes = int(_kv_width(model, ranks) * (1 if has_quantised_cache else value_bytes))
+    layers = _count_layers(model)
+    original_context = model.size("original_max_position_embeddings") if model.rope_type == "longrope" else 0
+    return ModelSize(
+        weights=_weight_bytes(model, value_bytes, value_of(args, "--quantization", "-q")) // ranks,
+        full_per_token=layers[_FULL] * layer_bytes,
+        sliding_per_token=layers[_SLIDING] * layer_bytes,
+        window_tokens=model.size("sliding_window", "attention_chunk_size"),
+        state_per_request=layers[_RECURRENT] * _state_values(model) * _STATE_VALUE_BYTES // ranks,
+        vocab_size=model.size("vocab_size"),
+        hidden_size=model.size("hidden_size", "n_embd"),
+        default_context=original_context or model.max_context or _FALLBACK_CONTEXT,
+    )
+
+
+def quantised_bytes(model: Checkpoint, bytes_per_weight: float) -> int:
+    """The embedding and the output head keep 16 bits."""
+    num_tables = 1 if model.config.get("tie_word_embeddings", True) else 2
+    unquantised = min(model.parameters, num_tables * model.size("vocab_size") * model.size("hidden_size"))
+    return int(2 * unquantised + (model.parameters - unquantised) * bytes_per_weight)
+
+
+def _weight_bytes(model: Checkpoint, value_bytes: float, quantisation: str | None) -> int:
+    if model.quantised_bytes:
+        return model.quantised_bytes
+    if quantisation in {None, "None"}:
+        return int(model.parameters * value_bytes)
+    return quantised_bytes(model, 1 if "8" in str(quantisation) else FOUR_BIT_BYTES)
+
+
+def _kv_width(model: Checkpoint, ranks: int) -> int:
+    if latent := model.size("kv_lora_rank"):  # MLA, whose latent vector every rank holds
+        return latent + model.size("qk_rope_head_dim")
+    heads = model.size("num_attention_heads", "n_head") or 1
+    head_dim = model.size("head_dim") or model.size("hidden_size", "n_embd") // heads
+    kv_heads = model.size("num_key_value_heads", "num_kv_heads") or (1 if model.config.get("multi_query") else heads)
+    return 2 * math.ceil(kv_heads / ranks) * head_dim
+
+
+def _state_values(model: Checkpoint) -> int:
+    """Count the values of a Gated DeltaNet or Mamba2 layer. Convolution states are negligible."""
+    heads = model.size("linear_num_value_heads", "mamba_n_heads", "mamba_num_heads")
+    head_dim = model.size("linear_value_head_dim", "mamba_d_head", "mamba_head_dim")
+    return heads * head_dim * model.size("linear_key_head_dim", "mamba_d_state", "ssm_state_size")
+
+
+def _count_layers(model: Checkpoint) -> Counter[str]:
+    """Count the layers that have a cache of their own, by its kind."""
+    config = model.config
+    count = max(0, model.size("num_hidden_layers", "n_layer", "num_layers") - model.size("num_kv_shared_layers"))
+    if isinstance(listed := config.get("layer_types"), list):
+        kinds = dict.fromkeys((_RECURRENT, *RECURRENT_LAYER_TYPES), _RECURRENT)
+        kinds |= dict.fromkeys((_SLIDING, "chunked_attention"), _SLIDING)
+        return Counter(kinds.get(str(name), _FULL) for name in listed[:count])
+    if isinstance(pattern := config.get("hybrid_override_pattern"), str):  # Nemotron-H
+        return Counter({_FULL: pattern.count("*"), _RECURRENT: pattern.count("M")})
+    if period := model.size("full_attention_interval", "attn_layer_period"):
+        return Counter({_FULL: count // period, _RECURRENT: count - count // period})
+    if not model.size("sliding_window") or not config.get("use_sliding_window", True):
+        return Counter({_FULL: count})
+    period = model.size("sliding_window_pattern") or _SLIDING_PERIODS.get(str(config.get("model_type")), 0)
+    num_full = count // period if period else 0
+    return Counter({_FULL: num_full, _SLIDING: count - num_full})

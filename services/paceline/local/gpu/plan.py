@@ -1,0 +1,175 @@
+"""Turns the specification of a vLLM cluster into a placement and settings that fit its GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from paceline.config.draft import DraftEngineConfig
+from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes
+from paceline.engine.loader.footprint import bytes_per_value
+from paceline.local import vllm_launch
+from paceline.local.checkpoint import Checkpoint
+from paceline.local.gpu.inventory import Gpu
+from paceline.local.gpu.memory import DRAFT_PROCESS_BYTES, Demand, Division, DoesNotFit, DraftLoad, divide
+from paceline.local.gpu.model_size import ModelSize, model_size
+from paceline.local.gpu.placement import Placement, by_free_memory, place
+from paceline.local.memory import hidden_drafter_bytes
+from paceline.local.spec import ClusterSpec, Configurations
+from paceline.types.errors import InvalidRequest
+
+Checkpoints = Mapping[str, Checkpoint]  # by the name in the configuration; fake models have none
+
+_LEARNED_VERSIONS = 3  # the base, the serving version and a canary
+# With these, the user has sized the KV cache, or changed the model's memory in a way that the plan cannot follow.
+_UNPLANNED_ARGS = (
+    "--kv-cache-memory-bytes",
+    "--num-gpu-blocks-override",
+    "--cpu-offload-gb",
+    "--offload-group-size",
+    "--decode-context-parallel-size",
+    "-dcp",
+    "--hf-overrides",
+    "--config",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class GpuPlan:
+    spec: ClusterSpec  # with the planned settings
+    placement: Placement
+    division: Division | None  # None if vLLM is left to find out what fits
+    notes: tuple[str, ...]  # for the user
+
+
+def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) -> GpuPlan:
+    """A draft model without a device gets a spare GPU, or else shares the emptiest.
+
+    Raises DoesNotFit, or InvalidRequest for wrong arguments or too few GPUs.
+    """
+    configs = Configurations(spec)
+    plan = _plan_as_placed(spec, models, gpus)
+    if not configs.draft_model_wants_gpu:
+        return plan
+
+    def with_draft_on(gpu: Gpu) -> GpuPlan:
+        return _plan_as_placed(spec.with_settings(f"draft.engine.device=cuda:{gpus.index(gpu)}"), models, gpus)
+
+    taken = plan.placement.verifier_gpus
+    spare = [gpu for gpu in by_free_memory(gpus) if gpu not in taken]
+    if taken and spare:
+        with suppress(DoesNotFit):
+            return with_draft_on(plan.placement.only_draft_gpu or spare[0])
+    if plan.division is not None:
+        return with_draft_on(taken[0])
+    share = "--set draft.engine.device=cuda -- --gpu-memory-utilization=SHARE"
+    return replace(plan, notes=(*plan.notes, f"draft: the draft model runs on the CPU; to share a GPU, add {share}"))
+
+
+def _plan_as_placed(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) -> GpuPlan:
+    """Verifiers keep away from the drafters' GPUs, unless the others are too small or too busy."""
+    with suppress(DoesNotFit):
+        return _plan(spec, models, gpus, avoid_drafters=True)
+    return _plan(spec, models, gpus, avoid_drafters=False)
+
+
+def _plan(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, avoid_drafters: bool) -> GpuPlan:
+    configs = Configurations(spec)
+    args = configs.verifier.engine.vllm.args
+    placement = place(gpus, spec.verifiers, args, configs.draft_device_by_section(), avoid_drafters=avoid_drafters)
+    if reason := _why_unplanned(configs, models, placement):
+        if placement.verifiers and placement.is_shared and vllm_launch.utilization(args) is None:
+            expected = "the target's share of the GPU that it has in common with a drafter"
+            hint = f"it cannot be derived, since {reason}"
+            raise InvalidRequest("--gpu-memory-utilization", expected=expected, got=None, hint=hint)
+        return GpuPlan(spec, placement, None, (f"memory: left to vLLM, since {reason}",))
+    demand = _demand(spec, configs, models, placement)
+    division = divide(demand)
+    return GpuPlan(_with_division(spec, demand, division), placement, division, tuple(_describe(demand, division)))
+
+
+def _why_unplanned(configs: Configurations, models: Checkpoints, placement: Placement) -> str:
+    if not placement.verifiers:
+        return "its GPUs are not known"
+    for gpu in (*placement.verifier_gpus, *placement.drafters.values()):
+        if not gpu.total_bytes:
+            return f"the memory of {gpu} is not known"
+    if any(name not in models for name in configs.models()):
+        return "a fake model has no size"
+    args = configs.verifier.engine.vllm.args
+    return next((f"{name} is given" for name in _UNPLANNED_ARGS if vllm_launch.is_given(args, name)), "")
+
+
+def _demand(spec: ClusterSpec, configs: Configurations, models: Checkpoints, placement: Placement) -> Demand:
+    verifier = configs.verifier
+    engine, args = verifier.engine, verifier.engine.vllm.args
+    if not models[engine.model].divides_among(ranks := vllm_launch.tensor_parallel_size(args)):
+        expected = "a divisor of the model's number of attention heads"
+        raise InvalidRequest("--tensor-parallel-size", expected=expected, got=ranks)
+    target = model_size(models[engine.model], engine.dtype, args)
+    if (head := vllm_launch.head_model(args)) in models and head != engine.model:
+        target = replace(target, weights=target.weights + model_size(models[head], engine.dtype, args).weights)
+    return Demand(
+        target=target,
+        gpus=placement.verifier_gpus,
+        drafts=tuple(_draft_loads(spec, configs, models, placement, target)),
+        num_draft_tokens=engine.vllm.num_speculative_tokens,
+        max_requests=min(verifier.max_sessions, verifier.max_queue),
+        requests=vllm_launch.max_num_seqs(args),
+        context=vllm_launch.context_length(args),
+        utilization=vllm_launch.utilization(args),
+    )
+
+
+def _draft_loads(
+    spec: ClusterSpec, configs: Configurations, models: Checkpoints, placement: Placement, target: ModelSize
+) -> Iterator[DraftLoad]:
+    draft = configs.draft
+    copies = spec.drafts * (_LEARNED_VERSIONS if spec.learn else 1)
+    for gpu in dict.fromkeys(placement.drafters.values()):
+        yield DraftLoad(gpu, spec.drafts * DRAFT_PROCESS_BYTES)
+    if "hidden" in placement.drafters:  # it has its own copy of the target's embedding and output head
+        tables = int(2 * target.vocab_size * target.hidden_size * bytes_per_value(draft.hidden.dtype))
+        yield DraftLoad(placement.drafters["hidden"], copies * (hidden_drafter_bytes(draft.hidden) + tables))
+    if "engine" in placement.drafters and draft.engine is not None:
+        yield _draft_model_load(draft.engine, models[draft.engine.model], placement.drafters["engine"], copies)
+
+
+def _draft_model_load(engine: DraftEngineConfig, model: Checkpoint, gpu: Gpu, copies: int) -> DraftLoad:
+    size = model_size(model, engine.dtype, engine.vllm.args)
+    token_bytes = size.full_per_token + size.sliding_per_token  # all its layers share one page table
+    if share := vllm_launch.utilization(engine.vllm.args):
+        return DraftLoad(gpu, copies * int(share * gpu.total_bytes))
+    if engine.kv_tokens:
+        return DraftLoad(gpu, copies * (size.weights + engine.kv_tokens * token_bytes))
+    if limit := engine.kv_max_bytes or int((engine.kv_memory_fraction or 0) * gpu.free_bytes):
+        return DraftLoad(gpu, copies * (size.weights + min(limit, MAX_TOKENS * token_bytes)))
+    return DraftLoad(gpu, copies * size.weights, copies * token_bytes)
+
+
+def _with_division(spec: ClusterSpec, demand: Demand, division: Division) -> ClusterSpec:
+    if demand.context is None and spec.verifiers == 1:  # vLLM measures what the plan only estimates
+        spec = spec.with_engine_args(f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}")
+    elif demand.context is None and division.context < demand.target.default_context:
+        spec = spec.with_engine_args(f"--max-model-len={division.context}")  # replicas must agree on it
+    if demand.requests is None and division.requests < demand.max_requests:
+        spec = spec.with_engine_args(f"--max-num-seqs={division.requests}")
+    if demand.utilization is None and division.utilization is not None:
+        spec = spec.with_engine_args(f"--gpu-memory-utilization={division.utilization}")
+    if any(draft.bytes_per_token for draft in demand.drafts):
+        spec = spec.with_settings(f"draft.engine.kv_tokens={division.draft_tokens}")
+    return spec
+
+
+def _describe(demand: Demand, division: Division) -> Iterator[str]:
+    for usage in division.usages:
+        free = format_bytes(usage.gpu.free_bytes)
+        yield f"memory: {usage.gpu} has {free} free: about {usage.describe(division.context)}"
+    if demand.context is None and division.context < demand.target.default_context:
+        alone = divide(replace(demand, drafts=())).context
+        without = f", or {alone:,} without a drafter on its GPU" if alone > division.context else ""
+        full = demand.target.default_context
+        yield f"memory: room for about {division.context:,} of the model's {full:,} tokens of context{without}"
+    if demand.requests is None and division.requests < demand.max_requests:
+        yield f"memory: a step takes up to {division.requests} requests; -- --max-num-seqs changes that"

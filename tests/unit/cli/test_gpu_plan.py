@@ -1,0 +1,317 @@
+"""The engine, placement and memory that ``paceline up`` chooses, against a stand-in nvidia-smi."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from huggingface_hub import constants
+from paceline.cli import up
+from paceline.local.checkpoint import Checkpoint
+from paceline.local.gpu.inventory import Inventory, find_gpus
+from paceline.local.gpu.memory import DoesNotFit
+from paceline.local.gpu.model_size import model_size
+from paceline.local.planner import ClusterPlanner
+from paceline.local.spec import SHIPPED, ClusterSpec
+from paceline.local.vllm_launch import utilization, value_of
+from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter.release import installed_release
+
+from tests.mock_hub import mock_hub
+from tests.unit.cli.gpu_kit import card, install_vllm, qwen3_config, write_nvidia_smi, write_program, write_qwen3
+
+GIB = 1 << 30
+AWQ = {"bytes_per_weight": 0.59, "quantization_config": {"quant_method": "awq"}}
+
+
+class Machine:
+    """Has Qwen3-0.6B in its Hugging Face cache."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        repository = folder / "hub" / "models--Qwen--Qwen3-0.6B"
+        self.draft = write_qwen3(repository / "snapshots" / ("0" * 40), "0.6B")
+        (repository / "refs").mkdir()
+        (repository / "refs" / "main").write_text("0" * 40)
+
+    def has(self, *cards, **options):
+        write_nvidia_smi(self.folder, [card(one) if isinstance(one, int) else one for one in cards], **options)
+        return self
+
+    def plan(self, size, line="", **config):
+        return self.plan_model(write_qwen3(self.folder / f"Qwen3-{size}", size, **config), line)
+
+    def plan_model(self, model, line=""):
+        fields = up.command.make_context("serve", [model, *line.replace("DRAFT", self.draft).split()]).params
+        fields = {name: fields[name] for name in fields.keys() - {"restart", "demo", "measure", "no_color"}}
+        planner = ClusterPlanner(ClusterSpec(**fields, draft_model_is_default=True))
+        lines = []
+        planner.prepare(lines.append)
+        self.told = "\n".join(lines)
+        self.engine = planner.configurations.verifier.engine
+        self.draft_engine = planner.configurations.draft.engine
+        self.visible = {name: one["CUDA_VISIBLE_DEVICES"] for name, one in planner.environments.items()}
+        return planner
+
+    @property
+    def context(self):
+        return int(re.search(r"a context of ([\d,]+) tokens", self.told)[1].replace(",", ""))
+
+
+@pytest.fixture
+def bare_machine(tmp_path, monkeypatch):
+    for name in ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "LD_LIBRARY_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))  # the variable is read on import
+    return Machine(tmp_path)
+
+
+@pytest.fixture
+def machine(bare_machine, tmp_path, monkeypatch):
+    install_vllm(tmp_path, monkeypatch)
+    return bare_machine
+
+
+@pytest.mark.parametrize(
+    ("size", "gigabytes", "expected"),
+    [  # context, --max-num-seqs, and the KV tokens of the draft model
+        ("1.7B", 12, (40960, "128", None)),
+        ("1.7B", 24, (40960, None, None)),
+        ("1.7B", 80, (40960, None, None)),
+        ("8B", 24, (11264, "64", 11264)),
+        ("8B", 80, (40960, None, 65536)),
+        ("32B", 80, (25600, None, 25600)),
+    ],
+)
+def test_the_default_plans(machine, size, gigabytes, expected):
+    planner = machine.has(gigabytes).plan(size)
+    args, draft = machine.engine.vllm.args, machine.draft_engine
+    assert "engine: vLLM, since" in machine.told
+    assert (machine.context, value_of(args, "--max-num-seqs"), draft and draft.kv_tokens) == expected
+    assert value_of(args, "--max-model-len") == "-1"
+    assert planner.drafts_start_first == bool(draft) == bool(utilization(args))
+    if draft:
+        memory = card(gigabytes)
+        left = (memory["memory.free"] - utilization(args) * memory["memory.total"]) * 2**20
+        assert GIB < left - 2 * 596e6 - draft.kv_tokens * 112 * 1024 < 2 * GIB
+
+
+@pytest.mark.parametrize(
+    ("size", "cards", "line", "remedy"),
+    [
+        ("8B", [12], "", "a 4-bit checkpoint"),
+        ("32B", [12], "--set verifier.engine.name=vllm", "use a smaller model, or a GPU with 64."),
+        ("32B", [24], "", "a 4-bit checkpoint"),
+        ("8B", [12, 12], "", "`-- --tensor-parallel-size=2`"),
+        ("32B", [24, 24], "", "`-- --tensor-parallel-size=2 --quantization=fp8`"),
+        ("8B", [card(24, used_mib=9000)], "", "GiB that other processes hold"),
+        ("8B", [card(24, used_mib=3000)], "--max-model-len 40K", "`--max-model-len "),
+        ("8B", [card(24, used_mib=3000)], "-- --max_model_len 40k", "`-- --max-model-len="),
+        ("8B", [card(24, used_mib=3000)], "-- --max-num-seqs 512", "`-- --max-num-seqs=16`"),
+        ("8B", [24], "--dtype float32", "`-- --quantization=fp8`"),
+        ("8B", [24], "--draft-model DRAFT --max-model-len 32K", "`--draft-model none`"),
+        ("8B", [24], "--draft-model DRAFT --drafts 3 --set draft.engine.device=cuda", "`-- --quantization=fp8`"),
+        ("8B", [24], "--draft-model DRAFT -- --gpu-memory-utilization=0.7", "`-- --gpu-memory-utilization=0.85`"),
+    ],
+)
+def test_a_refusal_has_the_numbers_and_only_settings_that_fit(machine, size, cards, line, remedy):
+    with pytest.raises(DoesNotFit, match=r"about [\d.]+ GiB on GPU 0 .* GiB for weights.* GiB free of") as caught:
+        machine.has(*cards).plan(size, line)
+    assert remedy in str(caught.value)
+    options, _, args = line.partition("-- ")
+    for suggestion in re.findall(r"`(.*?)`", caught.value.hint):
+        if "native" not in suggestion and "=cpu" not in suggestion:  # those depend on this host's memory
+            more_options, _, more_args = suggestion.partition("-- ")
+            machine.plan(size, f"{options} {more_options} -- {args} {more_args}")
+    if "4-bit" in remedy:
+        machine.plan(size, line, **AWQ)
+
+
+def test_a_refusal_comes_before_the_weights_are_downloaded(machine, tmp_path):
+    machine.has(card(12, used_mib=11000))
+    files = {"config.json": json.dumps(qwen3_config("8B")).encode(), "model.safetensors": b"weights"}
+    with mock_hub() as hub:
+        hub.add("Qwen/Qwen3-8B", files)
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
+        environment |= {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "NO_PROXY": "127.0.0.1"}
+        environment["PYTHONPATH"] = os.pathsep.join(sys.path)
+        command = [sys.executable, "-m", "paceline.cli.main", "serve", "Qwen/Qwen3-8B"]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert "Error: GPU memory: expected about" in done.stderr
+    assert [path.name for path in (tmp_path / "hf").rglob("snapshots/*/*")] == ["config.json"]
+
+
+def test_the_automatic_draft_yields_to_the_context_that_was_asked_for(machine):
+    machine.has(24).plan("8B", "--max-model-len 32K")
+    assert (machine.context, machine.draft_engine) == (32768, None)
+    assert value_of(machine.engine.vllm.args, "--max-model-len") == "32768"
+    assert "skipping Qwen/Qwen3-0.6B: it would leave too little GPU memory" in machine.told
+
+
+def test_a_draft_model_fits_into_what_the_users_limit_leaves(machine):
+    machine.has(24).plan("8B", "-- --quantization fp8 --gpu-memory-utilization 0.8")
+    assert utilization(machine.engine.vllm.args) == 0.8
+    assert 8192 < machine.draft_engine.kv_tokens < 16384
+
+
+def test_a_hidden_state_drafter_gets_a_share(machine):
+    machine.has(24).plan("8B", f"--drafter-checkpoint {SHIPPED['demo']} --set draft.hidden.device=cuda")
+    assert 0.75 < utilization(machine.engine.vllm.args) < 0.85
+
+
+def test_replicas_agree_on_the_context_of_the_smallest_gpu(machine):
+    machine.has(80, card(24, used_mib=2000)).plan("8B", "--verifiers 2 --draft-model none")
+    assert int(value_of(machine.engine.vllm.args, "--max-model-len")) == machine.context < 32768
+
+
+@pytest.mark.parametrize(
+    ("cards", "visible", "line", "expected"),
+    [
+        ([24, 24], None, "", ("0", "1")),
+        ([12, 80], None, "", ("1", "0")),
+        ([card(24, used_mib=23000), 24], None, "", ("1", "1")),
+        ([card(80, compute_cap="7.0"), 24], None, "", ("1", "1")),
+        ([80, 12, 24], "2,1", "", ("2", "1")),
+        ([80, 24], "GPU-1a,7,0", "", ("GPU-1a", "GPU-1a")),
+        ([24, card(24, used_mib=9000), 24], None, "--draft-model DRAFT -- -tp 2", ("0,2", "1")),
+        ([80, 24], None, "--draft-model DRAFT --set draft.engine.device=cuda:0", ("1", "0")),
+    ],
+)
+def test_the_target_gets_the_emptiest_gpus(machine, monkeypatch, *, cards, visible, line, expected):
+    if visible:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    planner = machine.has(*cards).plan("8B", line)
+    assert (machine.visible["verifier-0"], machine.visible["draft-0"]) == expected
+    assert planner.environments["verifier-0"]["CUDA_DEVICE_ORDER"] == "PCI_BUS_ID"
+
+
+@pytest.mark.parametrize(
+    ("fields", "line"),
+    [
+        ({"memory.total": "[N/A]", "memory.free": "[N/A]"}, ""),
+        ({"mig.mode.current": "Enabled"}, ""),
+        ({}, "-- --cpu-offload-gb 60"),
+        ({}, "-- -tp 8 --nnodes 8"),
+    ],
+)
+def test_what_cannot_be_estimated_is_left_to_vllm(machine, fields, line):
+    machine.has(card(12, **fields)).plan("32B", line)
+    assert (machine.engine.name, machine.draft_engine) == ("vllm", None)
+    assert "memory: left to vLLM" in machine.told
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("-- -tp 4", r"GPUs: expected 4 .* got 3"),
+        ("-- -tp 3", "a divisor of"),
+        ("-- --gpu-memory-utilization nan", "a positive number"),
+        ("--max-model-len 64K", "at most the model's 40960"),
+        ("--max-model-len 64K --engine native", "at most the model's 40960"),
+        ("--draft-model DRAFT --set draft.engine.device=cuda:3", "draft.engine.device: expected"),
+        ("--draft-model fake --verifiers 3 --set draft.engine.device=cuda", "--gpu-memory-utilization: expected"),
+    ],
+)
+def test_impossible_options_are_refused(machine, line, message):
+    with pytest.raises(InvalidRequest, match=message):
+        machine.has(24, 24, 24).plan("8B", line)
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ("--weights int8", "--weights needs"),
+        ("--draft-model self", "self needs"),
+        ("--set verifier.engine.kv_tokens=512", "kv_tokens needs"),
+        ("--set verifier.engine.deterministic=false", "deterministic needs"),
+        ("--verifiers 2", "a GPU of its own"),
+    ],
+)
+def test_an_option_can_keep_the_native_engine(machine, line, reason):
+    machine.has(24).plan("0.6B", line, bytes_per_weight=0.01)
+    assert machine.engine.name == "native"
+    assert reason in machine.told
+
+
+def test_a_fake_model_keeps_the_native_engine(machine):
+    machine.has(24).plan_model("fake")
+    assert machine.engine.name == "native"
+
+
+@pytest.mark.parametrize(
+    ("capability", "driver", "reason"),
+    [
+        ("8.9", "570.86.10", "driver 580 or newer, so upgrade from 570.86.10"),
+        (None, "470.256.02", "driver 580"),
+        ("6.1", "580.95.05", "compute capability 7.5"),
+        ("7.5", "580.95.05", "no bfloat16"),
+    ],
+)
+def test_an_unusable_gpu_is_explained_before_the_model_is_looked_up(machine, capability, driver, reason):
+    machine.has(card(24, compute_cap=capability), driver=driver).plan("0.6B", "--dtype bfloat16", bytes_per_weight=0.01)
+    assert machine.engine.name == "native"
+    assert reason in machine.told
+    with pytest.raises(InvalidRequest, match=reason):
+        machine.plan_model("/no/such/model", "--engine vllm --dtype bfloat16")
+
+
+def test_a_build_for_cuda_12_runs_on_an_older_driver(machine, tmp_path, monkeypatch):
+    install_vllm(tmp_path, monkeypatch, "0.35.0+cu129")
+    machine.has(24, driver="570.86.10").plan("1.7B")
+    assert machine.engine.name == "vllm"
+
+
+@pytest.mark.skipif(installed_release() is not None, reason="vLLM is installed")
+def test_without_vllm_the_command_to_install_it_is_printed(bare_machine):
+    bare_machine.has(24).plan("0.6B", bytes_per_weight=0.01)
+    assert bare_machine.engine.name == "native"
+    assert "pip install '.[all,vllm]'" in bare_machine.told
+
+
+def test_a_failing_or_hanging_nvidia_smi_is_reported(machine, tmp_path):
+    write_program(tmp_path / "nvidia-smi", "raise SystemExit('Driver/library version mismatch')")
+    machine.plan_model("fake")
+    assert "native, since nvidia-smi failed: Driver/library version mismatch" in machine.told
+    write_program(tmp_path / "nvidia-smi", "import time; time.sleep(600)")
+    assert "did not answer" in find_gpus(timeout_s=0.05).failure
+
+
+def test_nvidia_smi_is_not_run_in_vain(machine, tmp_path, monkeypatch):
+    assert find_gpus() == Inventory()
+    write_program(tmp_path / "nvidia-smi", f"open('{tmp_path}/ran', 'w')")
+    machine.plan_model("fake", "--engine native")
+    for hidden in ("", "-1"):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", hidden)
+        machine.plan_model("fake")
+        assert "engine" not in machine.told
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(
+    ("config", "args", "mebibytes"),
+    [
+        ({}, "", 36 * 128),
+        ({}, "--kv-cache-dtype fp8", 36 * 64),
+        ({}, "-tp 16", 36 * 16),  # each rank has a whole KV head
+        ({"sliding_window": 2048, "use_sliding_window": False}, "", 36 * 128),
+        ({"sliding_window": 2048}, "", 36 * 16),
+        ({"sliding_window": 2048, "model_type": "gemma3_text"}, "", 6 * 128 + 30 * 16),
+        ({"sliding_window": 2048, "layer_types": ["sliding_attention", "full_attention"] * 18}, "", 18 * (128 + 16)),
+        ({"layer_types": ["linear_attention", "mamba", "conv", "full_attention"] * 9}, "", 9 * 128),
+        ({"full_attention_interval": 4}, "", 9 * 128),
+        ({"kv_lora_rank": 512, "qk_rope_head_dim": 64}, "-tp 2", 36 * 36),
+    ],
+)
+def test_the_kv_cache_follows_the_kinds_of_layer(config, args, mebibytes):
+    size = model_size(Checkpoint(qwen3_config("8B") | config, 0), "bfloat16", args.split())
+    assert size.kv_bytes(32768) == mebibytes << 20
+
+
+def test_recurrent_states_limit_the_batch(machine):
+    states = {"linear_num_value_heads": 32, "linear_key_head_dim": 128, "linear_value_head_dim": 128}
+    machine.has(24).plan("8B", "--draft-model none", full_attention_interval=4, **states)
+    assert (machine.context, value_of(machine.engine.vllm.args, "--max-num-seqs")) == (40960, "16")
