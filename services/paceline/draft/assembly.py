@@ -275,8 +275,9 @@ def build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedD
     target = settings.target or checkpoint.target_model
     if not target:
         raise InvalidRequest("hidden.target", expected="the model the drafter was trained for", got="")
+    dtype, device = _dtype_and_device(config)
     target_model = resolver.resolve(target, progress)
-    dtype, device = _set_up_torch(config, target_model)
+    _set_hidden_threads(config, target_model)
     choice = select_backend(dtype, device)
     if choice.warning:
         progress(f"{WARNING}{choice.warning}")
@@ -305,7 +306,8 @@ def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     head, model = mtp.read_config(folder), resolver.LocalModel(folder, folder.resolve().name)
-    dtype, device = _set_up_torch(config, model)
+    dtype, device = _dtype_and_device(config)
+    _set_hidden_threads(config, model)
     can_quantise = device.type == "cpu" and settings.dtype == "bfloat16" and not model.is_block_quantised
     int8 = config.auto_weights and can_quantise
     options = TorchOptions(settings.context_tokens, device=settings.device, weights="int8" if int8 else "")
@@ -315,16 +317,21 @@ def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     return _offer_hidden(loaded, config, loaded.drafter.projector, head.vocab_size, head.max_position_embeddings)
 
 
-def _set_up_torch(config: DraftConfig, target: resolver.LocalModel) -> tuple[torch.dtype, torch.device]:
-    """Return a hidden-state drafter's dtype and device. A draft model beside it sets the thread count instead."""
+def _set_hidden_threads(config: DraftConfig, target: resolver.LocalModel) -> None:
+    """A hidden-state drafter has its target's width and LM head. A draft model beside it sets the count instead."""
+    from paceline.engine.threads import set_threads  # noqa: PLC0415  # slow to import
+
+    if "model" not in drafter_names(config):
+        set_threads(config.hidden.threads, target)
+
+
+def _dtype_and_device(config: DraftConfig) -> tuple[torch.dtype, torch.device]:
+    """Return those of a hidden-state drafter."""
     import torch  # noqa: PLC0415  # slow to import
 
     from paceline.engine.devices import require_device  # noqa: PLC0415
-    from paceline.engine.threads import set_threads  # noqa: PLC0415
 
     settings = config.hidden
-    if "model" not in drafter_names(config):
-        set_threads(settings.threads, target)  # the drafter has the target's width and LM head
     require_device(settings.device, "hidden.device")
     return torch.float32 if settings.dtype == "float32" else torch.bfloat16, torch.device(settings.device)
 
