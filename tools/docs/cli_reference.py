@@ -48,6 +48,9 @@ def render() -> str:
 def _section(name: str, command: click.Command) -> Iterator[str]:
     context = click.Context(command, info_name=name, **command.context_settings)
     yield f"## {name}"
+    if name == "paceline serve":
+        yield "The same as [`paceline up`](#paceline-up)."
+        return
     yield f"```text\n{name} {' '.join(command.collect_usage_pieces(context))}\n```"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         # click leaves a paragraph unwrapped if it starts with a backspace character.

@@ -3,7 +3,9 @@
 import json
 import sys
 
+from paceline.cli import up
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.local.spec import ClusterSpec
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 
 # By nominal size: the name, and the MiB in all and free when idle.
@@ -26,6 +28,13 @@ _QWEN3 = {
     "8B": (8191, 36, 4096, 32),
     "32B": (32762, 64, 5120, 64),
 }
+
+
+def spec_of(line):
+    """Parse the arguments of ``paceline serve``."""
+    fields = up.command.make_context("serve", line.split()).params
+    fields = {name: fields[name] for name in fields.keys() - {"restart", "demo", "measure", "no_color"}}
+    return ClusterSpec(**fields, draft_model_is_default=True)
 
 
 def card(gigabytes, used_mib=0, **fields):

@@ -8,19 +8,27 @@ import sys
 
 import pytest
 from huggingface_hub import constants
-from paceline.cli import up
+from paceline.engine.loader.model_files import BLOCK_FORMATS, NUM_PARAMETERS
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.inventory import Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.model_size import model_size
 from paceline.local.planner import ClusterPlanner
-from paceline.local.spec import SHIPPED, ClusterSpec
+from paceline.local.spec import SHIPPED
 from paceline.local.vllm_launch import utilization, value_of
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import installed_release
 
 from tests.mock_hub import mock_hub
-from tests.unit.cli.gpu_kit import card, install_vllm, qwen3_config, write_nvidia_smi, write_program, write_qwen3
+from tests.unit.cli.gpu_kit import (
+    card,
+    install_vllm,
+    qwen3_config,
+    spec_of,
+    write_nvidia_smi,
+    write_program,
+    write_qwen3,
+)
 
 GIB = 1 << 30
 AWQ = {"bytes_per_weight": 0.59, "quantization_config": {"quant_method": "awq"}}
@@ -44,9 +52,7 @@ class Machine:
         return self.plan_model(write_qwen3(self.folder / f"Qwen3-{size}", size, **config), line)
 
     def plan_model(self, model, line=""):
-        fields = up.command.make_context("serve", [model, *line.replace("DRAFT", self.draft).split()]).params
-        fields = {name: fields[name] for name in fields.keys() - {"restart", "demo", "measure", "no_color"}}
-        planner = ClusterPlanner(ClusterSpec(**fields, draft_model_is_default=True))
+        planner = ClusterPlanner(spec_of(f"{model} {line.replace('DRAFT', self.draft)}"))
         lines = []
         planner.prepare(lines.append)
         self.told = "\n".join(lines)
@@ -235,6 +241,17 @@ def test_an_option_can_keep_the_native_engine(machine, line, reason):
     machine.has(24).plan("0.6B", line, bytes_per_weight=0.01)
     assert machine.engine.name == "native"
     assert reason in machine.told
+
+
+def test_a_gguf_model_stays_on_the_cpu_unless_it_fits_expanded(machine):
+    converted = {"bytes_per_weight": 0.01, NUM_PARAMETERS: 8191 * 10**6, BLOCK_FORMATS: {"lm_head.weight": "Q4_K"}}
+    machine.has(24).plan("8B", "--draft-model none", **converted)
+    assert machine.engine.name == "vllm"
+    assert "15.26 GiB for weights" in machine.told
+    machine.has(12).plan("8B", "--draft-model none", **converted)
+    assert (machine.engine.name, machine.visible) == ("native", {})
+    with pytest.raises(DoesNotFit):
+        machine.plan("8B", "--engine vllm", **converted)
 
 
 def test_a_fake_model_keeps_the_native_engine(machine):

@@ -55,7 +55,8 @@ async def router(folder, workers, route=None, tenants=None, spans=None, **settin
     if tenants is not None:
         entries = {key_of(tenant): {"tenant": tenant, **fields} for tenant, fields in tenants.items()}
         (folder / "keys.yaml").write_text(json.dumps(entries))
-        keys = load_keys(RouterConfig(api_keys_file=str(folder / "keys.yaml")))
+        aliases = settings.get("model_aliases", {})
+        keys = load_keys(RouterConfig(api_keys_file=str(folder / "keys.yaml"), model_aliases=aliases))
     async with frontend(settings, keys=keys, spans=spans) as served:
         await until(lambda: len(models_up(served)) == len(workers))
         yield served
