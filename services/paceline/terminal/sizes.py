@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
+from paceline.engine.loader.names import ModelName, expand_path
 from paceline.types.errors import InvalidRequest
 
 
@@ -45,9 +45,10 @@ def model_size(name: str, fallback_option: str) -> ModelSize:
 
     Raises InvalidRequest for other names and for an incomplete config.json. The error suggests ``fallback_option``.
     """
-    if name in _BUILTIN_MODELS:
-        return _BUILTIN_MODELS[name]
-    path = Path(name).expanduser() / "config.json"
+    model = ModelName(name)
+    if builtin := _BUILTIN_MODELS.get(str(model.hub_id or name)):
+        return builtin
+    path = (model.local_path or expand_path(name)) / "config.json"
     try:
         fields = json.loads(path.read_bytes())
         text = fields.get("text_config") or fields

@@ -15,6 +15,7 @@ from paceline.engine.loader import gguf_files
 from paceline.engine.loader.hub_id import HubId
 from paceline.engine.loader.names import parse
 from paceline.local import catalogue
+from paceline.terminal.sizes import model_size
 from paceline.types.errors import InvalidRequest
 
 BLOB = f"store/blobs/sha256-{'ab' * 32}"
@@ -213,6 +214,13 @@ def test_fetch_refuses_a_folder_that_cannot_be_served(files, message):
     result = CliRunner().invoke(models.command, ["fetch", "folder"])
     assert (result.exit_code, result.stdout) == (2, "")
     assert message in result.stderr
+
+
+def test_size_estimates_accept_urls_and_cache_folders():
+    write("models--a--b/snapshots/1", {"config.json": b'{"num_hidden_layers": 2, "hidden_size": 8}'})
+    assert model_size("models--a--b", "") == model_size("models--a--b/snapshots/1", "")
+    repository = "meta-llama/Llama-3.1-8B-Instruct"
+    assert model_size(f"https://hf.co/{repository}", "") == model_size(repository, "")
 
 
 def test_a_checkpoint_takes_precedence_over_a_gguf_file_beside_it():
