@@ -46,7 +46,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "metrics": Run("bench.serving.metrics", "CPU overhead of Prometheus metrics"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
         "readers": Run("bench.readers", "Fuzzing, limits and scaling of the YAML, prompt and trace readers"),
-        "start": Run("bench.serving.start", "Start-up time and idle memory"),
+        "start": Run("bench.serving.start", "Start-up time, disk and memory, against 0.3.0", "bench-start"),
         "quality": Run("bench.quality", "Task score of lossy settings and of routing, and fallback under load"),
     },
     "vLLM engine": {

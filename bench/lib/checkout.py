@@ -23,6 +23,7 @@ from bench.lib.tether import tethered
 
 THIS = "this"
 BASELINE = "baseline"
+RELEASE = "cc9e22e7"  # 0.3.0
 _READY_PREFIX = "paceline ready "
 _SOURCE_FOLDERS = ("services", "clients/python")
 _STOP_TIMEOUT_S = 60.0

@@ -39,7 +39,7 @@ def random_file(model: str) -> Path:
 
 
 def _write(path: Path, shapes: Shapes) -> None:
-    writer, rng = gguf.GGUFWriter(path, shapes.architecture, use_temp_file=True), np.random.default_rng(0)
+    writer, rng = gguf.GGUFWriter(path, shapes.architecture), np.random.default_rng(0)
     add: dict[type, Callable[[str, Any], None]] = {
         int: writer.add_uint32, float: writer.add_float32, str: writer.add_string, list: writer.add_array
     }  # fmt: skip
@@ -47,14 +47,16 @@ def _write(path: Path, shapes: Shapes) -> None:
     for key, value in (settings | _vocabulary(shapes.tensors["token_embd.weight"][1][0])).items():
         add[type(value)](key, value)
     for name, (kind, shape) in shapes.tensors.items():
-        spread = 1 if "token_embd" in name else _LAYER_GAIN / math.sqrt(shape[-1])
-        if kind == "F32":
-            writer.add_tensor(name, _floats(rng, name, shape, spread))
-        else:
-            writer.add_tensor(name, _blocks(rng, kind, shape, spread), raw_dtype=gguf.GGMLQuantizationType[kind])
+        block_size, block_bytes = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[kind]]
+        num_bytes = math.prod(shape) // block_size * block_bytes
+        writer.add_tensor_info(name, shape, np.dtype(np.float32), num_bytes, gguf.GGMLQuantizationType[kind])
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
+    writer.write_ti_data_to_file()
+    for name, (kind, shape) in shapes.tensors.items():
+        spread = 1 if "token_embd" in name else _LAYER_GAIN / math.sqrt(shape[-1])
+        data = _floats(rng, name, shape, spread) if kind == "F32" else _blocks(rng, kind, shape, spread)
+        writer.write_tensor_data(data)
     writer.close()
 
 

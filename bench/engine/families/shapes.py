@@ -133,6 +133,22 @@ def _gpt_oss(layers: int) -> Shapes:
     return Shapes("gpt-oss", settings, tensors)
 
 
+def _qwen3_32b(layers: int) -> Shapes:
+    width, inner, vocabulary = 5120, 25600, 151936
+    settings = {
+        **_COMMON, "block_count": layers, "embedding_length": width, "feed_forward_length": inner,
+        "attention.head_count": 64, "attention.head_count_kv": 8,
+        "attention.key_length": 128, "attention.value_length": 128, "rope.freq_base": 1e6,
+    }  # fmt: skip
+    tensors = _typed("Q4_K", token_embd=(vocabulary, width)) | _typed("Q6_K", output=(vocabulary, width))
+    tensors |= _norms(width, "output_norm")
+    for layer in range(layers):
+        own = _attention("Q4_K", width, 8192, 1024, 8192) | _norms(128, "attn_q_norm", "attn_k_norm")
+        own |= _mlp(layer, width, inner) | _norms(width, "attn_norm", "ffn_norm")
+        tensors |= _in_layer(layer, own)
+    return Shapes("qwen3", settings, tensors)
+
+
 MODELS = {
     "Qwen3.5-4B": _qwen35(32, 2560, 4, has_experts=False),
     "Qwen3.5-35B-A3B": _qwen35(8, 2048, 2, has_experts=True),  # of 40 layers
@@ -140,4 +156,5 @@ MODELS = {
     "gpt-oss-20b": _gpt_oss(6),  # of 24 layers
 }
 WITH_HEAD = "Qwen3.5-4B-MTP"  # a file of its own, because ik_llama.cpp cannot load it
-FILES = MODELS | {WITH_HEAD: _with_head(MODELS["Qwen3.5-4B"])}
+LARGE = "random-16GB"  # with 52 of the 64 layers of Qwen3-32B
+FILES = MODELS | {LARGE: _qwen3_32b(52), WITH_HEAD: _with_head(MODELS["Qwen3.5-4B"])}

@@ -1,125 +1,181 @@
-"""Start-up time of `paceline up`, and the memory of its idle processes.
+"""Start-up of `paceline up` with default settings, paired with release 0.3.0.
 
-A cluster is started and stopped repeatedly. Each start is timed from the command to the ready line. The CPU time of all
-its processes is reported too, because it depends less on the machine's other load. Memory is the current and the peak
-resident set after one request; the router's includes Ray's processes. With --against, two checkouts take turns.
+A start is timed from the command to the first token of a two-token prompt. Before a first start, the cache folder has
+only compiled kernels and the download of the demo model, and the model's file has just been read. A later start follows
+it. The two checkouts take turns. Then both serve at once, and take turns decoding without drafts. Last, this checkout
+starts once with a 16 GB file of random weights in the shapes of Qwen3-32B, which needs 35 GB of disk.
 
 Bars:
-  - An idle verifier of the demo model holds at most 900 MB.
-  - An idle verifier holds at most 600 MB beyond its weights.
-  - With --against, the time to ready is at most 1.05 times the baseline's, or --max-time-ratio. For SmolLM2-1.7B
-    against 82cfeeb, which cached no packed weights, that bar is 0.35.
+  - A first start takes at most 0.25 of the baseline's time, and a later one at most 0.6.
+  - The model's fingerprint is the baseline's, and decoding is no slower.
+  - The target takes at most 1.1 times its file's size in the cache folder. The draft's share is reported beside it.
+  - No start is silent for more than 5 s.
+  - An idle verifier holds at most 600 MB beyond its weights, and that of the demo model at most 900 MB in all.
+  - The large file starts in no more time per GB, and all processes together take at most 3 GB more than its size.
 """
 
 from __future__ import annotations
 
+import argparse
+import shutil
+import statistics
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack
 from pathlib import Path
 
 from paceline.engine.loader import resolver
-from paceline_client import Client
+from paceline.engine.loader.footprint import file_bytes
+from paceline.engine.loader.model_files import weight_files
+from paceline_client import Client, Speculation
 
+from bench.engine.families.random_files import random_file
+from bench.engine.families.shapes import LARGE
 from bench.lib import stats
-from bench.lib.arguments import SampleSize, parser
-from bench.lib.checkout import BASELINE, THIS, RunningCluster, add_against_option, checkouts_to_compare, paceline_up
-from bench.lib.idle_memory import MAX_BEYOND_WEIGHTS_MB, resident_bytes, weight_bytes
-from bench.lib.progress import progress
+from bench.lib.arguments import SampleSize, base_parser
+from bench.lib.checkout import BASELINE, RELEASE, THIS, add_against_option, checkouts_to_compare, release_checkout
+from bench.lib.idle_memory import MAX_BEYOND_WEIGHTS_MB, weight_bytes
+from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
-from bench.lib.resources import Memory, process_memory, total_cpu_s
+from bench.native_peers.llama_cpp.gguf_files import converted
+from bench.serving.start.starts import Installation, Start, installation
 
-MAX_TIME_RATIO = 1.05
-MAX_VERIFIER_MB = 900
+MAX_TIME_RATIOS = {"first": 0.25, "later": 0.6}
+MAX_DISK_RATIO = 1.1
+MAX_SILENCE_S = 5.0
+MAX_DEMO_VERIFIER_MB = 900
+MAX_EXTRA_MEMORY_GB = 3.0
+DECODING_PAIRS = 20
+DECODED_TOKENS = 24
+PLAIN = Speculation(mode="off")
 
-
-@dataclass(frozen=True, slots=True)
-class Start:
-    ready_s: float
-    cpu_s: float
-    memory: dict[str, Memory]
-    verifier_bytes: int  # with all its mapped weights, resident or not
-    numerics_class: str
-
-
-def measure_start(checkout: Path, options: Sequence[str]) -> Start:
-    started = time.perf_counter()
-    with paceline_up(checkout, options) as cluster:
-        ready_s = time.perf_counter() - started
-        cpu_s = total_cpu_s(cluster.processes())
-        with Client(cluster.addresses["grpc"]) as client:
-            response = client.generate("Ready?", max_tokens=8, temperature=0.0)
-        verifier_bytes = resident_bytes(cluster.service_processes()["verifier"])
-        return Start(ready_s, cpu_s, memory_by_service(cluster), verifier_bytes, response.started.numerics_class)
+Starts = dict[str, dict[str, list[Start]]]  # by kind of start, and by checkout
 
 
-def memory_by_service(cluster: RunningCluster) -> dict[str, Memory]:
-    """Raises KeyError if a service has no process, which would otherwise meet the bar with 0 MB."""
-    processes = cluster.service_processes()
-    memory = {service: process_memory(processes[service]) for service in ("verifier", "draft", "router")}
-    for child in processes["router"].children(recursive=True):
-        with suppress(FileNotFoundError, ProcessLookupError, KeyError):  # It has exited, or is a zombie.
-            memory["router"] += process_memory(child)
-    return memory
-
-
-def measure(checkouts: Mapping[str, Path], options: Sequence[str], repeats: int) -> dict[str, list[Start]]:
-    starts: dict[str, list[Start]] = {name: [] for name in checkouts}
-    with progress("starts", len(checkouts) * (repeats + 1)) as step:
-        for repeat in range(repeats + 1):
-            order = list(checkouts.items())
-            for name, checkout in stats.alternating(repeat, reversed(order)):
-                start = measure_start(checkout, options)
-                if repeat:  # The first start fills caches and builds kernels.
-                    starts[name].append(start)
-                step()
+def measure_starts(
+    sides: Mapping[str, Installation], model: resolver.LocalModel, options: Sequence[str], repeats: int
+) -> Starts:
+    starts: Starts = {kind: {name: [] for name in sides} for kind in MAX_TIME_RATIOS}
+    for repeat in range(repeats):
+        for name, side in stats.alternating(repeat, sides.items()):
+            side.empty_cache()
+            read_once(weight_files(model.folder))
+            for kind, samples in starts.items():
+                samples[name].append(side.start(options))
+                log_elapsed(f"{name}, {kind} start: {samples[name][-1]}")
     return starts
 
 
-def report(starts: Mapping[str, Sequence[Start]], max_time_ratio: float, model: str) -> bool:
-    ready_s = {name: [start.ready_s for start in samples] for name, samples in starts.items()}
-    cpu_s = {name: [start.cpu_s for start in samples] for name, samples in starts.items()}
-    for name, (*_, last) in starts.items():
-        print(
-            f"{name}: ready after {stats.spread(ready_s[name])} s, CPU time {stats.spread(cpu_s[name])} s, "
-            f"numerics class {last.numerics_class}"
-        )
-        print(f"{name}: idle {', '.join(f'{service} {memory}' for service, memory in last.memory.items())}")
-    met = True
-    if BASELINE in starts:
-        print(f"CPU time to ready, this / baseline: {stats.ratio(cpu_s[THIS], cpu_s[BASELINE])}")
-        time_ratio = stats.ratio(ready_s[THIS], ready_s[BASELINE])
-        met = stats.at_most("time to ready, this / baseline", time_ratio, max_time_ratio)
-    if model.partition(":")[0] != "fake" and (local := resolver.resolve(model)).layers is None:
-        beyond_mb = (max(start.verifier_bytes for start in starts[THIS]) - weight_bytes(local.folder)) / 1e6
-        met = stats.at_most("MB of an idle verifier beyond its weights", beyond_mb, MAX_BEYOND_WEIGHTS_MB) and met
-    if model != "demo":
-        return met
-    verifier_mb = max(start.memory["verifier"].resident for start in starts[THIS])
-    return stats.at_most("resident MB of an idle verifier", verifier_mb, MAX_VERIFIER_MB) and met
+def read_once(files: Sequence[Path]) -> None:
+    for path in files:
+        with path.open("rb") as file, Path("/dev/null").open("wb") as nowhere:
+            shutil.copyfileobj(file, nowhere)
+
+
+def report_times(starts: Starts) -> list[bool]:
+    met = []
+    for kind, samples in starts.items():
+        seconds = {name: [start.seconds for start in own] for name, own in samples.items()}
+        for name, own in samples.items():
+            cpu_s = stats.spread([start.cpu_s for start in own])
+            print(f"{name}: {kind} start after {stats.spread(seconds[name])} s, CPU time {cpu_s} s")
+        if BASELINE in samples:
+            ratio = stats.ratio(seconds[THIS], seconds[BASELINE])
+            met.append(stats.at_most(f"{kind} start, this / baseline", ratio, MAX_TIME_RATIOS[kind]))
+    silence_s = max(start.silence_s for samples in starts.values() for start in samples[THIS])
+    met.append(stats.at_most("longest silence in seconds", silence_s, MAX_SILENCE_S))
+    fingerprints = {start.fingerprint for samples in starts.values() for own in samples.values() for start in own}
+    return [*met, stats.bars({"one fingerprint in all starts": len(fingerprints) == 1})]
+
+
+def report_sizes(sides: Mapping[str, Installation], model: resolver.LocalModel, later: Sequence[Start]) -> list[bool]:
+    for name, side in sides.items():
+        print(f"{name}: disk with the draft, as a multiple of the file: {side.disk_bytes() / file_bytes(model):.3g}")
+    draft_bytes = sides[THIS].draft_disk_bytes()
+    print(f"disk of the draft in MB: {draft_bytes / 1e6:.0f}")
+    disk_ratio = (sides[THIS].disk_bytes() - draft_bytes) / file_bytes(model)
+    met = [stats.at_most("disk of the target, as a multiple of the file", disk_ratio, MAX_DISK_RATIO)]
+    verifier_mb = max(start.verifier_bytes for start in later) / 1e6
+    if model.layers is None:
+        beyond_mb = verifier_mb - weight_bytes(model.folder) / 1e6
+        met.append(stats.at_most("MB of an idle verifier beyond its weights", beyond_mb, MAX_BEYOND_WEIGHTS_MB))
+    if model.model_id == resolver.DEMO_MODEL_ID:
+        met.append(stats.at_most("resident MB of an idle verifier", verifier_mb, MAX_DEMO_VERIFIER_MB))
+    return met
+
+
+def compare_decoding(sides: Mapping[str, Installation], options: Sequence[str]) -> bool:
+    rates: dict[str, list[float]] = {name: [] for name in sides}
+    with ExitStack() as stack:
+        clusters = {name: stack.enter_context(side.up(options)) for name, side in sides.items()}
+        clients = {name: stack.enter_context(Client(cluster.addresses["grpc"])) for name, cluster in clusters.items()}
+        for turn in range(1 + DECODING_PAIRS):
+            for name, client in stats.alternating(turn, clients.items()):
+                started_at = time.perf_counter()
+                response = client.generate("Once upon", max_tokens=DECODED_TOKENS, speculation=PLAIN, seed=turn)
+                if turn:  # the first turn is a warm-up
+                    rates[name].append(len(response.tokens) / (time.perf_counter() - started_at))
+    for name, own in rates.items():
+        print(f"{name}: plain decoding in tokens/s: {stats.spread(own)}")
+    return stats.at_least("decoding speed, this / baseline", stats.ratio(rates[THIS], rates[BASELINE]), 1)
+
+
+def start_large_file(side: Installation, small_s_per_gb: float) -> list[bool]:
+    path = random_file(LARGE)
+    size_gb = path.stat().st_size / 1e9
+    side.empty_cache()
+    read_once([path])
+    first = side.start(["--model", str(path)])
+    print(f"large file: {size_gb:.1f} GB, first start after {first.seconds:.0f} s")
+    time_ratio = first.seconds / size_gb / small_s_per_gb
+    return [
+        stats.at_most("large file, time per GB as a multiple of the small one's", time_ratio, 1),
+        stats.at_most("large file, peak GB beyond its size", first.peak_bytes / 1e9 - size_gb, MAX_EXTRA_MEMORY_GB),
+        stats.at_most("large file, longest silence in seconds", first.silence_s, MAX_SILENCE_S),
+    ]
+
+
+def run(arguments: argparse.Namespace) -> bool:
+    """A quick run starts only this checkout, and by default with the demo model."""
+    name = arguments.model or (resolver.DEMO if arguments.quick else converted("HuggingFaceTB/SmolLM3-3B", "Q4_K_M"))
+    model = resolver.resolve(name)
+    against = arguments.against or (None if arguments.quick else release_checkout(RELEASE))
+    repeats = max(arguments.repeats, stats.MIN_REPEATS) if against else arguments.repeats
+    options = ["--model", name, *(["--draft-model", arguments.draft_model] if arguments.draft_model else [])]
+    with ExitStack() as stack:
+        sides = {side: stack.enter_context(installation(path)) for side, path in checkouts_to_compare(against).items()}
+        starts = measure_starts(sides, model, options, repeats)
+        met = report_times(starts) + report_sizes(sides, model, starts["later"][THIS])
+        if against:
+            met.append(compare_decoding(sides, options))
+        if arguments.large:
+            first_s = statistics.median(start.seconds for start in starts["first"][THIS])
+            met += start_large_file(sides[THIS], first_s / (file_bytes(model) / 1e9))
+    return all(met)
 
 
 def main() -> int:
-    options = parser(__doc__)
+    options = base_parser(__doc__)
     add_against_option(options)
-    options.add_argument("--draft-model", help="draft model (default: none)")
-    options.add_argument("--max-time-ratio", type=float, default=MAX_TIME_RATIO, help="(default: %(default)s)")
+    options.add_argument("--model", help="target model (default: SmolLM3-3B in Q4_K_M, or demo with --quick)")
+    options.add_argument("--draft-model", help="draft model (default: the one that `up` chooses)")
+    options.add_argument(
+        "--large",
+        action=argparse.BooleanOptionalAction,
+        default=SampleSize(full=True, quick=False),
+        help="also start with the 16 GB file (default: %(default)s)",
+    )
     options.add_argument(
         "--repeats",
         type=int,
-        default=SampleSize(5, quick=2),
-        help=f"starts per checkout; --against raises it to at least {stats.MIN_REPEATS} (default: %(default)s)",
+        default=SampleSize(5, quick=1),
+        help=f"first starts per checkout; a comparison takes at least {stats.MIN_REPEATS} (default: %(default)s)",
     )
     with benchmark_run(options) as arguments:
         if arguments.repeats < 1:
             options.error("--repeats must be at least 1")
-        repeats = max(arguments.repeats, stats.MIN_REPEATS) if arguments.against else arguments.repeats
-        up_options = ["--model", arguments.model, "--threads", str(arguments.threads)]
-        up_options += ["--draft-model", arguments.draft_model or "none"]  # the checkouts' defaults may differ
-        starts = measure(checkouts_to_compare(arguments.against), up_options, repeats)
-        met = report(starts, arguments.max_time_ratio, arguments.model)
+        met = run(arguments)
     return 0 if met or not arguments.check else 1
 
 

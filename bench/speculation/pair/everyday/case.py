@@ -13,12 +13,11 @@ from bench.everyday.collector import Collector, Samples
 from bench.everyday.options import TARGET, default_server
 from bench.everyday.paceline_server import PacelineServer
 from bench.everyday.sides import Side
-from bench.lib.checkout import release_checkout
+from bench.lib.checkout import RELEASE, release_checkout
 from bench.speculation.pair.client import PLAIN, fixed
 from bench.speculation.pair.everyday import bars, rounds
 
 MEASURES = ("plain", "release", "untuned", "accepted", "rounds")
-RELEASE = "cc9e22e7"  # 0.3.0
 
 
 async def measure(

@@ -1,0 +1,1 @@
+"""Start-up time, disk and memory of ``paceline up``."""
