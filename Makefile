@@ -36,7 +36,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients client-libraries agents agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients client-libraries agents agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised bench-start wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -47,7 +47,9 @@ $(STAMP): pyproject.toml constraints.txt
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[dev]'
 	touch $@
 
+# pip compiles no editable package, and where Python may not write bytecode, every process would compile it anew.
 install: $(STAMP) ## Create .venv with all dependencies
+	@$(BIN)/python -m compileall -q services clients
 
 run: install ## Run the demo model with and without speculation, side by side
 	$(BIN)/paceline models fetch demo
@@ -196,6 +198,10 @@ bench-peers-plain: install .venv-openvino/.installed ## Measure plain decoding a
 bench-quantised: install ## Measure quantised models beside llama.cpp (needs cmake or LLAMA_SERVER=PATH)
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/python -m bench quantised --check --report
+
+bench-start: install ## Measure start-up against release 0.3.0 (needs cmake or LLAMA_SERVER=PATH)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
+	$(BIN)/python -m bench start --check --report
 
 bench: install ## Run all self-contained benchmarks and store their reports (hours); QUICK=1 uses fewer samples and stores none
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'

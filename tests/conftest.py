@@ -12,8 +12,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
-from paceline.runtime.command import loading
 from paceline.runtime.compute import limit_openmp_spinning
+from paceline.runtime.heap import loading
 
 from tests import scheduling, signals
 

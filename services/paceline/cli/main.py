@@ -40,7 +40,7 @@ COMMANDS = {
     "usage": "Report tokens and cost by tenant, model, query type and prompt version.",
     "simulate": "Estimate latency and cost on a simulated cluster.",
     "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
-    "models": "Fetch and list models on this machine.",
+    "models": "Fetch, list and remove models on this machine.",
     "doctor": "Check that this machine can run Paceline.",
 }
 _PACKAGES = dict.fromkeys(("simulate", "autoscale"), "planning.")

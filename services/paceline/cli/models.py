@@ -79,7 +79,7 @@ def remove(name: str, *, dry_run: bool) -> None:
 
 
 def _progress(activity: str) -> Reminders:
-    return Reminders(lambda line: click.echo(line, err=True), lambda: activity)
+    return Reminders(lambda line: click.echo(line, err=True), activity)
 
 
 def _size(entry: cached_models.Entry) -> str:

@@ -8,6 +8,7 @@ from rich.console import Console
 
 from paceline.local.child import ChildState
 from paceline.runtime.process import NOTE
+from paceline.runtime.reminders import Reminders
 
 
 class StartProgress:
@@ -19,6 +20,7 @@ class StartProgress:
         self._warned: set[str] = set()
         self._console = Console(stderr=True, highlight=False)
         self._status = self._console.status("")
+        self.reminders = Reminders(self.note, "preparing the models")
 
     def __call__(self, name: str, state: ChildState, detail: str) -> None:
         if state is ChildState.STARTING and detail:
@@ -37,15 +39,18 @@ class StartProgress:
         first = detail.partition("\n")[0]
         elapsed = f" after {now - since:.1f} s" if since is not None and state is ChildState.READY else ""
         line = f"{now - self._began:6.1f} s  {name}: {text}{elapsed}{f' ({first})' if first else ''}"
-        self._console.print(line, markup=False, soft_wrap=True)
+        self.note(line)
         if self._loading:
-            self._status.update(f"loading {', '.join(self._loading)}")
+            activity = f"loading {', '.join(self._loading)}"
+            self.reminders.begin(activity, since_s=min(self._loading.values()))
+            self._status.update(activity)
             self._status.start()
         else:
             self.stop()
 
     def note(self, text: str) -> None:
-        self._console.print(text, markup=False, soft_wrap=True)
+        self.reminders.postpone()
+        self._console.print(text, emoji=False, markup=False, soft_wrap=True)
 
     def _warn(self, text: str) -> None:
         """Print each distinct warning once, however many processes report it."""

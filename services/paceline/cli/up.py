@@ -189,12 +189,14 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     public_api.check_access(spec)
     api_key = next(iter(spec.api_keys), None)
     prepared = ready = False
-    with _signals(cluster, progress) as received_signals:
+    with _signals(cluster, progress) as received_signals, contextlib.ExitStack() as starting:
         try:
-            await asyncio.to_thread(cluster.prepare, lambda line: click.echo(line, err=True))
+            starting.enter_context(progress.reminders)
+            await asyncio.to_thread(cluster.prepare, progress.note)
             prepared = True
             async with cluster:
                 ready = True
+                starting.close()
                 click.echo(f"paceline ready http={cluster.http_url} grpc={cluster.grpc_address} logs={cluster.log_dir}")
                 if cluster.drafts:
                     configs = Configurations(cluster.spec)

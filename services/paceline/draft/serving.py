@@ -16,12 +16,15 @@ from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.runtime.command import Progress, loading
+from paceline.runtime.command import Progress
+from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
 from paceline.runtime.process import WARNING
+from paceline.runtime.reminders import Reminders
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import DraftSpans
+from paceline.text.reuse import reusing_tokenizers
 from paceline.types.workers import Side
 
 
@@ -31,8 +34,8 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
     Errors from ``assemble`` propagate.
     """
     thread = EngineThread()
-    with loading():
-        offered = await thread.run(partial(assemble, config, progress))
+    with loading(), reusing_tokenizers(), Reminders(progress, "loading the drafters") as report:
+        offered = await thread.run(partial(assemble, config, report))
     incarnation = uuid.uuid4().hex
     compilers = compilers_of(offered)
     grammars = DraftGrammars(compilers, max_sessions=config.max_sessions)

@@ -16,10 +16,11 @@ from types import FrameType
 
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import check_config
+from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.runtime import command, process
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
+from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
 from paceline.types.errors import InvalidRequest, PacelineError
 
@@ -62,7 +63,7 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
             stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
         environment = stack.enter_context(RayEnvironment())
         stack.callback(_ignore_signals)
-        with command.loading():
+        with loading():
             from paceline.router.serve.deployment import RayRouter  # noqa: PLC0415  # Ray reads os.environ on import
         router = RayRouter(config, grpc_port, http_port, environment)
         replicas = router.start()  # if this fails there is nothing to drain, and the reaper cleans up

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import gc
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -27,7 +25,6 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_RETRY = 75  # EX_TEMPFAIL: a supervisor may restart the process
 EXIT_INTERRUPTED = 130  # 128 + SIGINT
-GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
@@ -103,22 +100,6 @@ def report_error(error: Exception) -> int:
 def log_line(service: str, line: str) -> None:
     sys.stderr.write(f"paceline {service}: {line}\n")
     sys.stderr.flush()
-
-
-@contextlib.contextmanager
-def loading() -> Iterator[None]:
-    """Pause garbage collection while modules and models load, then freeze the surviving objects.
-
-    Loading creates many objects and little garbage. Rescanning them takes a fifth of the time to import torch.
-    """
-    gc.disable()
-    try:
-        yield
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(GC_THRESHOLD)
-    finally:
-        gc.enable()
 
 
 def exit_now(code: int) -> NoReturn:

@@ -1,8 +1,29 @@
-"""Returns freed heap memory to the system."""
+"""Tunes garbage collection for loading, and returns freed heap memory to the system."""
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
+import gc
+from collections.abc import Iterator
+
+GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
+
+
+@contextlib.contextmanager
+def loading() -> Iterator[None]:
+    """Pause garbage collection while modules and models load, then freeze the surviving objects.
+
+    Loading creates many objects and little garbage. Rescanning them takes a fifth of the time to import torch.
+    """
+    gc.disable()
+    try:
+        yield
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
+    finally:
+        gc.enable()
 
 
 def release_free_memory() -> None:

@@ -18,7 +18,7 @@ from paceline.config.common import WorkerConfig
 from paceline.config.loading import load
 from paceline.runtime import command, process
 from paceline.runtime.calls import Context, abort_on_error
-from paceline.runtime.heap import release_free_memory
+from paceline.runtime.heap import loading, release_free_memory
 from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
@@ -373,7 +373,7 @@ def run(service: str, description: str, kind: type[WorkerConfig], module: str, a
             if config.health_port is not None:
                 held.enter_context(closing(reserve("health_port", config.host, config.health_port)))
             process.announce_address(reservation.address)
-            with command.loading():
+            with loading():
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
             # Waking asyncio's own loop from the engine's thread gives up the GIL, which delays the next step.
             return uvloop.run(serve(config, reservation, progress))

@@ -19,6 +19,7 @@ from paceline.text.chat_format import ChatFormat, detect_chat_format
 from paceline.text.generation_config import GENERATION_FILE, sampling_defaults
 from paceline.text.messages import Message
 from paceline.text.output_processor import Detokenizer, TokenBytes
+from paceline.text.reuse import reusable
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_classes import apply_prefix_space
 from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
@@ -121,8 +122,12 @@ class TextCodec:
         return Detokenizer(self._token_bytes, prompt, special=special)
 
 
+@reusable
 def load_tokenizer(files: Mapping[str, bytes]) -> tuple[Tokenizer, dict[str, str]]:
-    """Return the configured tokenizer, and the text of its special tokens by name, such as ``eos_token``."""
+    """Return the configured tokenizer, and the text of its special tokens by name, such as ``eos_token``.
+
+    The tokenizer may be shared, so it must not be modified.
+    """
     if TOKENIZER_FILE not in files:
         raise InvalidRequest("tokenizer", expected=f"a {TOKENIZER_FILE}", got=sorted(files))
     tokenizer = _load(files[TOKENIZER_FILE])
@@ -136,10 +141,14 @@ def load_tokenizer(files: Mapping[str, bytes]) -> tuple[Tokenizer, dict[str, str
 def token_table(files: Mapping[str, bytes]) -> dict[int, str]:
     """Return all tokens by id, including added ones. Raises InvalidRequest if a file is malformed."""
     tokenizer, _ = load_tokenizer(files)
-    # Sorted, so that every process picks the same token where two share an id.
-    return {token_id: token for token, token_id in sorted(tokenizer.get_vocab(with_added_tokens=True).items())}
+    vocabulary = tokenizer.get_vocab(with_added_tokens=True)
+    table = {token_id: token for token, token_id in vocabulary.items()}
+    if len(table) < len(vocabulary):  # every process must pick the same token where two share an id
+        table = {token_id: token for token, token_id in sorted(vocabulary.items())}
+    return table
 
 
+@reusable
 def vocabulary_digest(files: Mapping[str, bytes]) -> VocabularyDigest:
     """Return the digest that a drafter and its target must agree on."""
     return VocabularyDigest.of(token_table(files))

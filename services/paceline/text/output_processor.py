@@ -46,7 +46,14 @@ def _bytes_of(name: str) -> bytes:
     """Return the bytes of a byte-fallback or byte-level token, or b"" for any other token."""
     if fallback := _FALLBACK.fullmatch(name):
         return bytes.fromhex(fallback[1])
-    return bytes(map(BYTE_SYMBOLS.__getitem__, name)) if BYTE_SYMBOLS.keys() >= set(name) else b""
+    return _byte_level_bytes(name)
+
+
+def _byte_level_bytes(name: str) -> bytes:
+    try:
+        return bytes(map(BYTE_SYMBOLS.__getitem__, name))
+    except KeyError:
+        return b""
 
 
 class TokenBytes:
@@ -79,6 +86,17 @@ class TokenBytes:
     def within_text(self, token: int) -> bytes:
         """Return the bytes that a token appends after other text. A special token appends its name."""
         return self.added(token, self._anchor)[0] if self.is_text(token) else self.special.get(token, "").encode()
+
+    def all_within_text(self) -> list[bytes]:
+        """Return ``within_text`` of every token, by id."""
+        names = {token: name for name, token in self._tokenizer.get_vocab().items()}
+        count = max(names) + 1
+        if not self._context_free:
+            return list(map(self.within_text, range(count)))
+        for token in self._tokenizer.get_added_tokens_decoder():
+            names.pop(token, None)
+        # Reading a byte-level token's bytes from its name is many times faster than decoding it.
+        return [_byte_level_bytes(names.get(token, "")) or self.within_text(token) for token in range(count)]
 
     def _decode(self, tokens: Sequence[int]) -> str:
         with panics_as_errors():

@@ -20,11 +20,11 @@ class VocabularyDigest:
     @classmethod
     def of(cls, table: Mapping[int, str]) -> VocabularyDigest:
         """Digest a table. The encoding is part of the wire protocol."""
-        running, hashes = hashlib.sha256(), []
-        for count, (token_id, token) in enumerate(sorted(table.items()), start=1):
-            running.update(f"{token_id}:{len(token)}:{token}".encode())
-            if len(table) - count <= MAX_PADDING:
-                hashes.append(running.digest()[:_HASH_BYTES])
+        entries = [f"{token_id}:{len(table[token_id])}:{table[token_id]}" for token_id in sorted(table)]
+        running, hashes = hashlib.sha256("".join(entries[: -MAX_PADDING - 1]).encode()), []
+        for entry in entries[-MAX_PADDING - 1 :]:
+            running.update(entry.encode())
+            hashes.append(running.digest()[:_HASH_BYTES])
         return cls(len(table), b"".join(reversed(hashes)))
 
     def mismatch(self, target: VocabularyDigest) -> str:

@@ -8,13 +8,16 @@ from functools import partial
 from paceline.config.verifier import VerifierConfig
 from paceline.discovery.heartbeats import announce
 from paceline.engine.assembly import LoadedEngine
-from paceline.runtime.command import Progress, loading
+from paceline.runtime.command import Progress
 from paceline.runtime.compute import ComputeThread
+from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
+from paceline.runtime.reminders import Reminders
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans
+from paceline.text.reuse import reusing_tokenizers
 from paceline.types.workers import Side
 from paceline.verifier.assembly import build_grammar_compiler, build_target_tiers, build_verifier, describe, load
 from paceline.verifier.capture_assembly import build_capture
@@ -26,18 +29,18 @@ from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -> int:
     """Serve until stopped (exit code 0) or until the engine fails (exit code 1). Errors from loading propagate."""
     thread = ComputeThread("engine")
-    with loading():
-        loaded = await thread.run(partial(load, config, progress))
     incarnation = uuid.uuid4().hex
-    capture = build_capture(config, loaded.engine) if isinstance(loaded, LoadedEngine) else None
-    if capture is not None:
-        loaded = LoadedEngine(capture.engine, loaded.tokenizer_files)
-    verifier = build_verifier(config, loaded, incarnation)
+    with loading(), reusing_tokenizers(), Reminders(progress, "loading the model") as report:
+        loaded = await thread.run(partial(load, config, report))
+        capture = build_capture(config, loaded.engine) if isinstance(loaded, LoadedEngine) else None
+        if capture is not None:
+            loaded = LoadedEngine(capture.engine, loaded.tokenizer_files)
+        verifier = build_verifier(config, loaded, incarnation)
+        description = describe(verifier, loaded)
     tracing = setup(config.telemetry, "verifier", incarnation)
     meters = metering.setup(config.telemetry, "verifier", incarnation)  # exports nothing without instruments
     if capture is not None:
         register_capture_metrics(capture, meters.meter)
-    description = describe(verifier, loaded)
     budget = f", {config.step_tokens} tokens per step" if isinstance(loaded, LoadedEngine) else ""
     progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens{budget}")
     trust = load_worker_trust(config)

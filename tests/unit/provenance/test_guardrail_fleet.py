@@ -12,7 +12,7 @@ from aiohttp import test_utils, web
 from paceline.cli.status import guardrail_lines
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import describe_refusal, read_rules
-from paceline.router.serve.assembly import check_config
+from paceline.router.serve.checks import check_config
 from paceline.router.state_stores import redis_stores
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SpeculationMode, SpeculationParams

@@ -18,7 +18,7 @@ import psutil
 import pytest
 from paceline.router.serve.ray_environment import MAX_LOG_BYTES
 from paceline.router.serve.reaper import MARKER_VARIABLE
-from paceline.router.serve.replica import CONNECT_WAIT_S
+from paceline.router.serve.replica_status import CONNECT_WAIT_S
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.ports import Reservation
 from paceline.runtime.process import ReadyLine, parse_ready

@@ -6,8 +6,11 @@ import json
 import re
 from codecs import utf_8_decode
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from itertools import chain, pairwise
 from typing import Any
+
+from tokenizers import Tokenizer
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.chat import ChatTemplate
@@ -30,7 +33,7 @@ class Spelling:
     def __init__(self, files: Mapping[str, bytes]) -> None:
         tokenizer, named = load_tokenizer(files)
         token_bytes = TokenBytes(tokenizer)
-        self.pieces = [token_bytes.within_text(token) for token in range(max(tokenizer.get_vocab().values()) + 1)]
+        self.pieces = token_bytes.all_within_text()
         # SentencePiece lists its byte tokens first, so an ordinary token with the same bytes wins.
         self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
         self._joined_bytes = frozenset(chain.from_iterable(map(pairwise, self.ids)))
@@ -42,11 +45,7 @@ class Spelling:
             if token_bytes.special.get(token, "") == named.get("bos_token")
         ]
         self.template = ChatTemplate(files, named)
-        for name in ("normalizer", "pre_tokenizer"):
-            if (stage := getattr(tokenizer, name)) is not None:
-                stage.__setstate__(json.dumps(json.loads(stage.__getstate__(), object_hook=_within_text)).encode())
-                setattr(tokenizer, name, stage)
-        self._tokenizer = tokenizer
+        self._tokenizer = _for_parts_of_texts(tokenizer)
 
     def piece(self, token: int) -> bytes:
         """Return a token's bytes. There are none for an id that only pads the model's embedding."""
@@ -111,6 +110,21 @@ def split_partial_character(data: bytes) -> tuple[bytes, bytes]:
     """Split off the bytes of an unfinished last character."""
     end = utf_8_decode(data, "ignore")[1]
     return data[:end], data[end:]
+
+
+def _for_parts_of_texts(original: Tokenizer) -> Tokenizer:
+    """Return a tokenizer that shares the original's vocabulary, and treats no text as the start of a document."""
+    tokenizer = Tokenizer(original.model)
+    stages = {
+        name: copy(stage) for name in ("normalizer", "pre_tokenizer") if (stage := getattr(original, name)) is not None
+    }
+    for name, stage in stages.items():
+        setattr(tokenizer, name, stage)
+    tokenizer.add_tokens([token for _, token in sorted(original.get_added_tokens_decoder().items())])
+    for name, stage in stages.items():
+        stage.__setstate__(json.dumps(json.loads(stage.__getstate__(), object_hook=_within_text)).encode())
+        setattr(tokenizer, name, stage)
+    return tokenizer
 
 
 def _within_text(stage: dict[str, Any]) -> dict[str, Any]:

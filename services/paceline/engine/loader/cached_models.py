@@ -45,8 +45,8 @@ class Entry:
             shutil.rmtree(self.path.rename(self.path.with_name(f".{self.path.name}.removed-{os.getpid()}")))
 
 
-def entries() -> list[Entry]:
-    root = resolver.cache_root()
+def entries(root: Path | None = None) -> list[Entry]:
+    root = root or resolver.cache_root()
     folders = sorted(path for path in (root / "models").glob("[!.]*") if path.is_dir())
     packed = sorted((root / packed_file.FOLDER).glob(f"*{packed_file.SUFFIX}"))
     return [*map(_folder_entry, folders), *map(_packed_entry, packed)]

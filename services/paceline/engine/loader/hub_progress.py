@@ -2,37 +2,28 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.runtime.reminders import MAX_SILENCE_S, Reminders
 
-_MAX_SILENCE_S = 4.0
 
-
-class HubProgress:
+class HubProgress(Reminders):
     """Passes progress lines on. While it is entered, a thread repeats the last one after each silence."""
 
-    def __init__(self, report: Callable[[str], None], max_silence_s: float = _MAX_SILENCE_S) -> None:
-        self._report = report
-        self._max_silence_s = max_silence_s
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._repeat, name="hub-progress", daemon=True)
-        self._begin("waiting for the Hugging Face hub")
-
-    def __enter__(self) -> HubProgress:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._stopped.set()
-        self._thread.join()
+    def __init__(self, report: Callable[[str], None], max_silence_s: float = MAX_SILENCE_S) -> None:
+        super().__init__(report, "waiting for the Hugging Face hub", max_silence_s)
+        self._num_bytes = 0
 
     def __call__(self, line: str) -> None:
-        self._begin(line)
-        self._report(line)
+        self.begin(line)
+        self._num_bytes = 0
+        super().__call__(line)
+
+    def describe_activity(self) -> str:
+        amount = f": {format_bytes(self._num_bytes)}" if self._num_bytes else ""
+        return super().describe_activity() + amount
 
     def bar_class(self) -> Any:
         """Return a ``tqdm_class`` for the hub's library that counts bytes, even if its bars are hidden."""
@@ -55,20 +46,7 @@ class HubProgress:
 
         return CountingBar
 
-    def _begin(self, activity: str) -> None:
-        self._activity = activity
-        self._num_bytes = 0
-        self._start_s = self._last_output_s = time.monotonic()
-
     def _advance(self, num_bytes: int, *, was_drawn: bool) -> None:
         self._num_bytes = max(self._num_bytes, num_bytes)  # one bar counts bytes received, and another bytes written
         if was_drawn:
-            self._last_output_s = time.monotonic()
-
-    def _repeat(self) -> None:
-        while not self._stopped.wait(self._last_output_s + self._max_silence_s - time.monotonic()):
-            now = time.monotonic()
-            if now - self._last_output_s >= self._max_silence_s:
-                self._last_output_s = now
-                amount = f": {format_bytes(self._num_bytes)}" if self._num_bytes else ""
-                self._report(f"still {self._activity}{amount} after {now - self._start_s:.0f} s")
+            self.postpone()

@@ -17,7 +17,8 @@ from ray import serve
 
 from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import build_replica, check_config
+from paceline.router.serve.assembly import build_replica
+from paceline.router.serve.checks import check_config
 from paceline.router.serve.replica import Replica
 from paceline.types.errors import InvalidRequest
 

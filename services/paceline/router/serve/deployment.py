@@ -22,10 +22,9 @@ from ray import serve
 from ray.job_config import JobConfig
 
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import build_replica
-from paceline.router.serve.head import minimal_head
+from paceline.router.serve.head import minimal_head, poll_serve_every
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
-from paceline.router.serve.replica import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
+from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
 from paceline.runtime.ports import Reservation
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import Unavailable
@@ -53,6 +52,8 @@ class ServedRouter:
 
         ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
         """
+        from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # slow, and the host does not need it
+
         _log_to(log_path)
         self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
         await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
@@ -108,6 +109,7 @@ class RayRouter:
         signal.signal(signal.SIGTERM, handler)  # ray.init installs a handler that aborts the process
         self._daemons = _child_daemons()
         logging.getLogger("ray.serve").setLevel(logging.WARNING)
+        poll_serve_every(_POLL_S)
         serve.start(proxy_location="Disabled")
 
     def _start_replicas(self, deadline: float) -> list[ReplicaStatus]:

@@ -27,6 +27,7 @@ _ENVIRONMENT = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",  # the longest that this delays replacing a dead replica
     "RAY_enable_metrics_collection": "0",  # Ray's own metrics are unused
     "RAY_grpc_enable_http_proxy": "0",  # all of its connections are local
+    "RAY_preload_python_modules": "paceline.router.serve.preload",
     "RAY_SERVE_LOG_TO_STDERR": "0",
     # Ray logs over 100 MB a day, and by default keeps gigabytes of each log in the temporary folder.
     "RAY_ROTATION_MAX_BYTES": str(MAX_LOG_BYTES),

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 
 from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
+from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
 from paceline.router.tenants.auth import AllowedHosts, Keys, load_keys
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import NO_PAGES
@@ -22,23 +22,10 @@ from paceline.runtime.trust import metrics_token
 from paceline.text.pool import TextPool
 from paceline.types.errors import Unavailable
 
-ABORT_GRACE_S = 2.0  # time to send errors to the requests that are aborted at the end of a drain
-# A replacement replica waits this long for a verifier, then listens anyway to report the problem. Until then, clients
-# are better served by the other replicas on its ports, because a connection and all its retries stay with one replica.
-# The first replicas wait longer, since the workers may be loading their models.
-CONNECT_WAIT_S = 3.0
 _HEALTH_POLL_S = 0.25
 _SPARE_CALLS = 64  # for health checks, model lists, and rejections with the router's clearer message
 
 Connect = Callable[[RouterConfig, TextPool], Awaitable[Backend]]
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaStatus:
-    pid: int
-    unready_reason: str  # empty once it has a verifier
-    model_id: str
-    warnings: tuple[str, ...] = ()  # about the served models
 
 
 class Replica:

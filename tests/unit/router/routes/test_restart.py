@@ -8,7 +8,7 @@ from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.classifier import LinearClassifier
 from paceline.router.routes.loading import Routes
 from paceline.router.routes.schema import RoutesConfig
-from paceline.router.serve.assembly import check_config
+from paceline.router.serve.checks import check_config
 from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import redis_client, redis_server, run_command

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import check_config
+from paceline.router.serve.checks import check_config
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.shared_rates import SharedRates
 from paceline.types.errors import InvalidRequest, Overloaded

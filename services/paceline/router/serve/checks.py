@@ -1,0 +1,48 @@
+"""Checks a router's configuration, without importing what only its replicas need."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from paceline.audit.writer import prepare
+from paceline.config.router import RouterConfig
+from paceline.redis_client.address import Address
+from paceline.router.guardrail_monitor import check_guardrails
+from paceline.router.routes.table import check_routes
+from paceline.router.shared_state import cluster_trusts, redis_url
+from paceline.router.tenants.auth import load_keys
+from paceline.router.tenants.storage import durability_warning
+from paceline.runtime.certificates import Certificates
+from paceline.runtime.ports import host_of
+from paceline.runtime.trust import metrics_token
+from paceline.types.errors import InvalidRequest
+
+log = logging.getLogger(__name__)
+
+
+def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning) -> RouterConfig:
+    """Run every check that is possible before start-up and return the configuration. Raises InvalidRequest."""
+    registry = config.registry
+    if not (config.verifiers or registry.redis or registry.selector):
+        hint = "or set registry.redis or registry.selector to discover them"
+        raise InvalidRequest("verifiers", expected="at least one verifier, host:port", got=[], hint=hint)
+    if registry.redis and registry.selector:
+        raise InvalidRequest("registry", expected="redis or selector", got="both")
+    if registry.redis:
+        Address.parse(registry.redis, "registry.redis")
+    if config.shared_rate_limits and not redis_url(config):
+        hint = "set registry.redis or affinity_redis"
+        raise InvalidRequest("shared_rate_limits", expected="false, as the router has no Redis", got=True, hint=hint)
+    if config.audit.folder:
+        prepare(config.audit)
+    check_guardrails(config)
+    check_routes(config)
+    if load_keys(config).tenants_with_budgets and (warning := durability_warning(config)):
+        warn(warning)
+    metrics_token(config)
+    Certificates.of(config.ingress_tls, "ingress_tls")
+    trust = cluster_trusts(config)[0]
+    for address in (*config.verifiers, *config.drafts):
+        trust.require("a worker", host_of(address))
+    return config

@@ -1,0 +1,6 @@
+"""Ray's workers import this as they start, so that the replicas import Serve while the controller does."""
+
+from paceline.runtime.heap import loading
+
+with loading():
+    import ray.serve  # noqa: F401

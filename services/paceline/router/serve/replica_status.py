@@ -1,0 +1,19 @@
+"""What a router's host process knows about its replicas. It imports none of their code, and so starts sooner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+ABORT_GRACE_S = 2.0  # time to send errors to the requests that are aborted at the end of a drain
+# A replacement replica waits this long for a verifier, then listens anyway to report the problem. Until then, clients
+# are better served by the other replicas on its ports, because a connection and all its retries stay with one replica.
+# The first replicas wait longer, since the workers may be loading their models.
+CONNECT_WAIT_S = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaStatus:
+    pid: int
+    unready_reason: str  # empty once it has a verifier
+    model_id: str
+    warnings: tuple[str, ...] = ()  # about the served models
