@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 
 from paceline.engine.backends.cpu.native import KERNELS_ENV
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from paceline.runtime.reloader import file_signature
 from paceline.types.workers import AUTO
 
@@ -59,7 +59,7 @@ class PacelineServer:
 
     def _home(self) -> Path:
         """Two versions would replace each other's packed weights at every start, so they share only the models."""
-        own = resolver.cache_root().absolute()
+        own = cache_folder.cache_root().absolute()
         if self.checkout == ROOT:
             return own
         home = own / "bench" / "baseline-home"

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from paceline.engine.hardware import processor
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from paceline.files.atomic import write_atomically
 
 from bench.everyday.client import Sample
@@ -20,7 +20,7 @@ from bench.lib.machine import ROOT
 
 def default_folder() -> Path:
     """Changed source gets a new folder, so that it is never credited with earlier timings."""
-    return resolver.cache_root() / "bench" / f"everyday-{source_digest(ROOT)}"
+    return cache_folder.cache_root() / "bench" / f"everyday-{source_digest(ROOT)}"
 
 
 @dataclass(frozen=True, slots=True)

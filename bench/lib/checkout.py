@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 from paceline.runtime.interpreter import module_command
 
 from bench.lib.machine import ROOT
@@ -52,11 +52,15 @@ def release_checkout(commit: str) -> Path:
     def unpack(staging: Path) -> Path:
         archive = str(staging / "source.tar")
         command = ["git", "-C", str(ROOT), "archive", "--prefix=source/", "-o", archive, commit, *_SOURCE_FOLDERS]
-        resolver.run_tool(command, f"commit {commit} is not in this checkout's history; name a checkout with --against")
-        resolver.run_tool(["tar", "-xf", archive, "-C", str(staging)], f"cannot unpack commit {commit}")
+        subprocesses.run_tool(
+            command, f"commit {commit} is not in this checkout's history; name a checkout with --against"
+        )
+        subprocesses.run_tool(["tar", "-xf", archive, "-C", str(staging)], f"cannot unpack commit {commit}")
         return staging / "source"
 
-    return resolver.ensure_built(resolver.cache_root().absolute() / "bench" / f"source-{commit}", unpack, log_elapsed)
+    return cache_folder.ensure_built(
+        cache_folder.cache_root().absolute() / "bench" / f"source-{commit}", unpack, log_elapsed
+    )
 
 
 def source_digest(checkout: Path) -> str:

@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
@@ -77,7 +77,7 @@ def probe_without_compiler(python: str, home: Path) -> dict[str, Any]:
     """Return the report of wheel_probe.py and the kernels that it compiled. ``home`` is created for its caches."""
     empty = home / "empty"
     empty.mkdir(parents=True)
-    (home / "models").symlink_to(resolver.cache_root() / "models")
+    (home / "models").symlink_to(cache_folder.cache_root() / "models")
     environment = {"PATH": str(empty), "HOME": str(home), "PACELINE_HOME": str(home), "CXX": "c++"}
     report: dict[str, Any] = json.loads(run("probing the wheel", python, "-I", str(PROBE), environment=environment))
     return report | {"compiled": [path.name for path in home.glob("kernels-*")]}

@@ -18,7 +18,7 @@ from paceline.audit.verification import verify
 from paceline.datasets import TargetCache
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.files import completions
 from paceline.guardrails.rules import read_rules
 from paceline.prefix_cache.blocks import unseal
@@ -64,7 +64,7 @@ def snapshot(folder=Path()):
 
 
 def keep_old_demo():
-    return shutil.copytree("target", resolver.cache_root() / "models/demo")
+    return shutil.copytree("target", cache_folder.cache_root() / "models/demo")
 
 
 def open_segments():

@@ -14,9 +14,9 @@ import torch
 import transformers
 from huggingface_hub import split_torch_state_dict_into_shards
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.convert import convert_gguf, main
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader import model_files, resolver
-from paceline.engine.loader.convert import convert_gguf, main
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_checks import check_header
 from paceline.engine.loader.hugging_face import load_model

@@ -6,9 +6,9 @@ import torch
 import transformers
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
+from paceline.engine.convert import main
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.loader import resolver
-from paceline.engine.loader.convert import main
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.hugging_face import load_model

@@ -7,7 +7,7 @@ import gguf
 import numpy as np
 import pytest
 import torch
-from paceline.engine.loader.convert import convert_gguf
+from paceline.engine.convert import convert_gguf
 from paceline.engine.loader.gguf_checks import check_header
 from paceline.engine.loader.hugging_face import load_model
 from paceline.types.errors import InvalidRequest

@@ -6,9 +6,9 @@ import shutil
 import gguf
 import pytest
 import torch
+from paceline.engine.convert import convert_gguf
 from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.loader import gguf_blocks
-from paceline.engine.loader.convert import convert_gguf
 from paceline.engine.loader.folder_check import check_folder
 from paceline.engine.loader.gguf_header import read_header
 from paceline.engine.loader.identity import fingerprint

@@ -12,9 +12,9 @@ import torch
 import transformers
 from paceline.config.verifier import VerifierConfig
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.convert import convert_gguf
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
-from paceline.engine.loader.convert import convert_gguf
 from paceline.engine.loader.gguf_checks import check_header
 from paceline.engine.loader.gguf_header import TENSOR_TYPES, read_header
 from paceline.engine.loader.hugging_face import load_model

@@ -14,10 +14,11 @@ import torch
 import transformers
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
+from paceline.engine.checks import reference
+from paceline.engine.checks.first_load import LoadChecks
+from paceline.engine.checks.quality import Distributions, Quality
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.load_checks import LoadChecks
-from paceline.engine.loader import reference, resolver
-from paceline.engine.loader.quality import Distributions, Quality
+from paceline.engine.loader import subprocesses
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
@@ -150,8 +151,8 @@ def test_the_first_load_rejects_a_corrupt_model_with_a_one_line_error(
     del tensors["model.norm.weight"]
     save_file(tensors, tmp_path / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(InvalidRequest, match=r"^.*none for model\.norm\.weight.*$") as raised:
-        resolver.run_reader(
-            "loader.reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")]
+        subprocesses.run_reader(
+            "checks.reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")]
         )
     assert "\n" not in str(raised.value)
 

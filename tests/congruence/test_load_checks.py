@@ -3,9 +3,9 @@
 import pytest
 import torch
 import transformers
+from paceline.engine.checks.first_load import LoadChecks
+from paceline.engine.convert import main
 from paceline.engine.layers.matrix import StoredMatrix
-from paceline.engine.load_checks import LoadChecks
-from paceline.engine.loader.convert import main
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import representatives

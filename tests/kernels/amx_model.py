@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import AMX, SOURCES, VARIANTS
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 
 from tests.congruence.engine_tiny import variant_kernels
 
@@ -41,9 +41,9 @@ def library() -> ctypes.CDLL:
         return target
 
     key = hashlib.sha256(repr((base.library._name, _UNITS, _FLAGS, MODEL.read_text())).encode()).hexdigest()[:16]
-    folder = resolver.ensure_built(resolver.cache_root() / f"amx-model-{key}", build, lambda line: None)
+    folder = cache_folder.ensure_built(cache_folder.cache_root() / f"amx-model-{key}", build, lambda line: None)
     return ctypes.CDLL(str(folder / "kernels.so"))
 
 
 def compile_with(*arguments: str | Path) -> None:
-    resolver.run_tool([COMPILER, *map(str, arguments)], "cannot compile")
+    subprocesses.run_tool([COMPILER, *map(str, arguments)], "cannot compile")

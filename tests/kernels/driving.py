@@ -12,7 +12,7 @@ from pathlib import Path
 
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE, SOURCES, VARIANTS, Variant
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 from paceline.types.errors import Unavailable
 
 RECORDED = Path(__file__).with_name("recorded.bin")
@@ -106,7 +106,7 @@ def _built(variant: Variant, compiler: str, how: str, kernels: Callable[[Path], 
     """Build and cache the driver. ``kernels`` builds in a folder and returns the linker inputs."""
     parts = (variant.key, compiler, how, *_FLAGS, _DRIVER.read_text())
     key = hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
-    target_folder = resolver.cache_root() / f"driver-{variant.name}-{key}"
+    target_folder = cache_folder.cache_root() / f"driver-{variant.name}-{key}"
 
     def build(staging: Path) -> Path:
         target, scrap = staging / "built", staging / "scrap"
@@ -115,8 +115,8 @@ def _built(variant: Variant, compiler: str, how: str, kernels: Callable[[Path], 
         _run([compiler, *_FLAGS, str(_DRIVER), *kernels(scrap), "-o", str(target / "driver")])
         return target
 
-    return resolver.ensure_built(target_folder, build, lambda line: None) / "driver"
+    return cache_folder.ensure_built(target_folder, build, lambda line: None) / "driver"
 
 
 def _run(command: Sequence[str]) -> None:
-    resolver.run_tool(list(command), "cannot build the driver")
+    subprocesses.run_tool(list(command), "cannot build the driver")

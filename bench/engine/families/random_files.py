@@ -10,7 +10,7 @@ from typing import Any
 
 import gguf
 import numpy as np
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from tokenizers.pre_tokenizers import ByteLevel
 
 from bench.engine.families.shapes import FILES, Shapes
@@ -34,8 +34,8 @@ def random_file(model: str) -> Path:
         _write(staging / "model" / name, shapes)
         return staging / "model"
 
-    target = resolver.cache_root() / "models" / f"random-{hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]}"
-    return resolver.ensure_built(target, build, log_elapsed) / name
+    target = cache_folder.cache_root() / "models" / f"random-{hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]}"
+    return cache_folder.ensure_built(target, build, log_elapsed) / name
 
 
 def _write(path: Path, shapes: Shapes) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from paceline.local.cluster import ClusterSpec, LocalWorkers
 
 from bench.lib import stats
@@ -27,7 +27,7 @@ _SAMPLE_INTERVAL_S = 0.05
 @contextlib.contextmanager
 def _empty_home() -> Iterator[Path]:
     """Use a cache folder that has only the compiled kernels."""
-    original, before = resolver.cache_root(), os.environ.get("PACELINE_HOME", "")
+    original, before = cache_folder.cache_root(), os.environ.get("PACELINE_HOME", "")
     with tempfile.TemporaryDirectory(dir=original) as folder:
         for kernels in original.glob("kernels-*"):
             (Path(folder) / kernels.name).symlink_to(kernels)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch  # noqa: F401  # loads the OpenMP runtime
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 from paceline.types.errors import Unavailable
 
 _SOURCE = Path(__file__).with_name("probe.cpp")
@@ -122,11 +122,11 @@ def _library() -> ctypes.CDLL:
         target.mkdir()
         compiled = str(staging / "probe.o")
         failure = "cannot build the roofline probe"
-        resolver.run_tool([compiler, *_COMPILE_FLAGS, "-c", str(_SOURCE), "-o", compiled], failure)
-        resolver.run_tool([compiler, *_LINK_FLAGS, compiled, "-o", str(target / "probe.so")], failure)
+        subprocesses.run_tool([compiler, *_COMPILE_FLAGS, "-c", str(_SOURCE), "-o", compiled], failure)
+        subprocesses.run_tool([compiler, *_LINK_FLAGS, compiled, "-o", str(target / "probe.so")], failure)
         return target
 
-    folder = resolver.ensure_built(resolver.cache_root() / f"probe-{digest}", build, lambda line: None)
+    folder = cache_folder.ensure_built(cache_folder.cache_root() / f"probe-{digest}", build, lambda line: None)
     library = ctypes.CDLL(str(folder / "probe.so"))
     pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
     for name, result, arguments in (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver, subprocesses
 from paceline.engine.loader.identity import fingerprint
 
 from bench.lib.progress import log_elapsed
@@ -26,11 +26,11 @@ def converted(model: str, gguf_type: str) -> str:
         if gguf_type in _CONVERTER_TYPES:
             converter = [sys.executable, str(LLAMA_CPP.source() / "convert_hf_to_gguf.py")]
             command = [*converter, str(folder), f"--outfile={file}", f"--outtype={gguf_type.lower()}"]
-            resolver.run_tool(command, "llama.cpp's converter failed; it needs pip install -e '.[bench]'")
+            subprocesses.run_tool(command, "llama.cpp's converter failed; it needs pip install -e '.[bench]'")
         else:
             command = [LLAMA_CPP.program(QUANTISER), converted(model, "F16"), str(file), gguf_type]
-            resolver.run_tool(command, f"{QUANTISER} failed")
+            subprocesses.run_tool(command, f"{QUANTISER} failed")
         return file.parent
 
-    target = resolver.cache_root() / "models" / f"llama-cpp-{gguf_type.lower()}-{fingerprint(folder)[:16]}"
-    return str(resolver.ensure_built(target, convert, log_elapsed) / _FILE)
+    target = cache_folder.cache_root() / "models" / f"llama-cpp-{gguf_type.lower()}-{fingerprint(folder)[:16]}"
+    return str(cache_folder.ensure_built(target, convert, log_elapsed) / _FILE)

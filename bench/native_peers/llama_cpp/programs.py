@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.engine.hardware import processor
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 from paceline.runtime.resources import available_cpus
 from paceline.types.errors import Unavailable
 
@@ -51,7 +51,7 @@ class Project:
                 raise Unavailable(f"{self.server_variable}: expected the program {path}; {hint}")
             return str(path)
         target = self._folder(machine.slug(processor().name))
-        return str(resolver.ensure_built(target, self._build, log_elapsed) / name)
+        return str(cache_folder.ensure_built(target, self._build, log_elapsed) / name)
 
     def origin(self) -> str:
         if os.environ.get(self.server_variable):
@@ -59,15 +59,15 @@ class Project:
         return f"built for this processor from {self.package} {self.version}"
 
     def source(self) -> Path:
-        return resolver.ensure_built(self._folder("source"), self._download, log_elapsed)
+        return cache_folder.ensure_built(self._folder("source"), self._download, log_elapsed)
 
     def _folder(self, suffix: str) -> Path:
-        return resolver.cache_root() / f"{self.package}-{self.version}-{suffix}"
+        return cache_folder.cache_root() / f"{self.package}-{self.version}-{suffix}"
 
     def _download(self, staging: Path) -> Path:
         pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", self.package]
         requirement = f"{self.package}=={self.version}"
-        resolver.run_tool([*pip, "--dest", str(staging), requirement], f"cannot fetch {self.package}")
+        subprocesses.run_tool([*pip, "--dest", str(staging), requirement], f"cannot fetch {self.package}")
         (file,) = staging.glob("*.tar.gz")
         if (digest := hashlib.sha256(file.read_bytes()).hexdigest()) != self.sha256:
             raise Unavailable(f"{file.name}: expected SHA-256 {self.sha256}, got {digest}; try again")
@@ -83,7 +83,7 @@ class Project:
             raise Unavailable(f"building {self.name} needs cmake; {hint}")
         log_elapsed(f"building {self.name}, which takes 20 CPU minutes or more")
         configure = ["cmake", "-S", str(self.source()), "-B", str(staging), *_CMAKE_OPTIONS, *self.cmake_options]
-        resolver.run_tool(configure, f"cannot configure {self.name}")
+        subprocesses.run_tool(configure, f"cannot configure {self.name}")
         jobs = str(len(available_cpus()))
         command = ["cmake", "--build", str(staging), "--parallel", jobs, "--target", *self.targets]
         subprocess.run(command, stdout=sys.stderr, check=True, timeout=_BUILD_TIMEOUT_S)

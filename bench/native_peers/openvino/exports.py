@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver, subprocesses
 from paceline.engine.loader.identity import fingerprint
 from paceline.types.errors import Unavailable
 
@@ -30,8 +30,8 @@ def exported(venv: Path, model: str, bits: int) -> str:
             arguments += ["--task=text-generation-with-past", "--weight-format=fp16"]
         else:
             arguments = [str(Path(__file__).with_name("compress.py")), str(bits), exported(venv, model, 16)]
-        resolver.run_tool([*python_command(venv), *arguments, str(staging / "model")], "the export failed")
+        subprocesses.run_tool([*python_command(venv), *arguments, str(staging / "model")], "the export failed")
         return staging / "model"
 
-    target = resolver.cache_root() / "models" / f"openvino-{bits}-{fingerprint(folder)[:16]}"
-    return str(resolver.ensure_built(target, export, log_elapsed))
+    target = cache_folder.cache_root() / "models" / f"openvino-{bits}-{fingerprint(folder)[:16]}"
+    return str(cache_folder.ensure_built(target, export, log_elapsed))

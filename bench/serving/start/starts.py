@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from paceline.engine.loader import cached_models, resolver
+from paceline.engine.loader import cache_folder, cached_models, resolver
 from paceline_client import Client
 
 from bench.lib.checkout import RunningCluster, checkout_environment, paceline_up
@@ -57,7 +57,7 @@ class Installation:
         shutil.rmtree(self._home, ignore_errors=True)
         (self._home / "models").mkdir(parents=True)
         self._home.chmod(0o755)  # or the kernels would be refused
-        for kernels in resolver.cache_root().glob("kernels-*"):
+        for kernels in cache_folder.cache_root().glob("kernels-*"):
             (self._home / kernels.name).symlink_to(kernels.absolute())
         demo = resolver.fetch(resolver.DEMO)
         (self._home / "models" / demo.name).symlink_to(demo.absolute())
@@ -90,9 +90,9 @@ class Installation:
 
 @contextmanager
 def installation(checkout: Path) -> Iterator[Installation]:
-    resolver.cache_root().mkdir(parents=True, exist_ok=True)
+    cache_folder.cache_root().mkdir(parents=True, exist_ok=True)
     # Not in the system's temporary folder, which may be in memory.
-    with tempfile.TemporaryDirectory(prefix="bench-start-", dir=resolver.cache_root().absolute()) as workspace:
+    with tempfile.TemporaryDirectory(prefix="bench-start-", dir=cache_folder.cache_root().absolute()) as workspace:
         yield Installation(checkout, Path(workspace))
 
 

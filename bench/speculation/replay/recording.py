@@ -16,7 +16,7 @@ from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import score_draft_model
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from paceline.simulation.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
@@ -45,7 +45,7 @@ def load_recording(path: Path) -> Recording:
 def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt]) -> Path:
     """Return the file of a recording, which is made on first use in a process that then frees the models."""
     key = repr((model, draft_model, MAX_TOKENS, NUM_RANKS, [prompt.text for prompt in prompts]))
-    folder = resolver.cache_root() / "models" / f"recording-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
+    folder = cache_folder.cache_root() / "models" / f"recording-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
     def build(staging: Path) -> Path:
         log_progress("recording the pair")
@@ -55,7 +55,7 @@ def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt]) -> P
         (staging / "recording" / _FILE).write_text(json.dumps(recording))
         return staging / "recording"
 
-    return resolver.ensure_built(folder, build, log_progress) / _FILE
+    return cache_folder.ensure_built(folder, build, log_progress) / _FILE
 
 
 def _record(model: str, draft_model: str, prompts: Sequence[Prompt]) -> Recording:

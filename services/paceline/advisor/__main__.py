@@ -18,7 +18,7 @@ from paceline.advisor.recommendation import settings_for
 from paceline.advisor.report.html import render_html
 from paceline.advisor.report.terminal import render_text
 from paceline.advisor.store import open_store
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 from paceline.evaluation.report_file import check_destination
 from paceline.runtime.compute import limit_openmp_spinning
 from paceline.runtime.heap import loading
@@ -65,7 +65,7 @@ def _advise(options: Options) -> Advice:
     with percent_progress() as show:
         progress = RunProgress(_log, show)
         job = prepare_job(options, progress)
-        with open_store(resolver.cache_root() / STORE_FILE if options.resume else None, progress.note) as store:
+        with open_store(cache_folder.cache_root() / STORE_FILE if options.resume else None, progress.note) as store:
             return advise(job, store, progress)
 
 

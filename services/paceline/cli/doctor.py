@@ -23,7 +23,7 @@ import grpc
 from paceline_client.proxies import DIRECT
 
 from paceline.cli.streaming import stdout_uses_color
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.interpreter import module_command
@@ -204,7 +204,7 @@ def check_ports() -> Iterator[Check]:
 
 def check_model() -> Iterator[Check]:
     """Check for the demo model and for free disk space."""
-    root = resolver.cache_root()
+    root = cache_folder.cache_root()
     present = resolver.demo_folder().is_dir()
     yield Check(
         Severity.OK if present else Severity.WARN,

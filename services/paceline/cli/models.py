@@ -7,7 +7,7 @@ import time
 
 import click
 
-from paceline.engine.loader import cached_models, resolver
+from paceline.engine.loader import cache_folder, cached_models, resolver
 from paceline.engine.loader.folder_check import check_folder
 from paceline.runtime.reminders import Reminders
 from paceline.terminal.errors import handle_cli_errors
@@ -51,7 +51,7 @@ def list_() -> None:
         columns = filter(None, (entry.path.name, _size(entry), entry.path, entry.source))
         click.echo("\t".join(printable(str(column)) for column in columns))
     if not entries:
-        root = resolver.cache_root() / "models"
+        root = cache_folder.cache_root() / "models"
         click.echo(f"no models in {root}; get one with `paceline models fetch demo`", err=True)
 
 

@@ -12,7 +12,8 @@ import torch
 
 from paceline.config.draft import DraftEngineConfig
 from paceline.draft.merged_copy import FINGERPRINT, MODEL
-from paceline.engine.loader import reference, resolver
+from paceline.engine.checks import reference
+from paceline.engine.loader import resolver, subprocesses
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import merge_adapter
 from paceline.engine.models import llama
@@ -36,7 +37,7 @@ def main(base: str, adapter: str, folder: str, engine: str, parent_pid: str) -> 
     follow_parent(int(parent_pid))
     torch.set_num_threads(1)  # the other cores are serving
     settings = DraftEngineConfig.model_validate_json(engine)
-    return resolver.exit_code(lambda: prepare(Path(base), Path(adapter), Path(folder), settings))
+    return subprocesses.exit_code(lambda: prepare(Path(base), Path(adapter), Path(folder), settings))
 
 
 if __name__ == "__main__":

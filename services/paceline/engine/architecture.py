@@ -17,7 +17,7 @@ from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.experts import fused_experts
 from paceline.engine.layers.recurrent import replace_recurrent_layers
-from paceline.engine.loader import resolver
+from paceline.engine.loader import subprocesses
 from paceline.engine.loader.hugging_face import load_config, truncate
 from paceline.engine.loader.model_files import CONFIG, read_json
 from paceline.engine.loader.weights import as_invalid_request, meta_model
@@ -64,7 +64,7 @@ def main(arguments: list[str]) -> int:
         except UnsupportedModel as error:
             raise UnsupportedModel(str(error.got), name=str(read_json(folder / CONFIG).get("model_type"))) from error
 
-    return resolver.exit_code(check_and_explain)
+    return subprocesses.exit_code(check_and_explain)
 
 
 if __name__ == "__main__":

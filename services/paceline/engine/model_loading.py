@@ -15,15 +15,15 @@ import torch
 from paceline.engine import probe, timing
 from paceline.engine.backends.interface import torch_matmuls_requested
 from paceline.engine.backends.registry import select_backend
+from paceline.engine.checks.first_load import LoadChecks
+from paceline.engine.checks.quality import Quality
 from paceline.engine.hardware import processor
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.load_checks import LoadChecks
-from paceline.engine.loader import packed_file, resolver
+from paceline.engine.loader import cache_folder, packed_file, resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.quality import Quality
 from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.engine.loader.weight_cache import WeightCache
 from paceline.engine.loader.weights import as_invalid_request
@@ -96,7 +96,7 @@ class ModelLoader:
         key = (model_fingerprint, self.dtype, options, backend, sorted(processor().flags))
         suffix = "-torch" if torch_matmuls_requested() else ""
         return WeightCache(
-            resolver.cache_root() / packed_file.FOLDER,
+            cache_folder.cache_root() / packed_file.FOLDER,
             hashlib.sha256(repr(key).encode()).hexdigest()[:32] + suffix,
             _code_version(),
             expected_bytes=footprint(self.local, str(self.dtype).removeprefix("torch."), options.weights).weights,

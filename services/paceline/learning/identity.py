@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paceline.config.learner import LearnerConfig
 from paceline.drafters.selection import checkpoint_kind
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.learning.folder import checksum
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import TRAINABLE_DRAFTERS
@@ -29,7 +29,7 @@ def identity(config: LearnerConfig) -> tuple[str, str]:
 
 
 def default_root() -> Path:
-    return resolver.cache_root() / "learn"
+    return cache_folder.cache_root() / "learn"
 
 
 def default_folder(config: LearnerConfig) -> Path:

@@ -6,7 +6,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
@@ -57,7 +57,7 @@ def install_adapted(target: LocalModel, base: LocalModel, staged: Path) -> Path:
 
 
 def _root() -> Path:
-    return resolver.cache_root() / "adapted"
+    return cache_folder.cache_root() / "adapted"
 
 
 def _key(model: LocalModel) -> str:

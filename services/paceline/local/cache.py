@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import Field
 
 from paceline.config.base import StrictConfig
-from paceline.engine.loader.resolver import cache_root
+from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.child import ChildState, Observer, Restart
 from paceline.redis_client.local_server import LocalRedisServer, find_program
 from paceline.types.errors import InvalidRequest, Unavailable

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import hub, resolver
+from paceline.engine.loader import cache_folder, hub, resolver, subprocesses
 from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.hub_client import Unreachable
 from paceline.engine.loader.identity import fingerprint
@@ -56,12 +56,16 @@ class Fetcher:
             self._progress(f"draft: importing {name}, on its first use only")
             # Another process, so that `up` neither imports torch nor keeps the memory.
             command = module_command("paceline.drafters.hidden", "import", "--model", str(target.folder))
-            resolver.run_tool([*command, str(published.folder), str(staging / "out" / model_id)], "the import failed")
+            subprocesses.run_tool(
+                [*command, str(published.folder), str(staging / "out" / model_id)], "the import failed"
+            )
             return staging / "out"
 
         try:
             key = hashlib.sha256(f"{published.folder} {fingerprint(target.folder)}".encode()).hexdigest()[:32]
-            folder = resolver.ensure_built(resolver.cache_entry("models", f"drafter-{key}"), build, self._progress)
+            folder = cache_folder.ensure_built(
+                cache_folder.cache_entry("models", f"drafter-{key}"), build, self._progress
+            )
             return folder / model_id
         except (PacelineError, OSError) as error:
             raise Unusable(str(error)) from error

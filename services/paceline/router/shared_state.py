@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from paceline.config.router import RouterConfig
-from paceline.engine.loader.resolver import cache_root
+from paceline.engine.loader.cache_folder import cache_root
 from paceline.runtime.trust import Trust, read_token
 
 

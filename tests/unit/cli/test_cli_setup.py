@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.engine.loader.resolver import ensure_built
+from paceline.engine.loader.cache_folder import ensure_built
 from paceline.terminal.errors import Failure, handle_cli_errors, require
 from paceline.types.errors import Unavailable
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.weight_cache import WeightCache
 
 from tests.congruence.test_engine_gguf_blocks import write_quantised
@@ -32,13 +32,15 @@ def listed():
 
 
 def add_packed(key, source):
-    cache = WeightCache(resolver.cache_root() / "packed", key, "1", expected_bytes=9, max_bytes=10**6, log=pytest.fail)
+    cache = WeightCache(
+        cache_folder.cache_root() / "packed", key, "1", expected_bytes=9, max_bytes=10**6, log=pytest.fail
+    )
     cache.put("matrix", torch.zeros(9, dtype=torch.uint8))
     cache.commit({"source": str(source), "reference": key})
 
 
 def add_folder(name):
-    (folder := resolver.cache_root() / "models" / name).mkdir(parents=True)
+    (folder := cache_folder.cache_root() / "models" / name).mkdir(parents=True)
     (folder / "model.safetensors").write_text("weights")
     return folder
 

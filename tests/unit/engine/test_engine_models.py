@@ -17,7 +17,7 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import identity, resolver
+from paceline.engine.loader import cache_folder, identity, resolver
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -119,7 +119,7 @@ def test_building_happens_once_under_a_lock(tmp_path: Path) -> None:
         return staging / "out"
 
     def run() -> None:
-        resolver.ensure_built(tmp_path / "model", build, lines.append)
+        cache_folder.ensure_built(tmp_path / "model", build, lines.append)
 
     threads = [threading.Thread(target=run) for _ in range(3)]
     for thread in threads:
@@ -138,7 +138,7 @@ def test_a_failed_build_leaves_nothing(tmp_path: Path) -> None:
         raise Unavailable("no network")
 
     with pytest.raises(Unavailable):
-        resolver.ensure_built(tmp_path / "model", build, lambda line: None)
+        cache_folder.ensure_built(tmp_path / "model", build, lambda line: None)
     assert [path.name for path in tmp_path.iterdir()] == [".model.lock"]
 
 

@@ -8,20 +8,20 @@ from contextlib import contextmanager
 
 import pytest
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 
 from tests.congruence.engine_tiny import greedy_slice, plan, random_tokens
 from tests.unit.engine.test_weight_cache import save_model
 
 KILLED_BUILD = """
 import os, pathlib, signal, sys
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 
 def build(staging):
     (staging / "half").write_text("a conversion")
     os.kill(os.getpid(), signal.SIGKILL)
 
-resolver.ensure_built(pathlib.Path(sys.argv[1]), build, print)
+cache_folder.ensure_built(pathlib.Path(sys.argv[1]), build, print)
 """
 
 
@@ -33,7 +33,7 @@ def test_the_remains_of_a_killed_conversion_are_removed(tmp_path):
     for name in ("model", "model-2"):
         killed = subprocess.run([sys.executable, "-c", KILLED_BUILD, tmp_path / name], check=False, timeout=120)
         assert killed.returncode == -signal.SIGKILL
-    assert list(resolver.ensure_built(tmp_path / "model", build, pytest.fail).iterdir()) == []
+    assert list(cache_folder.ensure_built(tmp_path / "model", build, pytest.fail).iterdir()) == []
     assert [path.parent.name.split(".")[1] for path in tmp_path.glob("*/half")] == ["model-2"]
 
 

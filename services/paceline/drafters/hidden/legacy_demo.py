@@ -8,14 +8,14 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.identity import fingerprint
 
 FINGERPRINT = "2ccd8c43678b4f0fc8bca538434177e31e52f805c00da2d9db328aad57411514"
 
 
 def _folder() -> Path:
-    return resolver.cache_root() / "models" / resolver.DEMO
+    return cache_folder.cache_root() / "models" / resolver.DEMO
 
 
 def find(model: str, target_fingerprint: str) -> resolver.LocalModel | None:

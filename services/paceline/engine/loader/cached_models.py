@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.loader import gguf_files, names, packed_file, reference_files, resolver
+from paceline.engine.loader import cache_folder, gguf_files, names, packed_file, reference_files, resolver
 from paceline.engine.loader.hub_id import HubId
 from paceline.types.errors import InvalidRequest
 
@@ -46,7 +46,7 @@ class Entry:
 
 
 def entries(root: Path | None = None) -> list[Entry]:
-    root = root or resolver.cache_root()
+    root = root or cache_folder.cache_root()
     folders = sorted(path for path in (root / "models").glob("[!.]*") if path.is_dir())
     packed = sorted((root / packed_file.FOLDER).glob(f"*{packed_file.SUFFIX}"))
     return [*map(_folder_entry, folders), *map(_packed_entry, packed)]

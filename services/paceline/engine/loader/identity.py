@@ -8,7 +8,7 @@ import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 from paceline.engine.loader.weight_links import CHUNK_BYTES, has_links, read_links
 from paceline.types.errors import InvalidRequest
@@ -25,7 +25,7 @@ def fingerprint(folder: Path, layers: int | None = None, scheme: object = None) 
     weights = weight_files(folder)
     settings = read_json(folder / CONFIG)
     config = json.dumps({key: value for key, value in settings.items() if key not in _IGNORED_KEYS}, sort_keys=True)
-    digest = resolver.cached_digest(weights, config, lambda: _hash_weights(folder, config))
+    digest = cache_folder.cached_digest(weights, config, lambda: _hash_weights(folder, config))
     for change in (None if layers is None else f"layers={layers}", scheme):
         if change is not None:
             digest = hashlib.sha256(f"{digest}@{change}".encode()).hexdigest()

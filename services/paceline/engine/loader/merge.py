@@ -12,7 +12,7 @@ from pathlib import Path
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import subprocesses
 from paceline.engine.loader.adapter import DOWN, UP, read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.model_files import (
@@ -62,4 +62,4 @@ def merge_adapter(base: Path, adapter: Path, out: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(resolver.exit_code(lambda: merge_adapter(*map(Path, sys.argv[1:]))))
+    sys.exit(subprocesses.exit_code(lambda: merge_adapter(*map(Path, sys.argv[1:]))))

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder
 
 _FOLDER = "references"
 
 
 def path(fingerprint: str, variant: str) -> Path:
-    return resolver.cache_entry(_FOLDER, _name(fingerprint, variant))
+    return cache_folder.cache_entry(_FOLDER, _name(fingerprint, variant))
 
 
 def delete_all(fingerprint: str) -> None:
-    for file in (resolver.cache_root() / _FOLDER).glob(_name(fingerprint, "*")):
+    for file in (cache_folder.cache_root() / _FOLDER).glob(_name(fingerprint, "*")):
         file.unlink(missing_ok=True)
 
 

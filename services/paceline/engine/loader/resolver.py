@@ -1,31 +1,22 @@
 """Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
 
 ``names`` says what a name refers to; its vocabulary is re-exported here for callers that need both.
-Downloads and conversions happen once, under a lock, and are moved into the cache folder atomically.
 """
 
 # ruff: noqa: PLC0414
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import glob
 import hashlib
-import json
 import os
-import re
 import shutil
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
 from paceline.engine.loader import gguf_checks, hub
 from paceline.engine.loader.adapter import AdapterConfig, read_adapter
+from paceline.engine.loader.cache_folder import cache_entry, cache_root, cached_digest, ensure_built, state_key
 from paceline.engine.loader.gguf_files import gguf_shards as gguf_shards
 from paceline.engine.loader.hub_id import HubId
 from paceline.engine.loader.model_files import (
@@ -46,13 +37,12 @@ from paceline.engine.loader.names import GENERAL as GENERAL
 from paceline.engine.loader.names import GENERAL_ADAPTER as GENERAL_ADAPTER
 from paceline.engine.loader.names import ModelName as ModelName
 from paceline.engine.loader.names import adapter_folder as adapter_folder
-from paceline.engine.loader.names import expand_path
 from paceline.engine.loader.names import is_fake as is_fake
 from paceline.engine.loader.names import parse as parse
 from paceline.engine.loader.names import quantised_model_id as quantised_model_id
+from paceline.engine.loader.subprocesses import run_reader
 from paceline.engine.loader.weight_links import has_links, read_links
-from paceline.runtime.interpreter import module_command
-from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+from paceline.types.errors import InvalidRequest
 
 Progress = Callable[[str], None]
 
@@ -63,10 +53,6 @@ SOURCE_FILE = ".source"  # in a folder that was made here: the path of what it w
 # Versions of convert.py's outputs. Changing one invalidates the cached conversions of that kind.
 _CONVERSIONS = {"pickled": "3", "gguf": "4", "gguf-links": "1", "gguf-blocks-0.3": "4"}
 _MIN_ANNOUNCED_GROWTH = 1.02
-_EXIT_INVALID_MODEL = 3
-_LOCK_TIMEOUT_S = 1800.0
-_TOOL_TIMEOUT_S = 1800.0
-_MIN_FREE_BYTES = 1 << 24  # a disk with less counts as full
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,22 +69,6 @@ class LocalModel:
     @property
     def is_block_quantised(self) -> bool:
         return bool(read_json(self.folder / CONFIG).get(BLOCK_FORMATS))
-
-
-def cache_root() -> Path:
-    """Return $PACELINE_HOME, or else ``paceline`` in the user's cache folder."""
-    home = os.environ.get("PACELINE_HOME")
-    if home:
-        return expand_path(home)
-    return expand_path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "paceline"
-
-
-def cache_entry(*parts: str) -> Path:
-    """Return a path in the cache folder, or in the read-only $PACELINE_PREPARED_HOME if it exists only there."""
-    own, prepared = cache_root().joinpath(*parts), os.environ.get("PACELINE_PREPARED_HOME")
-    if prepared and not os.path.exists(own) and os.path.exists(entry := expand_path(prepared).joinpath(*parts)):
-        return entry
-    return own
 
 
 def resolve(name: str, progress: Progress | None = None) -> LocalModel:
@@ -168,7 +138,7 @@ def earlier_conversions(model: LocalModel) -> Iterator[LocalModel]:
 def fetch(name: str, progress: Progress | None = None) -> Path:
     """Return a model's folder. Other programs can read it too, unless it is that of a quantised GGUF file."""
     model = resolve(name, progress)
-    return (model if model.is_block_quantised else expanded(model, progress)).folder
+    return expanded(model, progress).folder if model.gguf and not model.is_block_quantised else model.folder
 
 
 def check_local_gguf(name: str) -> None:
@@ -226,74 +196,6 @@ def _file_or_folder(
     return source, None
 
 
-def write_cache_file(path: Path, content: bytes) -> None:
-    """Write a file atomically. Errors are ignored, since a missing cache entry only costs time."""
-    staged = path.with_name(f".{path.name}.{os.getpid()}")
-    with contextlib.suppress(OSError):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            staged.write_bytes(content)
-            staged.replace(path)
-        finally:
-            staged.unlink(missing_ok=True)
-
-
-def _free(folder: Path) -> int:
-    return shutil.disk_usage(folder).free
-
-
-def ensure_built(
-    target: Path, build: Callable[[Path], Path], progress: Progress, free_bytes: Callable[[Path], int] = _free
-) -> Path:
-    """Return the folder ``target``, building it first if it is missing.
-
-    ``build`` receives a staging folder and returns the finished folder inside it. Raises Unavailable if the target is
-    not writable or the disk is full.
-    """
-    if target.is_dir():
-        return target
-    try:
-        for folder in (*reversed(target.parent.parents), target.parent):
-            folder.mkdir(mode=0o755, exist_ok=True)  # never writable by others, because code is loaded from here
-        target.with_name(f".{target.name}.lock").touch()
-    except OSError as error:
-        raise Unavailable(f"{error}; set PACELINE_HOME to a writable folder") from error
-    with _lock(target.with_name(f".{target.name}.lock"), progress):
-        if target.is_dir():  # another process was faster
-            return target
-        for abandoned in target.parent.glob(f".{glob.escape(target.name)}.*/"):  # by a process that was killed
-            shutil.rmtree(abandoned, ignore_errors=True)
-        with tempfile.TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent) as staging:
-            try:
-                build(Path(staging)).replace(target)
-            except (PacelineError, OSError) as error:  # a full disk surfaces as many different errors
-                if free_bytes(target.parent) >= _MIN_FREE_BYTES:
-                    raise
-                hint = "free some space, or set PACELINE_HOME to a folder on another disk"
-                raise Unavailable(f"{target.parent}: the disk is full; {hint}") from error
-    return target
-
-
-@contextlib.contextmanager
-def _lock(path: Path, progress: Progress) -> Iterator[None]:
-    """Hold a file lock, which is released even if the process is killed. Raises Unavailable on timeout."""
-    deadline = time.monotonic() + _LOCK_TIMEOUT_S
-    with path.open("w") as file:
-        reported = False
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    raise Unavailable(f"{path}: another process has held this lock for too long") from None
-                if not reported:
-                    progress("waiting for another process that prepares the same model")
-                reported = True
-                time.sleep(0.2)
-        yield
-
-
 def demo_folder() -> Path:
     """Return the demo model's cache folder. Once it exists, the hub is never contacted for that model."""
     return cache_entry("models", f"{DEMO}-{DEMO_REVISION[:12]}")
@@ -317,7 +219,7 @@ def _with_safetensors(folder: Path, progress: Progress) -> Path:
 def _linked(gguf: Path, progress: Progress) -> Path:
     """Return a folder that links to a GGUF file's tensors. It is cached until the file changes, and needs no hash."""
     files = gguf_shards(gguf)
-    folder = cache_entry("models", f"gguf-links-{_state_key(files, _CONVERSIONS['gguf-links'])[:32]}")
+    folder = cache_entry("models", f"gguf-links-{state_key(files, _CONVERSIONS['gguf-links'])[:32]}")
     if not folder.is_dir():
         gguf_checks.check_header(files)
 
@@ -363,70 +265,5 @@ def _with_source(folder: Path, source: Path) -> Path:
     return folder
 
 
-def cached_digest(files: Sequence[Path], context: str, compute: Callable[[], str]) -> str:
-    """Return the SHA-256 that ``compute`` gives, which is cached until the files or ``context`` change."""
-    cached = cache_entry("fingerprints", _state_key(files, context))
-    with contextlib.suppress(OSError, ValueError):
-        if re.fullmatch(r"[0-9a-f]{64}", digest := cached.read_text()):
-            return digest
-    digest = compute()
-    write_cache_file(cached, digest.encode())
-    return digest
-
-
-def _state_key(files: Sequence[Path], context: str) -> str:
-    return hashlib.sha256(json.dumps([[_file_state(path) for path in files], context]).encode()).hexdigest()
-
-
-def _file_state(path: Path) -> tuple[str, int, int, int]:
-    """Includes the ctime, because an unpacked or copied file can have any mtime."""
-    status = path.stat()
-    return str(path.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns
-
-
 def convert(kind: str, source: Path, target: Path) -> None:
-    run_reader("loader.convert", source, [kind, str(source), str(target)])
-
-
-def run_reader(module: str, source: Path | str, arguments: list[str], expected: str = "a fully loadable model") -> None:
-    """Run an engine module that needs transformers in a subprocess. The module must exit with ``exit_code``.
-
-    Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
-    """
-    failure = f"cannot read {source}"
-    done = _run(module_command(f"paceline.engine.{module}", *arguments), failure)
-    if done.returncode == _EXIT_INVALID_MODEL:
-        raise InvalidRequest("model", expected=expected, got=str(source), hint=_last_lines(done, 1))
-    if done.returncode != 0:
-        raise Unavailable(f"{failure}\n{_last_lines(done)}")
-
-
-def exit_code(read: Callable[[], object]) -> int:
-    """Call ``read`` and return the exit code for ``run_reader``. An error becomes the last line on stderr."""
-    try:
-        read()
-    except Exception as error:  # noqa: BLE001  # libraries may raise anything over a broken file
-        message = str(error) if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}"
-        sys.stderr.write("\n" + " ".join(message.split()) + "\n")  # the first newline ends any progress bar
-        return _EXIT_INVALID_MODEL
-    return 0
-
-
-def run_tool(command: list[str], failure: str) -> None:
-    """Run a command with a timeout. Raises Unavailable with the end of its output if it fails."""
-    done = _run(command, failure)
-    if done.returncode != 0:
-        raise Unavailable(f"{failure}\n{_last_lines(done)}")
-
-
-def _run(command: list[str], failure: str) -> subprocess.CompletedProcess[str]:
-    try:
-        return subprocess.run(  # noqa: S603  # fixed commands, arguments are paths
-            command, capture_output=True, text=True, timeout=_TOOL_TIMEOUT_S, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise Unavailable(f"{failure} (gave up after {_TOOL_TIMEOUT_S:.0f} s)") from error
-
-
-def _last_lines(done: subprocess.CompletedProcess[str], lines: int = 8) -> str:
-    return "\n".join((done.stderr or done.stdout).strip().splitlines()[-lines:])
+    run_reader("convert", source, [kind, str(source), str(target)])

@@ -24,7 +24,7 @@ from paceline.engine.backends.cpu.variants import AMX, NATIVE, PORTABLE, Variant
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
 from paceline.engine.hardware import processor
 from paceline.engine.layers.activations import Activation
-from paceline.engine.loader import resolver
+from paceline.engine.loader import cache_folder, subprocesses
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
@@ -385,15 +385,15 @@ def _build(variant: Variant) -> Path:
         variant.build(
             compiler,
             target / "kernels.so",
-            lambda command: resolver.run_tool(list(command), "cannot build the kernels"),
+            lambda command: subprocesses.run_tool(list(command), "cannot build the kernels"),
         )
         for object_file in target.glob("*.o"):
             object_file.unlink()
         (target / "kernels.so").chmod(0o755)  # regardless of the umask
         return target
 
-    folder = resolver.cache_root() / f"kernels-{variant.name}-{variant.key}"
-    return resolver.ensure_built(folder, build, lambda line: None) / "kernels.so"
+    folder = cache_folder.cache_root() / f"kernels-{variant.name}-{variant.key}"
+    return cache_folder.ensure_built(folder, build, lambda line: None) / "kernels.so"
 
 
 def _writable_by_others(library: Path) -> Path | None:

@@ -5,7 +5,7 @@ Only one layer of each kind and the last layer are run; see ``layer_sample``.
 Importing transformers takes longer than loading a model. For models that do not otherwise need it, the reference is
 computed once in a subprocess and cached:
 
-    python -m paceline.engine.loader.reference FOLDER DTYPE LAYERS|all TARGET.safetensors
+    python -m paceline.engine.checks.reference FOLDER DTYPE LAYERS|all TARGET.safetensors
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.linear import select_outputs
 from paceline.engine.layers.matrix import StoredMatrix
-from paceline.engine.loader import reference_files, resolver
+from paceline.engine.loader import cache_folder, reference_files, subprocesses
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.weights import as_invalid_request
@@ -163,9 +163,9 @@ def cached(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Reference
         with tempfile.TemporaryDirectory() as directory:
             target = Path(directory) / path.name
             arguments = [str(folder), _dtype_name(dtype), "all" if layers is None else str(layers), str(target)]
-            resolver.run_reader("loader.reference", folder, arguments)
+            subprocesses.run_reader("checks.reference", folder, arguments)
             content = target.read_bytes()
-    resolver.write_cache_file(path, _with_checksum(content))
+    cache_folder.write_cache_file(path, _with_checksum(content))
     return Reference(**load(content))
 
 
@@ -213,7 +213,7 @@ def main(arguments: list[str]) -> int:
             _serialised(Path(folder), getattr(torch, dtype), None if layers == "all" else int(layers))
         )
 
-    return resolver.exit_code(write)
+    return subprocesses.exit_code(write)
 
 
 if __name__ == "__main__":

@@ -8,9 +8,9 @@ from typing import Any
 from torch import Tensor
 
 from paceline.engine import probe
+from paceline.engine.checks import reference
+from paceline.engine.checks.quality import Distributions, Quality
 from paceline.engine.layers.linear import has_block_weights
-from paceline.engine.loader import reference
-from paceline.engine.loader.quality import Distributions, Quality
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import only_layers

@@ -1,8 +1,8 @@
 """Format conversions. They run in a subprocess so that the caller need not import transformers.
 
-python -m paceline.engine.loader.convert gguf-links|gguf-blocks-0.3|gguf SOURCE.gguf TARGET_FOLDER
-python -m paceline.engine.loader.convert pickled SOURCE_FOLDER TARGET_FOLDER
-python -m paceline.engine.loader.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
+python -m paceline.engine.convert gguf-links|gguf-blocks-0.3|gguf SOURCE.gguf TARGET_FOLDER
+python -m paceline.engine.convert pickled SOURCE_FOLDER TARGET_FOLDER
+python -m paceline.engine.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import torch
 from safetensors.torch import save_file
 from transformers import AutoTokenizer
 
+from paceline.engine.checks import reference
 from paceline.engine.layers.block_formats import GGUF_FORMATS
-from paceline.engine.loader import reference, resolver
+from paceline.engine.loader import resolver, subprocesses
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import GgufModel
 from paceline.engine.loader.gguf_header import read_header
@@ -94,7 +95,7 @@ def main(arguments: list[str]) -> int:
         if kind != "tokenizer" and read_json(target / CONFIG).get("model_type") in OWN_MODEL_TYPES:
             reference.store_beside(target, dtype=torch.bfloat16)
 
-    return resolver.exit_code(run)
+    return subprocesses.exit_code(run)
 
 
 if __name__ == "__main__":

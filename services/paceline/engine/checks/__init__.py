@@ -1,0 +1,1 @@
+"""What a model's first load compares its engine with."""

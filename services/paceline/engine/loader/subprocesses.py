@@ -1,0 +1,58 @@
+"""Runs tools, and the engine modules that need torch or transformers, in processes of their own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from paceline.runtime.interpreter import module_command
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+
+_EXIT_INVALID_MODEL = 3
+_TOOL_TIMEOUT_S = 1800.0
+
+
+def run_reader(module: str, source: Path | str, arguments: list[str], expected: str = "a fully loadable model") -> None:
+    """Run an engine module that needs transformers in a subprocess. The module must exit with ``exit_code``.
+
+    Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
+    """
+    failure = f"cannot read {source}"
+    done = _run(module_command(f"paceline.engine.{module}", *arguments), failure)
+    if done.returncode == _EXIT_INVALID_MODEL:
+        raise InvalidRequest("model", expected=expected, got=str(source), hint=_last_lines(done, 1))
+    if done.returncode != 0:
+        raise Unavailable(f"{failure}\n{_last_lines(done)}")
+
+
+def exit_code(read: Callable[[], object]) -> int:
+    """Call ``read`` and return the exit code for ``run_reader``. An error becomes the last line on stderr."""
+    try:
+        read()
+    except Exception as error:  # noqa: BLE001  # libraries may raise anything over a broken file
+        message = str(error) if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}"
+        sys.stderr.write("\n" + " ".join(message.split()) + "\n")  # the first newline ends any progress bar
+        return _EXIT_INVALID_MODEL
+    return 0
+
+
+def run_tool(command: list[str], failure: str) -> None:
+    """Run a command with a timeout. Raises Unavailable with the end of its output if it fails."""
+    done = _run(command, failure)
+    if done.returncode != 0:
+        raise Unavailable(f"{failure}\n{_last_lines(done)}")
+
+
+def _run(command: list[str], failure: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(  # noqa: S603  # fixed commands, arguments are paths
+            command, capture_output=True, text=True, timeout=_TOOL_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise Unavailable(f"{failure} (gave up after {_TOOL_TIMEOUT_S:.0f} s)") from error
+
+
+def _last_lines(done: subprocess.CompletedProcess[str], lines: int = 8) -> str:
+    return "\n".join((done.stderr or done.stdout).strip().splitlines()[-lines:])
