@@ -114,7 +114,7 @@ def test_ragged_batches_would_not(engine, dispatcher):
 
 def test_few_graphs_are_captured_unless_the_user_sizes_them(engine, dispatcher):
     default = h100_dispatcher(engine.core.vllm_config)
-    ours, vllms = (sum(map(len, one._decode_descs.values())) for one in (dispatcher, default))
+    ours, vllms = (len(set().union(*one._decode_descs.values())) for one in (dispatcher, default))
     assert ours == 51 < vllms / 4
     assert batch_sizes("--max-cudagraph-capture-size=64") is None
     assert batch_sizes('--compilation-config={"decode_cudagraph_capture_request_sizes":[3]}') == [3]

@@ -209,11 +209,12 @@ class Router:
         listed = served if self._routes is None else self._routes.with_aliases(served, tenant, quota)
         return listed + alias_cards(listed, self.config.model_aliases)
 
-    def _without_alias(self, name: str) -> str:
+    def _without_alias(self, request: Request) -> Request:
         """A model or a route takes precedence over an alias of the same name."""
-        if name not in self.config.model_aliases or (self._routes is not None and name in self._routes):
-            return name
-        return name if self._workers.knows(name) else self.config.model_aliases[name]
+        name, aliases = request.model, self.config.model_aliases
+        if name not in aliases or self._workers.knows(name) or (self._routes is not None and name in self._routes):
+            return request
+        return replace(request, model=aliases[name])
 
     def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
         """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
@@ -228,8 +229,7 @@ class Router:
             InvalidRequest, DeadlineExceeded: a field is invalid, or the request timed out.
         """
         request = replace(
-            request,
-            model=self._without_alias(request.model),
+            self._without_alias(request),
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
             content=content_policy(self.config, request),
         )
@@ -255,6 +255,7 @@ class Router:
             del self._generations[meter]
             self._request_ended.set()
 
+        meter.requests = [self._without_alias(request) for request in meter.requests]  # they are sized together
         generation = self._generations[meter] = Generation(self._context, meter)
         meter.when_closed(forget)
         if self._closed:
@@ -269,7 +270,7 @@ class Router:
         return codec.detokenizer(prompt, special=True) if codec else None
 
     async def tokenizer_model(self, request: Request) -> str:
-        request = replace(request, model=self._without_alias(request.model))
+        request = self._without_alias(request)
         return request.model if self._routes is None else await self._routes.tokenizer_model(request)
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:

@@ -9,7 +9,7 @@ async def test_an_alias_stands_for_its_model_everywhere(tmp_path):
     tenants = {"any": {}, "cheap": {"models": ["tiny"]}, "poor": {"tokens_per_day": 20}}
     route = {"model": "absent", "fallbacks": ["tiny"]}
     async with verifiers() as workers, router(tmp_path, workers, route, tenants, model_aliases=ALIASES) as served:
-        assert (await complete(served, "any", model="large")).json()["model"] == "big"
+        assert (await complete(served, "any", model="large", prompt=["a", "b"], n=2)).json()["model"] == "big"
         for name in ("small", "tiny", "assistant", "/models/small"):
             assert (await complete(served, "cheap", model=name)).json()["model"] == "small"
         assert (await complete(served, "cheap", model="large")).status_code == 404
