@@ -8,6 +8,7 @@ Import this module only inside a ``RayEnvironment``, because Ray reads environme
 from __future__ import annotations
 
 import contextlib
+import importlib
 import io
 import logging
 import os
@@ -55,6 +56,7 @@ class ServedRouter:
         from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # slow, and the host does not need it
 
         _log_to(log_path)
+        _keep_serve_on_loopback()
         self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
         await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
 
@@ -171,6 +173,13 @@ class RayRouter:
                     with contextlib.suppress(Exception):
                         serve.shutdown()  # type: ignore[no-untyped-call]
             ray.shutdown()
+
+
+def _keep_serve_on_loopback() -> None:
+    """After the constructor, Serve opens a replica-to-replica port on every interface, and has no setting for it."""
+    replica: Any = importlib.import_module("ray.serve._private.replica")
+    add_port = replica.add_port_to_grpc_server
+    replica.add_port_to_grpc_server = lambda server, _address: add_port(server, "127.0.0.1:0")
 
 
 def _child_daemons() -> list[int]:

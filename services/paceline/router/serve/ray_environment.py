@@ -20,7 +20,7 @@ _ENVIRONMENT = {
     "RAY_USAGE_STATS_PROMPT_ENABLED": "0",
     # Keeps Ray's own daemons on loopback: without a "cluster", the node's address is 127.0.0.1, on Linux as well.
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
-    # Serve's replica-to-replica port listens on every interface and unpickles what it gets: it needs a token.
+    # Serve's replica-to-replica port unpickles what it gets, also from other local users: it needs a token.
     "RAY_AUTH_MODE": "token",
     "RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD": "0",  # one event loop per replica: servers and router share it
     # With its defaults, idle Ray takes 8 % of a core from an engine on the same machine.
