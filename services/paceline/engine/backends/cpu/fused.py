@@ -271,7 +271,8 @@ class FusedStack(LayerStack):
     def _runs(self) -> Iterable[tuple[int, int]]:
         """Return the range of layers for each native call. One ends after every layer whose output is recorded."""
         if self.only_layers is not None:
-            return [(layer, layer + 1) for layer in sorted(self.only_layers)]
+            # The empty ranges are there for the recorder.
+            return [(end - 1 if end - 1 in self.only_layers else end, end) for end in range(len(self.decoders) + 1)]
         ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
         return pairwise([0, *sorted(ends | {len(self.decoders)})])
 
