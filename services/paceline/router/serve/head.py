@@ -2,26 +2,38 @@
 
 ``ray.init`` has no option to omit the autoscaler (there is only one node), the API server (the dashboard and usage
 reports are off) or the log monitor (also off). Together they take a quarter of Ray's start-up time and 280 MB.
-The node's agent cannot be omitted, but runs as in an installation without the dashboard, which spares its imports.
+The raylet insists on starting the dashboard's agent, which takes another quarter, so it gets an idle process instead.
 Import this module only inside a ``RayEnvironment``.
 """
 
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 from typing import Any
 
+from ray import _raylet
 from ray._private import node as ray_node
-from ray._private import utils as ray_utils
+from ray._private import ray_constants
+from ray._private import services as ray_services
 from ray.serve._private import client as serve_client
 
 node: Any = ray_node  # untyped, because its Node class is replaced below
-utils: Any = ray_utils
+services: Any = ray_services
+raylet: Any = _raylet
+
+_IDLE_PROCESS = (sys.executable, "-I", "-S", "-c", "import signal; signal.pause()")
+_AGENT_PORTS = (
+    raylet.METRICS_AGENT_PORT_NAME,
+    raylet.METRICS_EXPORT_PORT_NAME,
+    raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME,
+)
+_NO_PORT = -1  # as the agent reports where the dashboard is not installed
 
 
 class _MinimalNode(node.Node):  # type: ignore[misc]
-    """If Ray renames these private methods, the processes simply start again."""
+    """Overrides private methods, which is why Ray's minor version is pinned."""
 
     def start_monitor(self) -> None: ...  # the autoscaler
 
@@ -29,18 +41,34 @@ class _MinimalNode(node.Node):  # type: ignore[misc]
 
     def start_api_server(self, **options: Any) -> None: ...
 
+    def start_raylet(self, *arguments: Any, **options: Any) -> None:
+        python_command = services._build_python_executable_command_memory_profileable  # noqa: SLF001
+
+        def agent_command(component: str, session_dir: str) -> Any:
+            if component != ray_constants.PROCESS_TYPE_DASHBOARD_AGENT:
+                return python_command(component, session_dir)
+            for name in _AGENT_PORTS:  # the raylet waits for them
+                raylet.persist_port(session_dir, self._node_id, name, _NO_PORT)
+            return _IDLE_PROCESS
+
+        with _replaced(services, python_command.__name__, agent_command):
+            super().start_raylet(*arguments, **options)
+
 
 def poll_serve_every(interval_s: float) -> None:
     """Serve's client checks only once a second whether an application is running, and has no option for that."""
     vars(serve_client)["CLIENT_POLLING_INTERVAL_S"] = interval_s
 
 
+def minimal_head() -> contextlib.AbstractContextManager[None]:
+    return _replaced(node, "Node", _MinimalNode)
+
+
 @contextlib.contextmanager
-def minimal_head() -> Iterator[None]:
-    originals = node.Node, utils.get_dashboard_dependency_error
-    node.Node = _MinimalNode
-    utils.get_dashboard_dependency_error = lambda: ImportError("the dashboard is off")
+def _replaced(module: object, name: str, value: object) -> Iterator[None]:
+    original = getattr(module, name)
+    setattr(module, name, value)
     try:
         yield
     finally:
-        node.Node, utils.get_dashboard_dependency_error = originals
+        setattr(module, name, original)
