@@ -19,6 +19,7 @@ from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.checks.quality import Distributions, Quality
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader import subprocesses
+from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
@@ -46,7 +47,7 @@ def make_engine(model: Any, weights: str = "") -> TorchEngine:
 
 
 def check(model: Any, folder: Path, weights: str = "") -> Quality | None:
-    return LoadChecks(model, TorchOptions(weights=weights), folder).run(make_engine(model, weights))
+    return LoadChecks(model, TorchOptions(weights=weights), LocalModel(folder, "tiny")).run(make_engine(model, weights))
 
 
 @pytest.mark.parametrize("family", sorted(FAMILIES))
@@ -88,7 +89,7 @@ def _flipped(model: Any) -> None:
 @pytest.mark.parametrize("change", [_zeroed, _randomised, _flipped])
 def test_one_wrong_tensor_is_detected(change: Callable[[Any], None], tmp_path: Path) -> None:
     model = tiny_model(configs()["llama"], torch.bfloat16)
-    checks = LoadChecks(model, TorchOptions(), tmp_path)
+    checks = LoadChecks(model, TorchOptions(), LocalModel(tmp_path, "tiny"))
     with torch.no_grad():
         change(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):

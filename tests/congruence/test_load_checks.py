@@ -6,10 +6,13 @@ import transformers
 from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.convert import main
 from paceline.engine.layers.matrix import StoredMatrix
+from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.resolver import GENERAL, LocalModel, resolve
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import representatives
 from paceline.engine.prepare import TorchOptions
+from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, tiny_model
@@ -110,7 +113,7 @@ def test_a_fault_of_our_own_loader_is_caught_in_any_layer(fault, index, folder):
     fault(model, index)
     place = f"in layer {index}" if fault in IN_A_LAYER else "layer"
     with pytest.raises(InvalidRequest, match=place):
-        LoadChecks(model, TorchOptions(), folder)
+        LoadChecks(model, TorchOptions(), LocalModel(folder, "tiny"))
 
 
 @pytest.mark.parametrize("load", [load_own, load_with_transformers])
@@ -125,7 +128,7 @@ def test_a_fault_of_our_own_loader_is_caught_in_any_layer(fault, index, folder):
 )
 def test_a_fault_in_building_the_engine_is_caught(fault, index, load, folder):
     model = load(folder)
-    checks = LoadChecks(model, TorchOptions(), folder)
+    checks = LoadChecks(model, TorchOptions(), LocalModel(folder, "tiny"))
     fault(model, index)
     engine = make_engine(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
@@ -145,12 +148,13 @@ def test_most_layers_are_read_only_to_be_packed(load, folder):
 
     for index, layer in enumerate(model.model.layers):
         layer.mlp.up_proj.weight = count_reads(index, layer.mlp.up_proj.weight)
-    assert representatives(model) == [0, 0, 0, 3, 0, 0, 0, 3, 0, LAST]  # every fourth layer lacks RoPE
-    checks = LoadChecks(model, TorchOptions(), folder)
+    assert representatives(model) == [0, 0, 0, 3, 0, 0, 0, 3, 0, 0]  # every fourth layer lacks RoPE
+    checks = LoadChecks(model, TorchOptions(), LocalModel(folder, "tiny"))
     engine = make_engine(model)
     assert checks.run(engine) is None
     assert engine.prepared.num_fused_layers == LAST + 1
-    assert [index for index, rows in enumerate(rows_read) if rows > 1.1 * CONFIG.intermediate_size] == [0, 3, LAST]
+    read_again = [index for index, rows in enumerate(rows_read) if rows > 1.1 * CONFIG.intermediate_size]
+    assert read_again == ([0, 3] if load is load_own else [0, 3, LAST])  # our own definition's reference is cached
 
 
 def test_a_layer_that_only_looks_like_its_kind_is_not_fused(folder):
@@ -164,4 +168,25 @@ def test_invalid_weights_in_a_layer_that_is_not_compared_are_named(folder):
     with torch.no_grad():
         model.model.layers[5].input_layernorm.weight.fill_(torch.nan)
     with pytest.raises(InvalidRequest, match="weights that give finite, varying logits"):
-        LoadChecks(model, TorchOptions(), folder).run(make_engine(model))
+        LoadChecks(model, TorchOptions(), LocalModel(folder, "tiny")).run(make_engine(model))
+
+
+def test_a_drafter_may_read_layers_that_are_not_compared(folder):
+    model = load_own(folder)
+    checks = LoadChecks(model, TorchOptions(), LocalModel(folder, "tiny"))
+    projector = Projector("drafter", (-1, 1, 3), torch.randn(64, 3 * 64), None, 1e-6)
+    engine = TorchEngine(model, model_id="tiny", fingerprint="tiny", options=TorchOptions(), projectors=[projector])
+    assert checks.run(engine) is None
+
+
+@pytest.mark.model
+def test_the_bundled_draft_agrees_with_transformers_and_a_fault_in_it_would_show():
+    local = resolve(GENERAL)
+    model = load_own(local.folder)
+    checks = LoadChecks(model, TorchOptions(), local)
+    assert checks.run(make_engine(model)) is None
+    for fault in (*IN_A_LAYER[:-1], wrong_rope_base):
+        model = load_own(local.folder)
+        fault(model, 29)
+        with pytest.raises(InvalidRequest, match="in layer"):
+            LoadChecks(model, TorchOptions(), local)

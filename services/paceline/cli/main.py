@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 from typing import Any
 
@@ -12,6 +13,7 @@ except ModuleNotFoundError:
 
 from paceline.cli import aliases
 from paceline.runtime.arguments import print_deprecation_warnings
+from paceline.runtime.heap import GC_THRESHOLD
 from paceline.runtime.key_log import ignore_unwritable_key_log
 from paceline.runtime.process import exit_on_sigterm_as_pid_1
 from paceline.terminal.internal_errors import report_internal_errors
@@ -96,6 +98,7 @@ def paceline() -> None:
 
 
 def main() -> None:
+    gc.set_threshold(GC_THRESHOLD)  # or importing a command takes a fifth longer
     exit_on_sigterm_as_pid_1()
     report_internal_errors()
     ignore_unwritable_key_log()

@@ -44,7 +44,8 @@ class StartProgress:
             activity = f"loading {', '.join(self._loading)}"
             self.reminders.begin(activity, since_s=min(self._loading.values()))
             self._status.update(activity)
-            self._status.start()
+            if self._console.is_terminal:  # elsewhere it would draw nothing, and still take CPU time
+                self._status.start()
         else:
             self.stop()
 

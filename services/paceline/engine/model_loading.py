@@ -52,8 +52,8 @@ class ModelLoader:
             model = self._load_model()
             model.generation_config.eos_token_id = end_token_ids(self.local.folder)
             if known is None:
-                self.progress(f"{NOTE}checking the model against transformers, on its first load only")
-                checks = LoadChecks(model, self.options, self.local.folder, self.local.layers)
+                self.progress(f"{NOTE}checking and packing the model, on its first load only")
+                checks = LoadChecks(model, self.options, self.local)
                 warm = WarmStart(cache)
             else:
                 self.progress("using cached packed weights")

@@ -48,8 +48,8 @@ def measure(
 ) -> Curve:
     """Return (rows, seconds per step) pairs, by ascending rows.
 
-    A quiet machine needs three passes. A busy one stops at most one step after ``budget_s``, except that the two
-    smallest row counts always run twice.
+    A quiet machine needs three passes. A busy one stops at most one step after ``budget_s``, except that a new
+    measurement always runs the two smallest row counts twice.
 
     Args:
         step_of: Prepares a repeatable, synchronous step with the given number of rows.
@@ -67,8 +67,10 @@ def measure(
         return bool(stored) and not any(0 < CLOSE_RATIO * timings.min_s(rows) < seconds for rows, seconds in stored)
 
     def may_run(rows: int) -> bool:
-        allowed_s, up_to = (min(budget_s, CHECK_BUDGET_S), 0) if stored_holds() else (budget_s, required_rows)
-        return timings.required(rows, up_to) or clock() + timings.min_s(rows) <= started_at + allowed_s
+        ends_after_s = clock() + timings.min_s(rows) - started_at
+        if stored_holds():
+            return timings.required_in_check(rows) or ends_after_s <= min(budget_s, CHECK_BUDGET_S)
+        return timings.required(rows, required_rows) or ends_after_s <= budget_s
 
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:
         for rows in filter(may_run, due):
@@ -115,6 +117,10 @@ class _Timings:
 
     def required(self, rows: int, up_to: int) -> bool:
         return (rows <= up_to or rows in self._counts[:NUM_REQUIRED]) and len(self._times_s[rows]) < NUM_REQUIRED
+
+    def required_in_check(self, rows: int) -> bool:
+        """The smallest count runs twice, since its first run is the warm-up, and the next one once."""
+        return len(self._times_s[rows]) < NUM_REQUIRED - self._counts.index(rows)
 
     def _settled(self, rows: int) -> bool:
         num_close = sum(seconds <= CLOSE_RATIO * self.min_s(rows) for seconds in self._times_s[rows][1:])

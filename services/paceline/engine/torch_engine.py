@@ -43,6 +43,7 @@ from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.projection import Projection, Projector
 from paceline.engine.leaves import draw_with_leaves
 from paceline.engine.models.context import fix_context, longrope_boundary
+from paceline.engine.models.layer_sample import only_layers
 from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import COLD_START, TorchOptions, WarmStart, prepare
 from paceline.engine.resources import resources_of
@@ -141,7 +142,11 @@ class TorchEngine:
             # Span more than one matmul tile and, for torch attention, more than one query tile.
             tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
             span = None if layout.ragged else probe.LONG_SPAN  # only torch attention pads a row's span
-            probe.check_invariance(self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span)
+            # A stored trace names no representatives, so then all layers run.
+            with only_layers(self._model, set(prepared.trace.representatives or range(self.info.layers))):
+                probe.check_invariance(
+                    self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span
+                )
         self._stored_curve = warm.cost_curve
         self._cost_curve: timing.Curve = ()
 

@@ -26,7 +26,7 @@ from paceline.runtime.ports import Reservation, host_of
 from paceline.runtime.process import ReadyLine, parse_address, parse_notice, parse_ready
 from paceline.types.errors import InvalidRequest, Unavailable
 
-POLL_S = 0.02
+POLL_S = 0.05
 TAIL_BYTES = 8192
 TAIL_LINES = 15
 KILL_WAIT_S = 5.0

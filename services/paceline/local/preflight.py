@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 
 from paceline.config.common import EngineConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.model_files import CONFIG, read_json
 from paceline.engine.loader.model_types import KNOWN_MODEL_TYPES
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import vocabularies_differ
+from paceline.types.errors import PacelineError
 
 _MAX_USEFUL_DRAFT_SHARE = 0.5
 
@@ -36,7 +40,15 @@ def fetch_weights(
     for name, model in located.items():
         fetched[name] = resolver.fetch_weights(model, progress)
         progress(f"model {name}: on disk")
+        if name in native and model.gguf is not None:
+            threading.Thread(target=_hash_ahead, args=(model,), name="fingerprint", daemon=True).start()
     return fetched
+
+
+def _hash_ahead(model: resolver.LocalModel) -> None:
+    """Fill the cache of fingerprints while the draft is prepared and the workers start. They wait for the result."""
+    with suppress(PacelineError, OSError):  # the worker reports it
+        fingerprint(model.folder)
 
 
 def _is_known_family(model: resolver.LocalModel) -> bool:

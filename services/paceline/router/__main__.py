@@ -63,7 +63,7 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
             stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
         environment = stack.enter_context(RayEnvironment())
         stack.callback(_ignore_signals)
-        with loading():
+        with loading(collect=False):
             from paceline.router.serve.deployment import RayRouter  # noqa: PLC0415  # Ray reads os.environ on import
         router = RayRouter(config, grpc_port, http_port, environment)
         replicas = router.start()  # if this fails there is nothing to drain, and the reaper cleans up

@@ -11,15 +11,17 @@ GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and refe
 
 
 @contextlib.contextmanager
-def loading() -> Iterator[None]:
+def loading(*, collect: bool = True) -> Iterator[None]:
     """Pause garbage collection while modules and models load, then freeze the surviving objects.
 
     Loading creates many objects and little garbage. Rescanning them takes a fifth of the time to import torch.
+    Without ``collect``, that garbage is kept too, which for imports alone is a few MB.
     """
     gc.disable()
     try:
         yield
-        gc.collect()
+        if collect:
+            gc.collect()
         gc.freeze()
         gc.set_threshold(GC_THRESHOLD)
     finally:

@@ -373,7 +373,7 @@ def run(service: str, description: str, kind: type[WorkerConfig], module: str, a
             if config.health_port is not None:
                 held.enter_context(closing(reserve("health_port", config.host, config.health_port)))
             process.announce_address(reservation.address)
-            with loading():
+            with loading(collect=False):
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
             # Waking asyncio's own loop from the engine's thread gives up the GIL, which delays the next step.
             return uvloop.run(serve(config, reservation, progress))

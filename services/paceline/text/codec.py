@@ -21,6 +21,7 @@ from paceline.text.messages import Message
 from paceline.text.output_processor import Detokenizer, TokenBytes
 from paceline.text.reuse import reusable
 from paceline.text.token_length import characters_per_token
+from paceline.text.token_names import token_names
 from paceline.text.tokenizer_classes import apply_prefix_space
 from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
 from paceline.types.errors import InvalidRequest
@@ -141,11 +142,7 @@ def load_tokenizer(files: Mapping[str, bytes]) -> tuple[Tokenizer, dict[str, str
 def token_table(files: Mapping[str, bytes]) -> dict[int, str]:
     """Return all tokens by id, including added ones. Raises InvalidRequest if a file is malformed."""
     tokenizer, _ = load_tokenizer(files)
-    vocabulary = tokenizer.get_vocab(with_added_tokens=True)
-    table = {token_id: token for token, token_id in vocabulary.items()}
-    if len(table) < len(vocabulary):  # every process must pick the same token where two share an id
-        table = {token_id: token for token, token_id in sorted(vocabulary.items())}
-    return table
+    return token_names(tokenizer)
 
 
 @reusable

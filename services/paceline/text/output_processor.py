@@ -16,6 +16,7 @@ from tokenizers import Tokenizer, decoders, pre_tokenizers
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.stop_strings import StopMatcher
+from paceline.text.token_names import token_names
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import SamplingParams
@@ -89,7 +90,7 @@ class TokenBytes:
 
     def all_within_text(self) -> list[bytes]:
         """Return ``within_text`` of every token, by id."""
-        names = {token: name for name, token in self._tokenizer.get_vocab().items()}
+        names = token_names(self._tokenizer)
         count = max(names) + 1
         if not self._context_free:
             return list(map(self.within_text, range(count)))

@@ -45,14 +45,14 @@ def characters_per_token(tokenizer: Tokenizer) -> int | None:
 
 def _covers_all_characters(tokenizer: Tokenizer) -> bool:
     """Return whether every character is encoded, so that unknown runs are neither fused nor dropped."""
-    model, vocabulary = tokenizer.model, tokenizer.get_vocab(with_added_tokens=False)
+    model = tokenizer.model
     if type(model).__name__ != "BPE":
         return False
     if model.byte_fallback:
-        return all(f"<0x{byte:02X}>" in vocabulary for byte in range(256))
+        return all(model.token_to_id(f"<0x{byte:02X}>") is not None for byte in range(256))
     steps = [*_steps(tokenizer.normalizer, "normalizers"), *_steps(tokenizer.pre_tokenizer, "pretokenizers")]
     if any(step["type"] == "ByteLevel" for step in steps):
-        return all(symbol in vocabulary for symbol in ByteLevel.alphabet())
+        return all(model.token_to_id(symbol) is not None for symbol in ByteLevel.alphabet())
     return model.unk_token is not None and not model.fuse_unk
 
 

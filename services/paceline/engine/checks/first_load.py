@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
 from paceline.engine import probe
 from paceline.engine.checks import reference
-from paceline.engine.checks.quality import Distributions, Quality
+from paceline.engine.checks.quality import Distributions, Quality, sample_text
 from paceline.engine.layers.linear import has_block_weights
+from paceline.engine.loader.resolver import GENERAL_ADAPTER, LocalModel
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import only_layers
@@ -19,32 +19,43 @@ from paceline.engine.torch_engine import TorchEngine
 
 
 class LoadChecks:
-    """Create it before an engine modifies ``model``, which has the first ``layers`` layers of the one in ``folder``.
+    """Create it before an engine modifies ``model``, which was loaded from ``local``.
 
     Raises InvalidRequest if our own definition of the model differs from transformers'.
     """
 
-    def __init__(self, model: Any, options: TorchOptions, folder: Path, layers: int | None = None) -> None:
+    def __init__(self, model: Any, options: TorchOptions, local: LocalModel) -> None:
         self._model = model
         self._has_block_weights = has_block_weights(model)
-        with as_invalid_request(folder):
-            if isinstance(model, llama.Llama):
-                expected = reference.cached(folder, dtype=model.dtype, layers=layers)
-                expected.check_wiring(model)
-            else:
-                expected = reference.compute(model, folder)
-            self._expected = expected.first(options.context_length)
-            self._unquantised = Distributions(model, self._expected.tokens) if options.weights else None
+        self._expected: reference.Reference | Distributions
+        with as_invalid_request(local.folder):
+            if not options.weights:
+                self._expected = _reference(model, local).first(options.context_length)
+                return
+            # The bundled draft has the same weights everywhere, so a test compares it instead of every installation.
+            if local.adapter != GENERAL_ADAPTER:
+                _reference(model, local)
+            tokens = reference.prompt(model.config.get_text_config(), sample_text(local.folder))
+            self._expected = Distributions(model, tokens[: options.context_length])
 
     def run(self, engine: TorchEngine) -> Quality | None:
         """Return the loss if the engine quantised the weights. Otherwise raise InvalidRequest if it differs."""
-        tokens = self._expected.tokens
-        if self._unquantised is not None:
-            return self._unquantised.quality(_logits(engine, tokens))
-        with only_layers(self._model, self._expected.layers.tolist()):
-            self._expected.check(_logits(engine, tokens), int8_activations=self._has_block_weights)
-        probe.require_usable(_logits(engine, tokens[:2]))  # the only check of the other layers' values
+        expected = self._expected
+        if isinstance(expected, Distributions):
+            return expected.quality(_logits(engine, expected.tokens))
+        with only_layers(self._model, expected.layers.tolist()):
+            expected.check(_logits(engine, expected.tokens), int8_activations=self._has_block_weights)
+        probe.require_usable(_logits(engine, expected.tokens[:2]))  # invalid weights in any other layer show here
         return None
+
+
+def _reference(model: Any, local: LocalModel) -> reference.Reference:
+    """Return transformers' results, and compare our own definition with them if ``model`` is one."""
+    if not isinstance(model, llama.Llama):
+        return reference.compute(model)
+    expected = reference.cached(local.folder, dtype=model.dtype, layers=local.layers)
+    expected.check_wiring(model)
+    return expected
 
 
 def _logits(engine: TorchEngine, tokens: Tensor) -> Tensor:

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
+from tokenizers import Tokenizer
 from torch import Tensor
 
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.probe import ShapeProbe
+from paceline.text.codec import TOKENIZER_FILE
 from paceline.types.errors import InvalidRequest
 
+_TEXT = (
+    "A river carries sand from the mountains to the sea. Where the water slows down, the sand settles and forms a "
+    "delta. Farmers have lived on deltas for thousands of years, because the soil there is rich and the land is flat. "
+    "In Python, the sum of 12 and 30 is printed with print(12 + 30)."
+)
 _TOP_TOKENS = 256  # the divergence treats all less likely tokens as one
 
 
@@ -26,6 +35,13 @@ class Quality:
         return f"mean KL divergence {self.kl_divergence:.2g}, {agreement}"
 
 
+def sample_text(folder: Path) -> list[int]:
+    """Tokenize a short text with a folder's tokenizer, if it has a usable one."""
+    with suppress(Exception):  # a missing or corrupt tokenizer is reported later, by name
+        return list(Tokenizer.from_file(str(folder / TOKENIZER_FILE)).encode(_TEXT).ids)
+    return []
+
+
 class Distributions:
     """The predictions of a whole, unmodified model after each of ``tokens``, int64 [N]."""
 
@@ -33,6 +49,7 @@ class Distributions:
     def __init__(self, model: Any, tokens: Tensor) -> None:
         with use_attention(ShapeProbe()):  # our own definition has no attention of its own
             logits = model(input_ids=tokens[None], use_cache=False).logits[0]
+        self.tokens = tokens
         self._top_tokens = logits.topk(min(_TOP_TOKENS, logits.shape[1])).indices
         self._expected = self._probabilities(logits)
 

@@ -1,4 +1,4 @@
-"""Reference logits from transformers for a short text, which an engine is compared with at a model's first load.
+"""Reference logits from transformers for a few tokens, which an engine is compared with at a model's first load.
 
 Only one layer of each kind and the last layer are run; see ``layer_sample``.
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import tempfile
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
 from pathlib import Path
@@ -21,7 +22,6 @@ from typing import Any
 import torch
 import xxhash
 from safetensors.torch import load, save
-from tokenizers import Tokenizer
 from torch import Tensor
 
 from paceline.engine import probe
@@ -34,18 +34,12 @@ from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models.layer_sample import only_layers, replaced_forward, representatives, stand_ins
 from paceline.engine.models.taps import decoder_layers
-from paceline.text.codec import TOKENIZER_FILE
 from paceline.types.errors import InvalidRequest
 
-_TEXT = (
-    "A river carries sand from the mountains to the sea. Where the water slows down, the sand settles and forms a "
-    "delta. Farmers have lived on deltas for thousands of years, because the soil there is rich and the land is flat. "
-    "In Python, the sum of 12 and 30 is printed with print(12 + 30)."
-)
 _MAX_TOKENS = 64
 _MIN_COLUMNS = 4096  # evenly spaced vocabulary entries that are compared; fewer than twice as many are kept
 _WIRING_COLUMNS = 256
-_VERSION = 2  # of the cached files
+_VERSION = 3  # of the cached files
 _CHECKSUM_BYTES = 8
 # Bounds on the RMS error relative to the logits' standard deviation. Rounding causes about 1e-5 in float32 and a few
 # hundredths in bfloat16. One wrong tensor causes about 1.
@@ -96,22 +90,20 @@ def _require_within(error: float, tolerance: float, place: str = "") -> None:
         )
 
 
-def prompt(config: Any, folder: Path | None = None) -> Tensor:
-    """Tokenize the text. Without a usable tokenizer in ``folder``, return arbitrary tokens."""
-    tokens = [7 + 31 * position for position in range(_MAX_TOKENS)]
-    if folder is not None:
-        with contextlib.suppress(Exception):  # a missing or corrupt tokenizer is reported later, by name
-            tokens = Tokenizer.from_file(str(folder / TOKENIZER_FILE)).encode(_TEXT).ids or tokens
+def prompt(config: Any, tokens: Sequence[int] = ()) -> Tensor:
+    """Fit the tokens, or else arbitrary ones, to a model's context and vocabulary."""
+    tokens = tokens or [7 + 31 * position for position in range(_MAX_TOKENS)]
     length = min(_MAX_TOKENS, getattr(config, "max_position_embeddings", None) or _MAX_TOKENS)
     ids: Tensor = torch.tensor(tokens[:length]) % config.vocab_size
     return ids
 
 
 @torch.inference_mode()
-def compute(model: Any, folder: Path | None = None) -> Reference:
+def compute(model: Any) -> Reference:
     """Run ``prompt`` through an unmodified model. Raises InvalidRequest if the logits are constant or not finite."""
-    tokens = prompt(model.config.get_text_config(), folder)
-    layers = sorted(set(representatives(model)))
+    tokens = prompt(model.config.get_text_config())
+    first_of_kind = representatives(model)
+    layers = [layer for layer, first in enumerate(first_of_kind) if layer in (first, len(first_of_kind) - 1)]
     with only_layers(model, layers), _only_compared_columns(model.get_output_embeddings()):
         logits = model(input_ids=tokens[None], use_cache=False).logits[0]
     probe.require_usable(logits)
@@ -201,7 +193,7 @@ def _subsample(logits: Tensor) -> Tensor:
 def _serialised(folder: Path, dtype: torch.dtype, layers: int | None) -> bytes:
     with as_invalid_request(folder):
         model = load_model(folder, dtype=dtype, layers=layers, lazy=True)
-        expected = compute(model, folder)  # first, while the model has transformers' attention
+        expected = compute(model)  # first, while the model has transformers' attention
         return save(asdict(replace(expected, wiring=_wiring(model))))
 
 

@@ -50,6 +50,11 @@ def write_cache_file(path: Path, content: bytes) -> None:
             staged.unlink(missing_ok=True)
 
 
+def _make_parents(path: Path) -> None:
+    for folder in reversed(path.parents):
+        folder.mkdir(mode=0o755, exist_ok=True)  # never writable by others, because code is loaded from here
+
+
 def _free(folder: Path) -> int:
     return shutil.disk_usage(folder).free
 
@@ -68,8 +73,7 @@ def ensure_built(
     if target.is_dir():
         return target
     try:
-        for folder in (*reversed(target.parent.parents), target.parent):
-            folder.mkdir(mode=0o755, exist_ok=True)  # never writable by others, because code is loaded from here
+        _make_parents(target)
         target.with_name(f".{target.name}.lock").touch()
     except OSError as error:
         raise Unavailable(f"{error}; set PACELINE_HOME to a writable folder") from error
@@ -112,12 +116,24 @@ def _lock(path: Path, progress: Callable[[str], None]) -> Iterator[None]:
 def cached_digest(files: Sequence[Path], context: str, compute: Callable[[], str]) -> str:
     """Return the SHA-256 that ``compute`` gives, which is cached until the files or ``context`` change."""
     cached = cache_entry("fingerprints", state_key(files, context))
-    with contextlib.suppress(OSError, ValueError):
-        if re.fullmatch(r"[0-9a-f]{64}", digest := cached.read_text()):
-            return digest
-    digest = compute()
-    write_cache_file(cached, digest.encode())
+    if digest := _read_digest(cached):
+        return digest
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError, Unavailable):  # the lock only keeps processes from repeating the work
+            _make_parents(cached)
+            lock = cached.with_name(f".{cached.name}.lock")
+            stack.enter_context(_lock(lock, lambda line: None))
+            stack.callback(lock.unlink, missing_ok=True)
+        digest = _read_digest(cached) or compute()
+        write_cache_file(cached, digest.encode())
     return digest
+
+
+def _read_digest(path: Path) -> str | None:
+    with contextlib.suppress(OSError, ValueError):
+        if re.fullmatch(r"[0-9a-f]{64}", digest := path.read_text()):
+            return digest
+    return None
 
 
 def state_key(files: Sequence[Path], context: str) -> str:

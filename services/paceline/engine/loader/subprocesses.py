@@ -20,7 +20,7 @@ def run_reader(module: str, source: Path | str, arguments: list[str], expected: 
     Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
     """
     failure = f"cannot read {source}"
-    done = _run(module_command(f"paceline.engine.{module}", *arguments), failure)
+    done = _run(module_command("paceline.runtime.short_lived", f"paceline.engine.{module}", *arguments), failure)
     if done.returncode == _EXIT_INVALID_MODEL:
         raise InvalidRequest("model", expected=expected, got=str(source), hint=_last_lines(done, 1))
     if done.returncode != 0:

@@ -13,6 +13,7 @@ import mmap
 import os
 import shutil
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -52,6 +53,9 @@ class WeightCache:
         self._data = torch.empty(0, dtype=torch.uint8)
         self._ranges: dict[str, list[int]] = {}
         self._writer: _Writer | None = None
+        # Writing overlaps the packing of later matrices. Its queue has at most a reference to each of them.
+        self._thread = ThreadPoolExecutor(1, "weight-cache")
+        self._writes: list[Future[None]] = []
         if not max_bytes:
             return
         try:
@@ -70,12 +74,19 @@ class WeightCache:
         return self._data[start:end]
 
     def put(self, name: str, data: Tensor) -> None:
+        """``data`` must not change until ``commit``."""
+        if self._writer is not None:
+            self._writes.append(self._thread.submit(self._append, name, data.numpy().data))
+
+    def _append(self, name: str, data: memoryview) -> None:
         if (writer := self._writer) is not None:
             self._ranges[name] = [writer.size, writer.size + len(data)]
-            self._attempt(lambda: writer.append(data.numpy().data, bytes(-len(data) % _ALIGNMENT)))
+            self._attempt(lambda: writer.append(data, bytes(-len(data) % _ALIGNMENT)))
 
     def commit(self, results: dict[str, Any]) -> None:
         """Publish the entry, if this object has been writing it."""
+        for write in self._writes:
+            write.result()
         if (writer := self._writer) is None:
             return
 
@@ -90,6 +101,10 @@ class WeightCache:
 
     def close(self) -> None:
         """Discard an unfinished entry. Tensors from ``get`` stay valid."""
+        self._thread.shutdown(cancel_futures=True)
+        self._discard()
+
+    def _discard(self) -> None:
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -98,7 +113,7 @@ class WeightCache:
         try:
             write()
         except OSError as error:
-            self.close()
+            self._discard()
             self._log(f"not caching the packed weights, so the next start will be as slow: {error}")
 
     def _read(self) -> None:

@@ -26,13 +26,12 @@ _PRIME = 2**31 - 1  # fourth powers modulo it look random, and are the same in e
 
 
 def representatives(model: Any) -> list[int]:
-    """Return for each layer the first one of its kind. The last layer stands for itself."""
-    layers = decoder_layers(model)
+    """Return for each layer the first one of its kind."""
     layer_types = getattr(model.config.get_text_config(), "layer_types", None) or ()
     first_of_kind: dict[object, int] = {}
     found = []
-    for index, layer in enumerate(layers):
-        kind = _structure(layer), tuple(layer_types[index : index + 1]), index == len(layers) - 1
+    for index, layer in enumerate(decoder_layers(model)):
+        kind = _structure(layer), tuple(layer_types[index : index + 1])
         found.append(first_of_kind.setdefault(kind, index))
     return found
 

@@ -1,4 +1,9 @@
-"""Checks a router's configuration, without importing what only its replicas need."""
+"""Checks a router's configuration, without importing what only its replicas need.
+
+The modules of optional features are slow to import, and Ray starts only after these checks.
+"""
+
+# ruff: noqa: PLC0415
 
 from __future__ import annotations
 
@@ -7,12 +12,8 @@ from collections.abc import Callable
 
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
-from paceline.redis_client.address import Address
-from paceline.router.guardrail_monitor import check_guardrails
-from paceline.router.routes.table import check_routes
 from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys
-from paceline.router.tenants.storage import durability_warning
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import metrics_token
@@ -30,16 +31,25 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
     if registry.redis and registry.selector:
         raise InvalidRequest("registry", expected="redis or selector", got="both")
     if registry.redis:
+        from paceline.redis_client.address import Address
+
         Address.parse(registry.redis, "registry.redis")
     if config.shared_rate_limits and not redis_url(config):
         hint = "set registry.redis or affinity_redis"
         raise InvalidRequest("shared_rate_limits", expected="false, as the router has no Redis", got=True, hint=hint)
     if config.audit.folder:
         prepare(config.audit)
-    check_guardrails(config)
-    check_routes(config)
-    if load_keys(config).tenants_with_budgets and (warning := durability_warning(config)):
-        warn(warning)
+    if config.guardrails_file or config.routes_file:
+        from paceline.router.guardrail_monitor import check_guardrails
+        from paceline.router.routes.table import check_routes
+
+        check_guardrails(config)
+        check_routes(config)
+    if load_keys(config).tenants_with_budgets:
+        from paceline.router.tenants.storage import durability_warning
+
+        if warning := durability_warning(config):
+            warn(warning)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")
     trust = cluster_trusts(config)[0]

@@ -2,7 +2,8 @@
 
 ``ray.init`` has no option to omit the autoscaler (there is only one node), the API server (the dashboard and usage
 reports are off) or the log monitor (also off). Together they take a quarter of Ray's start-up time and 280 MB.
-The raylet insists on starting the dashboard's agent, which takes another quarter, so it gets an idle process instead.
+The raylet insists on agents for the dashboard and for runtime environments, and starts no worker until they have
+imported Ray. The router uses neither, so they are replaced by idle processes.
 Import this module only inside a ``RayEnvironment``.
 """
 
@@ -15,21 +16,21 @@ from typing import Any
 
 from ray import _raylet
 from ray._private import node as ray_node
-from ray._private import ray_constants
 from ray._private import services as ray_services
+from ray._private import utils as ray_utils
 from ray.serve._private import client as serve_client
 
 node: Any = ray_node  # untyped, because its Node class is replaced below
-services: Any = ray_services
 raylet: Any = _raylet
 
 _IDLE_PROCESS = (sys.executable, "-I", "-S", "-c", "import signal; signal.pause()")
+_NO_PORT = -1  # as the dashboard's agent reports where the dashboard is not installed
 _AGENT_PORTS = (
     raylet.METRICS_AGENT_PORT_NAME,
     raylet.METRICS_EXPORT_PORT_NAME,
     raylet.DASHBOARD_AGENT_LISTEN_PORT_NAME,
+    raylet.RUNTIME_ENV_AGENT_PORT_NAME,
 )
-_NO_PORT = -1  # as the agent reports where the dashboard is not installed
 
 
 class _MinimalNode(node.Node):  # type: ignore[misc]
@@ -42,16 +43,12 @@ class _MinimalNode(node.Node):  # type: ignore[misc]
     def start_api_server(self, **options: Any) -> None: ...
 
     def start_raylet(self, *arguments: Any, **options: Any) -> None:
-        python_command = services._build_python_executable_command_memory_profileable  # noqa: SLF001
-
-        def agent_command(component: str, session_dir: str) -> Any:
-            if component != ray_constants.PROCESS_TYPE_DASHBOARD_AGENT:
-                return python_command(component, session_dir)
-            for name in _AGENT_PORTS:  # the raylet waits for them
-                raylet.persist_port(session_dir, self._node_id, name, _NO_PORT)
-            return _IDLE_PROCESS
-
-        with _replaced(services, python_command.__name__, agent_command):
+        for name in _AGENT_PORTS:  # the raylet waits for them
+            raylet.persist_port(self.get_session_dir_path(), self.node_id, name, _NO_PORT)
+        with (
+            _replaced(ray_services, "_build_python_executable_command_memory_profileable", lambda *_: _IDLE_PROCESS),
+            _replaced(ray_utils, "get_dashboard_dependency_error", lambda: None),  # it imports them all to find out
+        ):
             super().start_raylet(*arguments, **options)
 
 

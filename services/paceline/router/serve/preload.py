@@ -2,5 +2,5 @@
 
 from paceline.runtime.heap import loading
 
-with loading():
+with loading(collect=False):
     import ray.serve  # noqa: F401

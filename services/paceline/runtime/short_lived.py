@@ -1,0 +1,29 @@
+"""Runs a module whose time goes mostly into importing torch and transformers, without the usual clean-up.
+
+python -m paceline.runtime.short_lived MODULE ARGUMENTS...
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import runpy
+import sys
+
+_GC_THRESHOLD = 1_000_000  # imports create many objects and little garbage
+
+
+def main() -> None:
+    gc.set_threshold(_GC_THRESHOLD)
+    del sys.argv[0]
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__")
+    except SystemExit as done:
+        if done.code == 0:
+            sys.stdout.flush()
+            os._exit(0)  # tearing the modules down takes another second
+        raise
+
+
+if __name__ == "__main__":
+    main()
