@@ -12,7 +12,13 @@ from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_versi
 class StrictConfig(BaseModel):
     """An immutable model that rejects unknown fields, infinities and NaN."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
+    model_config = ConfigDict(
+        extra="forbid",
+        frozen=True,
+        use_attribute_docstrings=True,
+        allow_inf_nan=False,
+        defer_build=True,  # a process uses few of the schemas that it imports
+    )
 
     alias_scope: ClassVar[str] = ""  # selects this schema's deprecated keys in aliases.CONFIG_KEYS
     # Optional conditions and limits. One that is left blank is refused, as it would otherwise be lifted unnoticed.

@@ -139,7 +139,8 @@ def load_tokenizer(files: Mapping[str, bytes]) -> tuple[Tokenizer, dict[str, str
     return tokenizer, special_tokens
 
 
-def token_table(files: Mapping[str, bytes]) -> dict[int, str]:
+@reusable
+def token_table(files: Mapping[str, bytes]) -> Mapping[int, str]:
     """Return all tokens by id, including added ones. Raises InvalidRequest if a file is malformed."""
     tokenizer, _ = load_tokenizer(files)
     return token_names(tokenizer)

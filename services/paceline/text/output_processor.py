@@ -6,6 +6,7 @@ and finish reason as processing them round by round.
 
 from __future__ import annotations
 
+import codecs
 import re
 from codecs import utf_8_decode
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +17,6 @@ from tokenizers import Tokenizer, decoders, pre_tokenizers
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.stop_strings import StopMatcher
-from paceline.text.token_names import token_names
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import SamplingParams
@@ -41,6 +41,7 @@ def _byte_symbols() -> Mapping[str, int]:
 
 
 BYTE_SYMBOLS = _byte_symbols()
+_BYTES_BY_CODE_POINT = {ord(symbol): byte for symbol, byte in BYTE_SYMBOLS.items()}
 
 
 def _bytes_of(name: str) -> bytes:
@@ -52,8 +53,8 @@ def _bytes_of(name: str) -> bytes:
 
 def _byte_level_bytes(name: str) -> bytes:
     try:
-        return bytes(map(BYTE_SYMBOLS.__getitem__, name))
-    except KeyError:
+        return codecs.charmap_encode(name, "strict", _BYTES_BY_CODE_POINT)[0]
+    except UnicodeEncodeError:
         return b""
 
 
@@ -88,16 +89,13 @@ class TokenBytes:
         """Return the bytes that a token appends after other text. A special token appends its name."""
         return self.added(token, self._anchor)[0] if self.is_text(token) else self.special.get(token, "").encode()
 
-    def all_within_text(self) -> list[bytes]:
-        """Return ``within_text`` of every token, by id."""
-        names = token_names(self._tokenizer)
-        count = max(names) + 1
-        if not self._context_free:
-            return list(map(self.within_text, range(count)))
-        for token in self._tokenizer.get_added_tokens_decoder():
-            names.pop(token, None)
-        # Reading a byte-level token's bytes from its name is many times faster than decoding it.
-        return [_byte_level_bytes(names.get(token, "")) or self.within_text(token) for token in range(count)]
+    def all_within_text(self, names: Mapping[int, str]) -> list[bytes]:
+        """Return ``within_text`` of every token, given their names by id."""
+        pieces = [b""] * (max(names) + 1)
+        if self._context_free:  # reading a byte-level token's name is many times faster than decoding it
+            for token in names.keys() - self._tokenizer.get_added_tokens_decoder().keys():
+                pieces[token] = _byte_level_bytes(names[token])
+        return [piece or self.within_text(token) for token, piece in enumerate(pieces)]
 
     def _decode(self, tokens: Sequence[int]) -> str:
         with panics_as_errors():

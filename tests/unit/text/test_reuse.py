@@ -5,6 +5,7 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.text.codec import TextCodec, load_tokenizer
 from paceline.text.output_processor import TokenBytes
 from paceline.text.reuse import reusing_tokenizers
+from paceline.text.token_names import token_names
 
 
 def test_a_tokenizer_is_shared_only_within_the_block_and_for_equal_files():
@@ -30,4 +31,6 @@ def test_reading_all_tokens_at_once_equals_decoding_each():
     tokenizer, _ = load_tokenizer(fake_tokenizer_files())
     tokenizer.add_tokens(["café", "a b", "<0x41>"])
     token_bytes = TokenBytes(tokenizer)
-    assert token_bytes.all_within_text() == list(map(token_bytes.within_text, range(tokenizer.get_vocab_size())))
+    assert token_bytes.all_within_text(token_names(tokenizer)) == list(
+        map(token_bytes.within_text, range(tokenizer.get_vocab_size()))
+    )

@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 import re
 from codecs import utf_8_decode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from copy import copy
-from itertools import chain, pairwise
 from typing import Any
 
+import numpy as np
 from tokenizers import Tokenizer
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.chat import ChatTemplate
-from paceline.text.codec import load_tokenizer
+from paceline.text.codec import load_tokenizer, token_table
 from paceline.text.generation_config import GENERATION_FILE
 from paceline.text.output_processor import TokenBytes
 from paceline.text.tokenizer_config import read_object
@@ -33,10 +33,10 @@ class Spelling:
     def __init__(self, files: Mapping[str, bytes]) -> None:
         tokenizer, named = load_tokenizer(files)
         token_bytes = TokenBytes(tokenizer)
-        self.pieces = token_bytes.all_within_text()
+        self.pieces = token_bytes.all_within_text(token_table(files))
         # SentencePiece lists its byte tokens first, so an ordinary token with the same bytes wins.
         self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
-        self._joined_bytes = frozenset(chain.from_iterable(map(pairwise, self.ids)))
+        self._joined_bytes = _adjacent_bytes(self.ids)
         self.special = frozenset(token_bytes.special)
         self.eos: tuple[int, ...] = tuple(read_object(files, GENERATION_FILE).get("eos_token_id", ()))
         self.bos = [
@@ -110,6 +110,14 @@ def split_partial_character(data: bytes) -> tuple[bytes, bytes]:
     """Split off the bytes of an unfinished last character."""
     end = utf_8_decode(data, "ignore")[1]
     return data[:end], data[end:]
+
+
+def _adjacent_bytes(pieces: Collection[bytes]) -> frozenset[tuple[int, int]]:
+    """Return the pairs of bytes that follow each other within one of these non-empty pieces."""
+    joined = np.frombuffer(b"".join(pieces), np.uint8).astype(np.int32)
+    last_bytes = np.cumsum(list(map(len, pieces)), dtype=np.int64)[:-1] - 1
+    pairs = np.delete(256 * joined[:-1] + joined[1:], last_bytes)
+    return frozenset(divmod(pair, 256) for pair in np.flatnonzero(np.bincount(pairs)).tolist())
 
 
 def _for_parts_of_texts(original: Tokenizer) -> Tokenizer:
