@@ -59,9 +59,11 @@ def command(*settings: str) -> list[str]:
 
 @contextlib.asynccontextmanager
 async def starting(errors: Path, *settings: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    # As within a Ray job. The private Ray has no agent for a runtime environment, so it must not take this one over.
+    environment = os.environ | {"RAY_JOB_CONFIG_JSON_ENV_VAR": '{"runtime_env": {"env_vars": {"A": "b"}}}'}
     with errors.open("wb") as log:
         process = await asyncio.create_subprocess_exec(
-            *command(*settings), stdout=asyncio.subprocess.PIPE, stderr=log, start_new_session=True
+            *command(*settings), stdout=asyncio.subprocess.PIPE, stderr=log, start_new_session=True, env=environment
         )
     try:
         yield process

@@ -27,6 +27,7 @@ _ENVIRONMENT = {
     "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",  # the longest that this delays replacing a dead replica
     "RAY_enable_metrics_collection": "0",  # Ray's own metrics are unused
     "RAY_grpc_enable_http_proxy": "0",  # all of its connections are local
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",  # under `uv run`, Ray would copy the working directory for its workers
     "RAY_preload_python_modules": "paceline.router.serve.preload",
     "RAY_SERVE_LOG_TO_STDERR": "0",
     # Ray logs over 100 MB a day, and by default keeps gigabytes of each log in the temporary folder.
@@ -36,6 +37,10 @@ _ENVIRONMENT = {
     "SERVE_SOCKET_REUSE_PORT_ENABLED": "0",
 }
 _UNSET_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_NAMESPACE", "RAY_TMPDIR")  # these point at another Ray
+_RUNTIME_ENV_VARIABLES = (
+    "RAY_JOB_CONFIG_JSON_ENV_VAR",
+    "RAY_RUNTIME_ENV_HOOK",
+)  # their agent does not run; see head.py
 
 
 class RayStartError(Unavailable):
@@ -52,7 +57,7 @@ class RayEnvironment:
         command = [sys.executable, "-I", "-S", reaper.__file__, self.folder]
         self._reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # noqa: S603
         self._reaper.wait()  # returns once the reaper has detached
-        for name in _UNSET_VARIABLES:
+        for name in (*_UNSET_VARIABLES, *_RUNTIME_ENV_VARIABLES):
             os.environ.pop(name, None)
         os.environ.update(_ENVIRONMENT)
         os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)  # in the environment, so that none is written to $HOME
