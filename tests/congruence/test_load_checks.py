@@ -15,6 +15,7 @@ from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 
+from tests.congruence import gemma4_and_gpt_oss, hybrids
 from tests.congruence.engine_tiny import COMMON, tiny_model
 from tests.congruence.gguf_kit import write_gguf
 from tests.congruence.test_engine_gguf_start import quantise
@@ -155,6 +156,43 @@ def test_most_layers_are_read_only_to_be_packed(load, folder):
     assert engine.prepared.num_fused_layers == LAST + 1
     read_again = [index for index, rows in enumerate(rows_read) if rows > 1.1 * CONFIG.intermediate_size]
     assert read_again == ([0, 3] if load is load_own else [0, 3, LAST])  # our own definition's reference is cached
+
+
+def deep_model(family):
+    if family in hybrids.FAMILIES:
+        sizes = hybrids.ODD | {"num_hidden_layers": 12, "layer_types": 4 * hybrids.LAYER_TYPES}
+        return hybrids.hybrid_model(family, sizes)
+    sizes = gemma4_and_gpt_oss.SIZES | {"num_hidden_layers": 12}
+    if family == "gpt_oss":
+        return tiny_model(gemma4_and_gpt_oss.config_of(family, sizes), torch.float32)
+    sizes |= {"layer_types": 6 * ["sliding_attention", "full_attention"], "num_kv_shared_layers": 6}
+    sizes |= {
+        "global_head_dim": 32,
+        "hidden_size_per_layer_input": 32,
+        "vocab_size_per_layer_input": sizes["vocab_size"],
+    }
+    return tiny_model(transformers.Gemma4TextConfig(**sizes), torch.float32)
+
+
+@pytest.mark.parametrize("kernels", ["", "torch"])
+@pytest.mark.parametrize(
+    ("family", "first_layers"),
+    [
+        *((family, {0, 1}) for family in (*hybrids.FAMILIES, "gpt_oss")),
+        ("gemma4", {0, 1, 4, 5, 6, 7}),  # 4 and 5 keep the keys and values that all later layers use
+    ],
+)
+def test_deep_models_with_several_kinds_of_layer_pass(family, first_layers, kernels, tmp_path, monkeypatch):
+    kernels_or_skip(torch.float32)
+    monkeypatch.setenv("PACELINE_KERNELS", kernels)
+    deep_model(family).save_pretrained(tmp_path)
+    model = load_model(tmp_path, dtype=torch.float32, lazy=True)
+    assert set(representatives(model)) == first_layers
+    checks = LoadChecks(model, TorchOptions(), LocalModel(tmp_path, family))
+    engine = make_engine(model)
+    assert checks.run(engine) is None
+    assert set(engine.prepared.trace.representatives) == first_layers
+    assert engine.prepared.num_fused_layers == (0 if kernels else 12)
 
 
 def test_a_layer_that_only_looks_like_its_kind_is_not_fused(folder):

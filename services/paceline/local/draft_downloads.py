@@ -59,7 +59,7 @@ class Fetcher:
             subprocesses.run_tool(
                 [*command, str(published.folder), str(staging / "out" / model_id)], "the import failed"
             )
-            return staging / "out"
+            return resolver.with_source(staging / "out", published.folder)
 
         try:
             key = hashlib.sha256(f"{published.folder} {fingerprint(target.folder)}".encode()).hexdigest()[:32]

@@ -171,7 +171,7 @@ def _merged(name: ModelName, adapter: Path, progress: Progress) -> LocalModel:
     def build(staging: Path) -> Path:
         progress(f"merging {name.model_id} into {base.model_id}, on its first load only")
         run_reader("loader.merge", adapter, [str(base.folder), str(adapter), str(staging / "model")])
-        return _with_source(staging / "model", adapter)
+        return with_source(staging / "model", adapter)
 
     folder = ensure_built(merged_folder(config), build, progress)
     return LocalModel(folder, name.model_id, name.layers or base.layers, base.sampling, adapter=adapter, base=base)
@@ -226,7 +226,7 @@ def _linked(gguf: Path, progress: Progress) -> Path:
     def build(staging: Path) -> Path:
         progress(f"indexing {gguf.name}, on its first load only")
         convert("gguf-links", gguf, staging / "model")
-        return _with_source(staging / "model", gguf)
+        return with_source(staging / "model", gguf)
 
     return ensure_built(folder, build, progress)
 
@@ -237,7 +237,7 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
     def build(staging: Path) -> Path:
         progress(f"converting {source.name} to safetensors, on its first load only")
         convert(kind, source, staging / "model")
-        return _with_source(staging / "model", source)
+        return with_source(staging / "model", source)
 
     return ensure_built(cache_entry("models", f"{kind}-{_content_key(kind, source, files, progress)}"), build, progress)
 
@@ -260,7 +260,8 @@ def _content_key(kind: str, source: Path, files: list[Path], progress: Progress)
     return cached_digest(files, f"conversion {_CONVERSIONS[kind]} {[file.name for file in files]}", hash_files)[:32]
 
 
-def _with_source(folder: Path, source: Path) -> Path:
+def with_source(folder: Path, source: Path) -> Path:
+    """Record what a new folder was made from, for ``paceline models``."""
     (folder / SOURCE_FILE).write_bytes(os.fsencode(source.absolute()))
     return folder
 
