@@ -13,7 +13,7 @@ from paceline.engine.interface import SliceResult, StepPlan
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.types.errors import Unsupported
+from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 from torch import Tensor
 
@@ -150,7 +150,8 @@ def test_a_model_whose_every_row_is_nan_does_not_start(deterministic: bool) -> N
     with torch.no_grad():
         model.lm_head.weight.fill_(torch.nan)
     options = TorchOptions(kv_tokens=1024, deterministic=deterministic)
-    with pytest.raises((FloatingPointError, Unsupported)):
+    refusal = pytest.raises(InvalidRequest, match="finite") if deterministic else pytest.raises(FloatingPointError)
+    with refusal:
         TorchEngine(model, model_id="nan", fingerprint="nan", options=options).cost_curve()
 
 

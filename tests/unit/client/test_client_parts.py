@@ -24,7 +24,7 @@ from tests.waiting import PATIENCE_S
 
 def test_exports_are_the_public_names() -> None:
     public = sorted(name for name in vars(paceline_client) if not name.startswith("_"))
-    assert sorted([*paceline_client.__all__, "transport"]) == public  # the module that servers share
+    assert sorted([*paceline_client.__all__, "proxies", "transport"]) == public  # the modules that servers share
 
 
 def test_importing_the_client_loads_no_service_and_no_torch() -> None:

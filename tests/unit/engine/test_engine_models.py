@@ -181,7 +181,7 @@ def test_loading_on_a_gpu_warns_and_names_the_vllm_engine(weights: str, folder: 
 
     def until_loaded(line: str) -> None:
         lines.append(line)
-        if "against transformers" in line:  # the next step needs the GPU
+        if "checking and packing" in line:  # the next step needs the GPU
             raise InterruptedError
 
     with pytest.raises(InterruptedError):

@@ -194,7 +194,9 @@ def _serialised(folder: Path, dtype: torch.dtype, layers: int | None) -> bytes:
     with as_invalid_request(folder):
         model = load_model(folder, dtype=dtype, layers=layers, lazy=True)
         expected = compute(model)  # first, while the model has transformers' attention
-        return save(asdict(replace(expected, wiring=_wiring(model))))
+        wiring = _wiring(model)
+        probe.require_usable(wiring)  # or invalid weights would be reported as a fault of our definition
+        return save(asdict(replace(expected, wiring=wiring)))
 
 
 def main(arguments: list[str]) -> int:
