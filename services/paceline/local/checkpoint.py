@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from paceline.engine.loader.footprint import file_bytes, footprint
+from paceline.engine.loader.footprint import dimension, file_bytes, footprint
 from paceline.engine.loader.model_files import CONFIG, read_json
 from paceline.engine.loader.resolver import LocalModel
 
@@ -28,8 +28,7 @@ class Checkpoint:
 
     def size(self, *names: str) -> int:
         """Return the first of these dimensions that the configuration has, or 0."""
-        values = map(self.config.get, names)
-        return next((value for value in values if isinstance(value, int) and value > 0), 0)
+        return dimension(self.config, *names, default=0)
 
     @property
     def max_context(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,34 +42,34 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     parameters = file_bytes(model) / _item_bytes(config.get("dtype") or config.get("torch_dtype"))
     weight_bytes = bytes_per_value(dtype, quantisation)
     if NUM_PARAMETERS in config:  # a quantised GGUF file
-        parameters = _dimension(config, NUM_PARAMETERS, default=1)
-        packed_bytes = _PACKING_OVERHEAD * file_bytes(model) + _dimension(config, GROWTH_BYTES, default=0)
+        parameters = dimension(config, NUM_PARAMETERS, default=1)
+        packed_bytes = _PACKING_OVERHEAD * file_bytes(model) + dimension(config, GROWTH_BYTES, default=0)
         weight_bytes = _QUANTISED_BYTES.get(quantisation, packed_bytes / parameters)
     nested = config.get("text_config") or config.get("transformer_layer_config")
     config = nested if isinstance(nested, dict) else config
-    layers = _dimension(config, "num_hidden_layers", "n_layer", "num_layers", default=32)
-    hidden = _dimension(config, "hidden_size", "n_embd", "d_model", default=4096)
-    heads = _dimension(config, "num_attention_heads", "n_head", default=32)
-    kv_heads = _dimension(config, "num_key_value_heads", default=heads)
-    head_dim = _dimension(config, "head_dim", default=max(1, hidden // heads))
+    layers = dimension(config, "num_hidden_layers", "n_layer", "num_layers", default=32)
+    hidden = dimension(config, "hidden_size", "n_embd", "d_model", default=4096)
+    heads = dimension(config, "num_attention_heads", "n_head", default=32)
+    kv_heads = dimension(config, "num_key_value_heads", default=heads)
+    head_dim = dimension(config, "head_dim", default=max(1, hidden // heads))
     kv_width = 2 * kv_heads * head_dim
     if "kv_lora_rank" in config:  # MLA, whose keys and values are cached in full
         dims = ("qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim")
-        kv_width = heads * sum(_dimension(config, name, default=128) for name in dims)
+        kv_width = heads * sum(dimension(config, name, default=128) for name in dims)
     num_layers = min(model.layers or layers, layers)
     layer_types = config.get("layer_types")
     kinds = layer_types[:num_layers] if isinstance(layer_types, list) else []
     recurrent_layers = min(num_layers - 1, sum(str(kind) in RECURRENT_LAYER_TYPES for kind in kinds))
     item_bytes = _item_bytes(dtype)
-    experts = _dimension(config, "num_local_experts", "num_experts", "n_routed_experts", default=0)
-    expert_width = _dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)
-    expert_layers = layers - min(layers, _dimension(config, "first_k_dense_replace", default=0))
+    experts = dimension(config, "num_local_experts", "num_experts", "n_routed_experts", default=0)
+    expert_width = dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)
+    expert_layers = layers - min(layers, dimension(config, "first_k_dense_replace", default=0))
     expert_parameters = expert_layers * experts * 3 * hidden * expert_width
     if has_mxfp4_experts(config):
         parameters += expert_parameters * (1 - _MXFP4_BYTES / 2)
         weight_bytes = _QUANTISED_BYTES.get(quantisation, file_bytes(model) / parameters)
-    kv_layers = max(1, num_layers - recurrent_layers - _dimension(config, "num_kv_shared_layers", default=0))
-    used_experts = _dimension(config, "num_experts_per_tok", "top_k_experts", default=experts)
+    kv_layers = max(1, num_layers - recurrent_layers - dimension(config, "num_kv_shared_layers", default=0))
+    used_experts = dimension(config, "num_experts_per_tok", "top_k_experts", default=experts)
     return Footprint(
         weights=int(parameters * num_layers / layers * weight_bytes),
         kv_per_token=kv_layers * kv_width * item_bytes,
@@ -89,5 +90,6 @@ def _item_bytes(dtype: object) -> int:
     return 4 if dtype == "float32" else 2
 
 
-def _dimension(config: dict[str, Any], *names: str, default: int) -> int:
+def dimension(config: Mapping[str, Any], *names: str, default: int) -> int:
+    """Return the first of these settings that is a positive integer."""
     return next((value for name in names if isinstance(value := config.get(name), int) and value > 0), default)
