@@ -70,7 +70,7 @@ class Reference:
             _require_within(float(squared_errors.mean().sqrt()), tolerance)
 
     def check_wiring(self, model: Any) -> None:
-        """Raise InvalidRequest unless every layer of our own definition has transformers' weights and formula."""
+        """Raise InvalidRequest unless each layer of ``models.llama`` matches transformers', with stand-in matrices."""
         outputs = _wiring(model)
         if len(outputs) != len(self.wiring):
             raise InvalidRequest("model", expected=f"{len(self.wiring) - 1} layers", got=len(outputs) - 1)

@@ -1,6 +1,6 @@
 """Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
 
-``names`` says what a name refers to; its vocabulary is re-exported here for callers that need both.
+``names`` says what a name refers to; its constants and functions are re-exported here.
 """
 
 # ruff: noqa: PLC0414

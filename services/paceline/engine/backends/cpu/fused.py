@@ -271,7 +271,7 @@ class FusedStack(LayerStack):
     def _runs(self) -> Iterable[tuple[int, int]]:
         """Return the range of layers for each native call. One ends after every layer whose output is recorded."""
         if self.only_layers is not None:
-            # The empty ranges are there for the recorder.
+            # A skipped layer gets an empty range, after which the recorder still receives its unchanged rows.
             return [(end - 1 if end - 1 in self.only_layers else end, end) for end in range(len(self.decoders) + 1)]
         ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
         return pairwise([0, *sorted(ends | {len(self.decoders)})])
