@@ -72,6 +72,7 @@ class ModelLoader:
                 engine.cost_curve()  # also warms it up
                 return engine, known["quality"] and Quality(**known["quality"])
             quality = checks.run(engine)
+            cache.wait_for_writes()  # or they would slow the steps that are timed
             cache.commit(
                 {
                     "source": str((self.local.gguf or self.local.folder).absolute()),

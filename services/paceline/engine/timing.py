@@ -9,7 +9,7 @@ Load can also last for a whole measurement: on one machine, the workers and the 
 look so costly that no draft seems to pay, so a step on a CPU counts only the time in which its thread was running.
 
 The times that an earlier start stored are checked briefly. A faster step disproves them. A slower one does not, since
-the machine may be busy now.
+the machine may be busy now. Disproved times that there is no budget to measure again are scaled like the others.
 """
 
 from __future__ import annotations
@@ -70,16 +70,22 @@ def measure(
         ends_after_s = clock() + timings.min_s(rows) - started_at
         if stored_holds():
             return timings.required_in_check(rows) or ends_after_s <= min(budget_s, CHECK_BUDGET_S)
-        return timings.required(rows, required_rows) or ends_after_s <= budget_s
+        return timings.required(rows, 0 if stored else required_rows) or ends_after_s <= budget_s
 
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:
         for rows in filter(may_run, due):
             step = steps.get(rows) or steps.setdefault(rows, step_of(rows))
             timings.add(rows, _time_step(step, clock, cpu_clock or clock))
-    if stored_holds():
-        return stored
+    return stored if stored_holds() else _corrected(stored, timings.curve())
+
+
+def _corrected(stored: Curve, measured: Curve) -> Curve:
+    """Take the lower of the two times, and scale the stored times of larger steps like the largest measured one."""
     stored_s = dict(stored)
-    return tuple((rows, min(seconds, stored_s.get(rows, seconds))) for rows, seconds in timings.curve())
+    curve = [(rows, min(seconds, stored_s.get(rows, seconds))) for rows, seconds in measured]
+    last_rows, last_s = curve[-1]
+    scale = last_s / stored_s.get(last_rows, last_s)
+    return (*curve, *((rows, scale * seconds) for rows, seconds in stored if rows > last_rows))
 
 
 def _time_step(step: Step, clock: Callable[[], float], cpu_clock: Callable[[], float]) -> float:

@@ -301,7 +301,7 @@ class TorchEngine:
         return probe.Scratch(tokens, self.prepared.shapes, context=context, sessions=sessions, **self._store_options)
 
     def check(self) -> None:
-        self._synthetic_step(self.scratch(probe.cost_tokens(1)), 1)()
+        self._synthetic_step(1)()
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         """The first call measures it, or checks the one that an earlier start stored."""
@@ -309,10 +309,8 @@ class TorchEngine:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
             # Kernels compute rows in blocks, so one row past a full block can cost as much as the whole next one.
             row_counts = (1, tile // 2, tile // 2 + 1, tile, 2 * tile, 4 * tile, 8 * tile)
-            scratch = self.scratch(probe.cost_tokens(row_counts[-1]), probe.cost_sessions(row_counts[-1]))
-            step_of = partial(self._synthetic_step, scratch)
             self._cost_curve = timing.measure(
-                step_of,
+                self._synthetic_step,
                 row_counts,
                 time.perf_counter,
                 cpu_clock=time.thread_time if self._device.type == "cpu" else None,
@@ -322,7 +320,8 @@ class TorchEngine:
             )
         return self._cost_curve
 
-    def _synthetic_step(self, scratch: probe.Scratch, num_rows: int) -> Callable[[], Tensor]:
+    def _synthetic_step(self, num_rows: int) -> Callable[[], Tensor]:
+        scratch = self.scratch(probe.cost_tokens(num_rows), probe.cost_sessions(num_rows))
         plan = probe.cost_plan(scratch, num_rows, self.info.vocab_size)
         rows = [Row(probe.GREEDY, 0)] * num_rows
         return lambda: self.sample(self.forward(plan, scratch), rows)

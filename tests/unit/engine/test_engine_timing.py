@@ -182,3 +182,14 @@ def test_a_slow_models_curve_reaches_the_required_rows_and_is_then_only_checked(
     assert dict(curve) == pytest.approx({1: 0.4, 8: 0.4, 16: 0.64, 32: 1.28})
     assert measure(second.step_of, COUNTS, second.clock, stored=curve, required_rows=32) == curve
     assert max(second.ran) == 8
+
+
+def test_correcting_a_slow_models_stored_times_does_not_repeat_its_large_steps() -> None:
+    def takes(rows: int) -> float:
+        return max(0.8, 0.1 * rows)
+
+    machine = Machine(takes)
+    stored = tuple((rows, 1.3 * takes(rows)) for rows in (1, 8, 16, 32))
+    curve = measure(machine.step_of, COUNTS, machine.clock, stored=stored, required_rows=32)
+    assert dict(curve) == pytest.approx({1: 0.8, 8: 0.8, 16: 1.6, 32: 3.2})
+    assert max(machine.ran) == 8

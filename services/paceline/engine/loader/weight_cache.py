@@ -83,10 +83,13 @@ class WeightCache:
             self._ranges[name] = [writer.size, writer.size + len(data)]
             self._attempt(lambda: writer.append(data, bytes(-len(data) % _ALIGNMENT)))
 
-    def commit(self, results: dict[str, Any]) -> None:
-        """Publish the entry, if this object has been writing it."""
+    def wait_for_writes(self) -> None:
         for write in self._writes:
             write.result()
+
+    def commit(self, results: dict[str, Any]) -> None:
+        """Publish the entry, if this object has been writing it."""
+        self.wait_for_writes()
         if (writer := self._writer) is None:
             return
 
