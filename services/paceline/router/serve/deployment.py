@@ -8,7 +8,6 @@ Import this module only inside a ``RayEnvironment``, because Ray reads environme
 from __future__ import annotations
 
 import contextlib
-import importlib
 import io
 import logging
 import os
@@ -23,9 +22,10 @@ from ray import serve
 from ray.job_config import JobConfig
 
 from paceline.config.router import RouterConfig
-from paceline.router.serve.head import minimal_head, poll_serve_every
+from paceline.router.serve import ray_patches
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
+from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import Unavailable
@@ -53,10 +53,10 @@ class ServedRouter:
 
         ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
         """
-        from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # slow, and the host does not need it
-
+        with loading(collect=False):
+            from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # the host does not need it
         _log_to(log_path)
-        _keep_serve_on_loopback()
+        ray_patches.keep_serve_on_loopback()
         self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
         await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
 
@@ -95,7 +95,7 @@ class RayRouter:
 
     def _start_ray(self) -> None:
         handler = signal.getsignal(signal.SIGTERM)
-        with minimal_head():
+        with ray_patches.minimal_head():
             ray.init(
                 address="local",
                 include_dashboard=False,
@@ -111,7 +111,8 @@ class RayRouter:
         signal.signal(signal.SIGTERM, handler)  # ray.init installs a handler that aborts the process
         self._daemons = _child_daemons()
         logging.getLogger("ray.serve").setLevel(logging.WARNING)
-        poll_serve_every(_POLL_S)
+        ray_patches.poll_serve_every(_POLL_S)
+        ray_patches.skip_disassembly()
         serve.start(proxy_location="Disabled")
 
     def _start_replicas(self, deadline: float) -> list[ReplicaStatus]:
@@ -173,13 +174,6 @@ class RayRouter:
                     with contextlib.suppress(Exception):
                         serve.shutdown()  # type: ignore[no-untyped-call]
             ray.shutdown()
-
-
-def _keep_serve_on_loopback() -> None:
-    """After the constructor, Serve opens a replica-to-replica port on every interface, and has no setting for it."""
-    replica: Any = importlib.import_module("ray.serve._private.replica")
-    add_port = replica.add_port_to_grpc_server
-    replica.add_port_to_grpc_server = lambda server, _address: add_port(server, "127.0.0.1:0")
 
 
 def _child_daemons() -> list[int]:

@@ -3,4 +3,6 @@
 from paceline.runtime.heap import loading
 
 with loading(collect=False):
-    import ray.serve  # noqa: F401
+    from paceline.router.serve import ray_patches  # imports Serve
+
+ray_patches.skip_disassembly()

@@ -37,7 +37,7 @@ _ENVIRONMENT = {
     "SERVE_SOCKET_REUSE_PORT_ENABLED": "0",
 }
 _UNSET_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_NAMESPACE", "RAY_TMPDIR")  # these point at another Ray
-# These would set a runtime environment, whose agent does not run; see head.py.
+# These would set a runtime environment, whose agent does not run; see ray_patches.py.
 _RUNTIME_ENV_VARIABLES = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
 
 

@@ -1,4 +1,4 @@
-"""Starts Ray's head node without the processes that the router does not use.
+"""Replaces the private functions of Ray for which it has no setting. This is why its minor version is pinned.
 
 ``ray.init`` has no option to omit the autoscaler (there is only one node), the API server (the dashboard and usage
 reports are off) or the log monitor (also off). Together they take a quarter of Ray's start-up time and 280 MB.
@@ -10,11 +10,13 @@ Import this module only inside a ``RayEnvironment``.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import sys
 from collections.abc import Iterator
 from typing import Any
 
 from ray import _raylet
+from ray._private import function_manager
 from ray._private import node as ray_node
 from ray._private import services as ray_services
 from ray._private import utils as ray_utils
@@ -34,8 +36,6 @@ _AGENT_PORTS = (
 
 
 class _MinimalNode(node.Node):  # type: ignore[misc]
-    """Overrides private methods, which is why Ray's minor version is pinned."""
-
     def start_monitor(self) -> None: ...  # the autoscaler
 
     def start_log_monitor(self) -> None: ...
@@ -53,8 +53,21 @@ class _MinimalNode(node.Node):  # type: ignore[misc]
 
 
 def poll_serve_every(interval_s: float) -> None:
-    """Serve's client checks only once a second whether an application is running, and has no option for that."""
+    """Serve's client checks only once a second whether an application is running."""
     vars(serve_client)["CLIENT_POLLING_INTERVAL_S"] = interval_s
+
+
+def skip_disassembly() -> None:
+    """Ray disassembles each actor class that it exports, for an identifier that nothing reads."""
+    manager: Any = function_manager.FunctionActorManager
+    manager.compute_collision_identifier = lambda _self, _exported: b""
+
+
+def keep_serve_on_loopback() -> None:
+    """After a replica's constructor, Serve opens a replica-to-replica port on every interface."""
+    replica: Any = importlib.import_module("ray.serve._private.replica")
+    add_port = replica.add_port_to_grpc_server
+    replica.add_port_to_grpc_server = lambda server, _address: add_port(server, "127.0.0.1:0")
 
 
 def minimal_head() -> contextlib.AbstractContextManager[None]:
