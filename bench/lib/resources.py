@@ -26,9 +26,6 @@ class Memory:
     resident: float = 0.0
     peak: float = 0.0
 
-    def __add__(self, other: Memory) -> Memory:
-        return Memory(self.resident + other.resident, self.peak + other.peak)
-
     def __str__(self) -> str:
         return f"{self.resident:.0f} MB (peak {self.peak:.0f})"
 

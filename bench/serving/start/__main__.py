@@ -1,9 +1,10 @@
 """Start-up of `paceline up` with default settings, paired with release 0.3.0.
 
 A start is timed from the command to the first token of a two-token prompt. Before a first start, the cache folder has
-only compiled kernels and the download of the demo model, and the model's file has just been read. A later start follows
-it. The two checkouts take turns. Then both serve at once, and take turns decoding without drafts. Last, this checkout
-starts once with a 16 GB file of random weights in the shapes of Qwen3-32B, which needs 35 GB of disk.
+only compiled kernels and the download of the demo model, and the model's file has just been read. A later start has the
+cache of the first, whose packed weights have just been read. The checkouts take turns, and the starts of a pair are
+adjacent. Then both serve at once, and take turns decoding without drafts. Last, this checkout starts once with a 16 GB
+file of random weights in the shapes of Qwen3-32B, which needs 35 GB of disk.
 
 Bars:
   - A first start takes at most 0.25 of the baseline's time, and a later one at most 0.6.
@@ -58,10 +59,11 @@ def measure_starts(
 ) -> Starts:
     starts: Starts = {kind: {name: [] for name in sides} for kind in MAX_TIME_RATIOS}
     for repeat in range(repeats):
-        for name, side in stats.alternating(repeat, sides.items()):
-            side.empty_cache()
-            read_once(weight_files(model.folder))
-            for kind, samples in starts.items():
+        for kind, samples in starts.items():
+            for name, side in stats.alternating(repeat, sides.items()):
+                if kind == "first":
+                    side.empty_cache()
+                read_once([*weight_files(model.folder), *side.packed_weights()])
                 samples[name].append(side.start(options))
                 log_elapsed(f"{name}, {kind} start: {samples[name][-1]}")
     return starts

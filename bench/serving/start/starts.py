@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from paceline.engine.loader import cache_folder, cached_models, resolver
+from paceline.engine.loader import cache_folder, cached_models, packed_file, resolver
 from paceline_client import Client
 
 from bench.lib.checkout import RunningCluster, checkout_environment, paceline_up
@@ -61,6 +61,9 @@ class Installation:
             (self._home / kernels.name).symlink_to(kernels.absolute())
         demo = resolver.fetch(resolver.DEMO)
         (self._home / "models" / demo.name).symlink_to(demo.absolute())
+
+    def packed_weights(self) -> list[Path]:
+        return list((self._home / packed_file.FOLDER).glob(f"*{packed_file.SUFFIX}"))
 
     def disk_bytes(self) -> int:
         """Return what the starts have added to the cache folder."""
