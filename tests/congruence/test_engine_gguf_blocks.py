@@ -11,6 +11,7 @@ from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.gguf import read_gguf
+from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json
@@ -57,6 +58,7 @@ def write_quantised(path, name, formats=tuple(FORMATS), split=0):
 
 def convert(path):
     assert main(["gguf-links", str(path), str(path.with_suffix(""))]) == 0
+    write_gguf_tokenizer(path, path.with_suffix(""))
     return path.with_suffix("")
 
 

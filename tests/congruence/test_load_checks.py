@@ -7,6 +7,7 @@ from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.convert import main
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.layers.projection import Projector
+from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.resolver import GENERAL, LocalModel, resolve
 from paceline.engine.models import llama
@@ -41,6 +42,7 @@ def folder(request, tmp_path_factory):
     else:
         write_gguf(folder.with_suffix(".gguf"), model, "smollm3", change=quantise)
         assert main(["gguf-links", str(folder.with_suffix(".gguf")), str(folder)]) == 0
+        write_gguf_tokenizer(folder.with_suffix(".gguf"), folder)
     return folder
 
 

@@ -53,7 +53,7 @@ from paceline.v1 import verifier_pb2_grpc as verifier_grpc
 log = logging.getLogger(__name__)
 
 INITIAL_BACKOFF_S = 0.05
-STARTUP_BACKOFF_FRACTION = 0.05  # a worker may be loading its model: back off by this fraction of the wait so far
+STARTUP_BACKOFF_FRACTION = 0.01  # a worker may be loading its model: back off by this fraction of the wait so far
 STABLE_CONNECTION_S = 5.0  # a connection that lasts this long resets the backoff
 DESCRIBE_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 10.0

@@ -13,7 +13,6 @@ from paceline.draft.engine_thread import EngineThread
 from paceline.draft.grammars import DraftGrammars
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
-from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
 from paceline.runtime.command import Progress
@@ -65,6 +64,8 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         observe=spans if metrics is None else combine_observers(spans, metrics.run_ended),
     )
     if config.learn_folder:
+        from paceline.draft.versions import VersionLoader  # noqa: PLC0415  # slow to import
+
         versions = VersionLoader(config, offered, service, thread, compilers)
         if shortage := await thread.run(versions.shortage):
             progress(f"{WARNING}{shortage}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -57,9 +57,12 @@ class LoadedEngine:
 
 
 def load_engine(
-    spec: EngineSpec, progress: resolver.Progress | None = None, projectors: Sequence[Projector] = ()
+    spec: EngineSpec,
+    progress: resolver.Progress | None = None,
+    projectors: Sequence[Projector] = (),
+    on_fetched: Callable[[resolver.LocalModel], None] = lambda model: None,
 ) -> LoadedEngine:
-    """Load an engine that keeps context features for ``projectors``.
+    """Load an engine that keeps context features for ``projectors``. ``on_fetched`` runs before it reads weights.
 
     Raises InvalidRequest or Unsupported if the model cannot be served, and Unavailable if it cannot be fetched now.
     """
@@ -79,6 +82,7 @@ def load_engine(
         return LoadedEngine(engine, fake.fake_tokenizer_files())
     local = _fetch(spec, report)
     report(f"loading {local.model_id} from {local.folder}")
+    on_fetched(local)
     return LoadedEngine(_load_preferred(spec, local, report, projectors), tokenizer_files(local.folder, local.sampling))
 
 

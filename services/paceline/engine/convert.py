@@ -24,7 +24,7 @@ from paceline.engine.loader import resolver, subprocesses
 from paceline.engine.loader.gguf import read_gguf
 from paceline.engine.loader.gguf_blocks import GgufModel
 from paceline.engine.loader.gguf_header import read_header
-from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
+from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
 from paceline.engine.loader.model_files import (
     CONFIG,
     EARLIER_BLOCK_TYPES,
@@ -38,7 +38,14 @@ from paceline.engine.loader.weights import as_invalid_request, load_pickled
 
 
 def convert_gguf(source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = ()) -> None:
-    """Make a model folder from a GGUF model.
+    """Make a model folder from a GGUF model."""
+    _convert_gguf_weights(source, target, expand=expand, kept_types=kept_types)
+    with as_invalid_request(source):
+        write_gguf_tokenizer(source, target)
+
+
+def _convert_gguf_weights(source: Path, target: Path, *, expand: bool, kept_types: Collection[str] = ()) -> None:
+    """Make a model folder without a tokenizer.
 
     With ``expand``, it gets a safetensors copy, in which only tensors of the ``kept_types`` stay quantised. Otherwise
     it links to the file's tensors. GPT-2 is always expanded, because its matrices are transposed.
@@ -54,9 +61,6 @@ def convert_gguf(source: Path, target: Path, *, expand: bool = True, kept_types:
             model.write_copy(target)
         else:
             model.write_links(target)
-        for name, content in gguf_tokenizer_files(header.metadata).items():
-            (target / name).parent.mkdir(exist_ok=True)
-            (target / name).write_bytes(content)
 
 
 def convert_pickled(source: Path, target: Path) -> None:
@@ -79,7 +83,7 @@ def convert_tokenizer(source: Path, target: Path) -> None:
 def main(arguments: list[str]) -> int:
     converters: dict[str, Callable[[Path, Path], None]] = {
         "gguf": convert_gguf,
-        "gguf-links": partial(convert_gguf, expand=False),
+        "gguf-links": partial(_convert_gguf_weights, expand=False),  # the resolver adds the tokenizer
         "gguf-blocks-0.3": partial(convert_gguf, kept_types=EARLIER_BLOCK_TYPES),
         "pickled": convert_pickled,
         "tokenizer": convert_tokenizer,

@@ -27,6 +27,7 @@ from paceline.engine.array_bounds import UNROLLS_ARRAYS, array_bound_error
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.codec import TOKENIZER_FILE
 from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
+from paceline.text.reuse import reusable
 from paceline.text.tools.schemas import relaxations
 from paceline.types.errors import InvalidRequest, Preformatted, Unsupported
 from paceline.types.params import Grammar, GrammarKind
@@ -334,11 +335,16 @@ class Grammars:
         if not self._eos:
             raise Unsupported(field, got="a grammar", hint="this model has no EOS token")
         try:
-            with panics_as_errors():
-                return LLTokenizer(self._tokenizer_json.decode(), eos_token=list(self._eos))
+            return _parse_tokenizer({TOKENIZER_FILE: self._tokenizer_json}, self._eos)
         except (ValueError, RuntimeError) as error:
             hint = f"this model's tokenizer cannot be used with grammars: {_shorten(str(error))}"
             raise Unsupported(field, got="a grammar", hint=hint) from error
+
+
+@reusable
+def _parse_tokenizer(files: Mapping[str, bytes], eos: tuple[int, ...]) -> LLTokenizer:
+    with panics_as_errors():
+        return LLTokenizer(files[TOKENIZER_FILE].decode(), eos_token=list(eos))
 
 
 def make_grammars(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:

@@ -20,7 +20,7 @@ Phase = Literal["watching", "probing", "fired"]
 class _State(BaseModel):
     """Unknown fields are ignored, because replicas of two releases run side by side during an upgrade."""
 
-    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False, defer_build=True)
 
 
 class Baseline(_State):

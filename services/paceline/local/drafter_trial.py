@@ -9,8 +9,6 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
-import httpx
-
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
 
@@ -46,6 +44,8 @@ def read_verdicts(page: str, drafter: str) -> Verdicts:
 
 async def wait_for_verdicts(http_url: str, metrics_token: str, drafter: str) -> Verdicts:
     """Wait until requests have produced enough verdicts to judge the drafter by."""
+    import httpx  # noqa: PLC0415  # slow to import, and most clusters have no trial
+
     headers = {"authorization": f"Bearer {metrics_token}"}
     verdicts = Verdicts()
     async with httpx.AsyncClient(base_url=http_url, headers=headers, timeout=_TIMEOUT_S, trust_env=False) as http:

@@ -14,6 +14,7 @@ from paceline.local import vllm_launch
 from paceline.local.auto_draft import choose_draft, choose_draft_model, is_choice_open, without_draft_model
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.context_length import check_context_length
+from paceline.local.early_merge import merging_expected_draft
 from paceline.local.gpu.engine_choice import choose_engine, require_vllm
 from paceline.local.gpu.inventory import VISIBLE_DEVICES, Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit
@@ -138,7 +139,8 @@ class ClusterPlanner:
         requested = self.spec
         if is_choice_open(requested):
             # The target comes first, so that no draft is downloaded for one that is refused.
-            fetched = self._fetch_models(without_draft_model(requested), progress)
+            with merging_expected_draft(self.configurations, progress):
+                fetched = self._fetch_models(without_draft_model(requested), progress)
             available = available_bytes()
             gpus = self._inventory.gpus if self._uses_gpus else ()
             choice = choose_draft(requested, fetched.get(self.configurations.models()[0]), available, progress, gpus)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from paceline.text.generation_config import GENERATION_FILE
 
+P = ParamSpec("P")
 T = TypeVar("T")
 _Files = Mapping[str, bytes]
 
@@ -25,17 +26,18 @@ def reusing_tokenizers() -> Iterator[None]:
         _scopes.pop()
 
 
-def reusable(function: Callable[[_Files], T]) -> Callable[[_Files], T]:
+def reusable(function: Callable[Concatenate[_Files, P], T]) -> Callable[Concatenate[_Files, P], T]:
     """Mark a pure function of a tokenizer's files that does not read the generation config."""
 
     @wraps(function)
-    def call(files: _Files) -> T:
+    def call(files: _Files, /, *args: P.args, **kwargs: P.kwargs) -> T:
         results: dict[object, T] | None = next(iter(_scopes), None)
         if results is None:
-            return function(files)
-        key = function, frozenset(item for item in files.items() if item[0] != GENERATION_FILE)
+            return function(files, *args, **kwargs)
+        contents = frozenset(item for item in files.items() if item[0] != GENERATION_FILE)
+        key = function, contents, args, frozenset(kwargs.items())
         if key not in results:
-            results[key] = function(files)
+            results[key] = function(files, *args, **kwargs)
         return results[key]
 
     return call

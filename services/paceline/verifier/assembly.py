@@ -20,7 +20,7 @@ from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import is_same_model
-from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.loader.tokenizer import end_token_ids, tokenizer_files
 from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
@@ -82,7 +82,8 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
         loaded = _load_vllm(config, progress, projectors)
     else:
         settings = config.engine.model_dump(exclude={"name", "vllm"})
-        loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
+        spec = EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes)
+        loaded = load_engine(spec, progress, projectors, on_fetched=_parse_tokenizer_early)
     if not resolver.is_fake(config.engine.model):
         info, codec = loaded.engine.info, text.TextCodec(loaded.tokenizer_files)
         for warning in check_prompts(codec, info.vocab_size, min(info.context_length, info.kv_tokens)):
@@ -91,6 +92,15 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
         for folder, projector in zip(config.projectors, projectors, strict=True):
             _check_projector_target(folder, projector, loaded.engine.info, config.engine.model)
     return loaded
+
+
+def _parse_tokenizer_early(model: resolver.LocalModel) -> None:
+    """Leave results for ``reusing_tokenizers``, instead of only waiting while ``paceline up`` hashes a GGUF file."""
+    if model.gguf is None:
+        return
+    files = tokenizer_files(model.folder)
+    vocabulary = text.vocabulary_digest(files)
+    make_grammars(files, eos=end_token_ids(model.folder), vocab_size=vocabulary.size).prepare()
 
 
 def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[Projector]) -> LoadedRoundEngine:

@@ -37,6 +37,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
             loaded = LoadedEngine(capture.engine, loaded.tokenizer_files)
         verifier = build_verifier(config, loaded, incarnation)
         description = describe(verifier, loaded)
+        compiler = build_grammar_compiler(loaded)
     tracing = setup(config.telemetry, "verifier", incarnation)
     meters = metering.setup(config.telemetry, "verifier", incarnation)  # exports nothing without instruments
     if capture is not None:
@@ -53,7 +54,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         description,
         loaded.tokenizer_files,
         thread=thread,
-        compiler=build_grammar_compiler(loaded),
+        compiler=compiler,
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
         block_cache=None if isinstance(loaded, LoadedEngine) else loaded.block_cache,

@@ -33,7 +33,7 @@ class LoadChecks:
                 self._expected = _reference(model, local).first(options.context_length)
                 return
             # The bundled draft has the same weights everywhere, so a test compares it instead of every installation.
-            if local.adapter != GENERAL_ADAPTER:
+            if isinstance(model, llama.Llama) and local.adapter != GENERAL_ADAPTER:
                 _reference(model, local)
             tokens = reference.prompt(model.config.get_text_config(), sample_text(local.folder))
             self._expected = Distributions(model, tokens[: options.context_length])

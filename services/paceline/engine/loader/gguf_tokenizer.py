@@ -1,14 +1,21 @@
-"""Builds a model folder's tokenizer, chat templates and generation config from GGUF metadata."""
+"""Builds a model folder's tokenizer, chat templates and generation config from GGUF metadata.
+
+python -m paceline.engine.loader.gguf_tokenizer SOURCE.gguf TARGET_FOLDER
+"""
 
 from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
-from paceline.engine.loader.gguf_header import Metadata
+from paceline.engine.loader import subprocesses
+from paceline.engine.loader.gguf_files import gguf_shards
+from paceline.engine.loader.gguf_header import Metadata, read_header
 from paceline.engine.loader.gguf_settings import read_chat_templates, read_sampling
 from paceline.engine.loader.gguf_vocabulary import TokenType, Vocabulary, read_vocabulary
 from paceline.engine.loader.model_files import FROM_GGUF, GENERATION
@@ -20,6 +27,12 @@ _SPACE = "▁"
 _MATCHED_WHOLE = {TokenType.CONTROL, TokenType.UNKNOWN, TokenType.USER_DEFINED}
 _TEMPLATE_NAMES = {"bos": "bos_token", "eos": "eos_token", "unknown": "unk_token", "padding": "pad_token"}
 _NEVER_STRIP = {"<unk>", "<s>", "<|endoftext|>"}
+
+
+def write_gguf_tokenizer(source: Path, folder: Path) -> None:
+    for name, content in gguf_tokenizer_files(read_header(gguf_shards(source)).metadata).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
 
 
 def gguf_tokenizer_files(metadata: Metadata) -> dict[str, bytes]:
@@ -126,3 +139,7 @@ def _bos_and_eos(vocabulary: Vocabulary) -> processors.TemplateProcessing:
     ids = {role: vocabulary.roles[role] for role in before + after}
     special = [{"id": role, "ids": [index], "tokens": [vocabulary.tokens[index]]} for role, index in ids.items()]
     return processors.TemplateProcessing(single=[*before, "$A", *after], special_tokens=special)
+
+
+if __name__ == "__main__":
+    sys.exit(subprocesses.exit_code(lambda: write_gguf_tokenizer(*map(Path, sys.argv[1:]))))

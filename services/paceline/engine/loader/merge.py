@@ -9,6 +9,7 @@ import json
 import sys
 from pathlib import Path
 
+import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
@@ -62,4 +63,5 @@ def merge_adapter(base: Path, adapter: Path, out: Path) -> None:
 
 
 if __name__ == "__main__":
+    torch.set_num_threads(1)  # the target is being prepared on the other cores
     sys.exit(subprocesses.exit_code(lambda: merge_adapter(*map(Path, sys.argv[1:]))))

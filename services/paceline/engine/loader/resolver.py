@@ -10,6 +10,7 @@ import hashlib
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -225,8 +226,14 @@ def _linked(gguf: Path, progress: Progress) -> Path:
 
     def build(staging: Path) -> Path:
         progress(f"indexing {gguf.name}, on its first load only")
-        convert("gguf-links", gguf, staging / "model")
-        return with_source(staging / "model", gguf)
+        model, tokenizer = staging / "model", staging / "tokenizer"
+        with ThreadPoolExecutor(1) as pool:  # the tokenizer is built while the other process imports transformers
+            building = pool.submit(run_reader, "loader.gguf_tokenizer", gguf, [str(gguf), str(tokenizer)])
+            convert("gguf-links", gguf, model)
+            building.result()
+        for path in tokenizer.iterdir():
+            path.replace(model / path.name)
+        return with_source(model, gguf)
 
     return ensure_built(folder, build, progress)
 
