@@ -16,6 +16,7 @@ class Run:
 GROUPS: dict[str, dict[str, Run]] = {
     "Speculation": {
         "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
+        "delivery": Run("bench.speculation.delivery", "Separate draft workers against in-engine drafting, simulated"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),

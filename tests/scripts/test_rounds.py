@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from paceline.router.rounds.actions import Open
+from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import SessionSpec
@@ -62,7 +62,7 @@ class Router:
                  [head=MODEL]                   its own drafter
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
-                  [relaxed=0.5] [progress=SECONDS]
+                  [relaxed=0.5] [progress=SECONDS]              with k=0, the request sets no K
         opened ID [draft]                       the verifier, or the draft worker, opened the session
         refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
@@ -75,11 +75,12 @@ class Router:
         wait SECONDS                            advance the clock
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *observers: RoundObserver) -> None:
         self.now, self.connections = 0.0, 0
         self.rounds = Rounds(
             RoundPolicy(draft_deadline_s=0.1, default_draft_tokens=4, heartbeat_timeout_s=5.0),
             Workers(draft_deadline_s=0.1, breaker_max_s=1.0),
+            observers=observers,
         )
         self.openings: dict[tuple[str, Side], Open] = {}
         self.draft_requests: dict[str, tuple[str, DraftTask]] = {}
@@ -175,7 +176,7 @@ class Router:
                 max_tokens=int(options.get("max_tokens", 100)),
                 relaxed_acceptance=float(options["relaxed"]) if "relaxed" in options else None,
             ),
-            SpeculationParams(SpeculationMode[options.get("mode", "fixed").upper()], int(options.get("k", 3))),
+            SpeculationParams(SpeculationMode[options.get("mode", "fixed").upper()], int(options.get("k", 3)) or None),
             committed=_tokens(options.get("committed", "")),
             lease_epoch=int(options.get("epoch", 0)),
             deadline=float(options.get("deadline", 1000)),

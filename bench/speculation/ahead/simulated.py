@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 from paceline.config.router import RouterConfig
 from paceline.router.router import Router
-from paceline.speculation.ahead import AheadMode
+from paceline.speculation.processors import AheadMode
 from paceline.types.requests import Request, SamplingRequest
 
 from bench.speculation.ahead.comparison import (

@@ -10,13 +10,24 @@ from paceline.router.rounds.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.step_times import Overheads
-from paceline.speculation.ahead import AheadMode
+from paceline.speculation.processors import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 
-from bench.speculation.replay.engine import NETWORK_S, draft_engine, expected_output, prompt_of, target_engine
+from bench.speculation.replay.engine import (
+    DRAFT_CURVE,
+    NETWORK_S,
+    TARGET_CURVE,
+    Curve,
+    draft_engine,
+    expected_output,
+    prompt_of,
+    target_engine,
+)
 from bench.speculation.replay.recording import Recording
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
+
+_NETWORK = Overheads(message_s=NETWORK_S / 2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +41,16 @@ class LoadResult:
 class VirtualLoad:
     """Its requests cycle through the recording."""
 
-    def __init__(self, recording: Recording, speculation: SpeculationParams, draft_ahead: AheadMode = "auto") -> None:
+    def __init__(
+        self,
+        recording: Recording,
+        speculation: SpeculationParams,
+        draft_ahead: AheadMode = "auto",
+        *,
+        target_curve: Curve = TARGET_CURVE,
+        draft_curve: Curve = DRAFT_CURVE,
+        overheads: Overheads = _NETWORK,
+    ) -> None:
         self._recording = recording
         self._speculation = speculation
         self._request_ids = count()
@@ -38,10 +58,10 @@ class VirtualLoad:
         self._num_tokens = self._num_differing = 0
         clock = StepClock()
         self._cluster = VirtualCluster(
-            replay_verifier(target_engine(recording)),
-            replay_draft_worker(draft_engine(recording, clock)),
+            replay_verifier(target_engine(recording, target_curve)),
+            replay_draft_worker(draft_engine(recording, clock, draft_curve)),
             clock,
-            Overheads(message_s=NETWORK_S / 2),
+            overheads,
             self._on_event,
             shares_device=False,
             draft_ahead=draft_ahead,

@@ -28,6 +28,7 @@ from paceline.runtime.trust import Connect
 from paceline.text.codec import TextCodec, codec_fingerprint
 from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
@@ -66,7 +67,7 @@ MAX_BATCH_BYTES = MAX_MESSAGE_BYTES // 4
 _CONNECTION_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
 
 Info = VerifierInfo | DraftInfo
-Task = DraftTask | VerifyTask
+Task = DraftTask | VerifyTask | Commits | TreeUpdate
 TaskT = TypeVar("TaskT", bound=Task)
 TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
 
@@ -169,7 +170,7 @@ class Link(Generic[TaskT]):
             return
         self._outbox.extend(tasks)
         if self._in_transit is not None:
-            self._in_transit.add(task.fence.session_id for task in tasks)
+            self._in_transit.add(task.fence.session_id for task in tasks if isinstance(task, VerifyTask))
         self._wake.set()
 
     def reset(self) -> None:
@@ -305,7 +306,7 @@ class Link(Generic[TaskT]):
             yield from self._messages(tasks[half:])
             return
         self.counters.messages_sent += 1
-        self.counters.sessions_sent += len(tasks)
+        self.counters.sessions_sent += len(session_ids_of(tasks))
         self.counters.bytes_sent += size
         yield message
 
@@ -323,6 +324,16 @@ class Link(Generic[TaskT]):
             sessions = self._adapter.receive(self.address, message, start)
             self.counters.messages_received += sessions > 0  # heartbeats do not count
             self.counters.sessions_received += sessions
+
+
+def session_ids_of(tasks: Iterable[Task]) -> list[str]:
+    session_ids = []
+    for task in tasks:
+        if isinstance(task, Commits):
+            session_ids += [commit.session_id for commit in task.sessions]
+        else:
+            session_ids.append(task.session_id if isinstance(task, TreeUpdate) else task.fence.session_id)
+    return session_ids
 
 
 def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
@@ -409,7 +420,9 @@ class DraftAdapter:
         on_drafts: OnDrafts,
         on_redis: Callable[[str, CacheTier], None] | None = None,
         on_versions: Callable[[str, tuple[DrafterInfo, ...]], None] = lambda *_: None,
+        on_trees: Callable[[Sequence[TreeUpdate]], None] = lambda _: None,
     ) -> None:
+        self._on_trees = on_trees
         self._on_versions = on_versions
         self._on_redis = on_redis
         self._on_drafts = on_drafts
@@ -427,7 +440,7 @@ class DraftAdapter:
             raise _outdated("draft worker", description, "DraftService", "DraftService")
         return wire.from_draft_description(description)
 
-    def encode(self, router_id: str, tasks: Sequence[DraftTask]) -> Any:
+    def encode(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> Any:
         return wire.to_draft_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
@@ -438,9 +451,12 @@ class DraftAdapter:
             versions = tuple(wire.from_drafter(each, is_learned=True) for each in message.versions.drafters)
             self._on_versions(address, versions)
             return 0
+        if trees := wire.from_trees(message.trees, self._warn):
+            self._on_trees(trees)
         results = from_draft_results(message, self._warn)
-        self._on_drafts(address, results, start)
-        return len(results)
+        if results or not trees:
+            self._on_drafts(address, results, start)
+        return len(results) + len(trees)
 
 
 class _VerifierStub(verifier_grpc.VerifierServiceStub):
@@ -485,7 +501,7 @@ class VerifierAdapter:
             raise error_of(error) from error
         return info
 
-    def encode(self, router_id: str, tasks: Sequence[VerifyTask]) -> Any:
+    def encode(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> Any:
         return wire.to_verify_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:

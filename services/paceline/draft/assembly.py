@@ -139,7 +139,7 @@ def _describe_drafter(config: DraftConfig, name: str, offered: OfferedDrafter) -
     drafter = offered.drafter
     description = pb.DrafterDescription(name=name, model=offered.model, needs_features=drafter.needs_features)
     if isinstance(drafter, AheadDrafter):
-        description.drafts_ahead = drafter.drafts_ahead and config.max_ahead_outcomes > 0
+        description.grows_trees = drafter.drafts_ahead and config.max_ahead_outcomes > 0
     if isinstance(drafter, FeatureDrafter):
         description.projector = drafter.projector
         description.feature_width = drafter.feature_width

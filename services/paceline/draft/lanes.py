@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from paceline.draft.intake import WAIT_S, QueuedFeatures, feature_deadline
@@ -24,11 +24,13 @@ from paceline.drafters.interface import (
     PrefillReport,
 )
 from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
+from paceline.speculation.tree_timing import TreeSchedule
+from paceline.types.draft_tree import TreeUpdate
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
 from paceline.types.params import SamplingParams
 from paceline.types.workers import unversioned
 
-RoutedResult = tuple[str, DraftResult]  # (router id, result)
+RoutedResult = tuple[str, DraftResult | TreeUpdate]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task
 
 
@@ -43,7 +45,7 @@ class AheadWork:
 class DrafterBatch:
     """One run of a drafter, in this order: close sessions, open sessions, feed features, propose.
 
-    A batch without requests prefills a chunk instead, or drafts ahead if there is nothing to prefill.
+    A batch without requests prefills a chunk instead, and then drafts ahead.
     """
 
     drafter: Drafter
@@ -66,8 +68,8 @@ class BatchOutcome:
     ended_s: float
     evicted: frozenset[str] = frozenset()  # sessions whose features were evicted
     failed: Mapping[str, Exception] = field(default_factory=dict)  # by session id
-    ahead: Sequence[AheadResult] = ()
-    ahead_error: Exception | None = None  # costs only the candidates
+    ahead: AheadResult = field(default_factory=AheadResult)
+    ahead_error: Exception | None = None  # costs only the trees
     prefill: PrefillReport = NO_PREFILL
 
 
@@ -90,7 +92,9 @@ class Lane:
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
     deferring: DeferringDrafter | None = None  # ``drafter``, if it defers prefills
     ahead_drafter: AheadDrafter | None = None  # ``drafter``, if it drafts ahead
-    ahead_queue: dict[str, AheadRequest] = field(default_factory=dict)
+    ahead_requests: dict[str, AheadRequest] = field(default_factory=dict)  # each stands until the session's next task
+    has_new_ahead_request: bool = False
+    has_new_commits: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.drafter, AheadDrafter) and self.drafter.drafts_ahead:
@@ -113,14 +117,32 @@ class Lane:
 
     @property
     def _ahead_pending(self) -> bool:
-        return self.ahead_drafter is not None and (bool(self.ahead_queue) or self.ahead_drafter.ahead_pending)
+        if self.ahead_drafter is None or not self.ahead_requests:
+            return False
+        return self.has_new_ahead_request or self.has_new_commits or self.ahead_drafter.ahead_pending
+
+    def request_ahead(self, request: AheadRequest) -> None:
+        self.ahead_requests[request.limits.session_id] = request
+        self.has_new_ahead_request = True
+
+    def schedule_of(self, session_id: str) -> TreeSchedule | None:
+        request = self.ahead_requests.get(session_id)
+        return None if request is None else request.schedule
+
+    def on_commit(self, session_id: str, schedule: TreeSchedule) -> None:
+        if (request := self.ahead_requests.get(session_id)) is not None:
+            request.reschedule(schedule)
+            self.has_new_commits = True
 
     def take_ahead_work(self) -> AheadWork | None:
-        """Dequeue the requests to draft ahead, unless sessions wait to be opened, closed or prefilled."""
-        if self.ahead_drafter is None or not self._ahead_pending or self.changes or self._prefill_pending:
+        if self.ahead_drafter is None or not self.ahead_requests:
             return None
-        requests, self.ahead_queue = tuple(self.ahead_queue.values()), {}
-        return AheadWork(self.ahead_drafter, requests, lambda: bool(self.queue or self.changes or self.ahead_queue))
+        self.has_new_ahead_request = False
+        self.has_new_commits = False
+        return AheadWork(self.ahead_drafter, tuple(self.ahead_requests.values()), self._has_other_work)
+
+    def _has_other_work(self) -> bool:
+        return bool(self.queue or self.changes or self.has_new_ahead_request)
 
     @property
     def has_feature_backlog(self) -> bool:
@@ -168,7 +190,7 @@ class Lane:
     def remove(self, session_id: str) -> list[QueuedFeatures]:
         """Remove a session and return its discarded features."""
         self.queue.pop(session_id, None)
-        self.ahead_queue.pop(session_id, None)
+        self.ahead_requests.pop(session_id, None)
         self.changes.pop(session_id, None)
         if session_id in self.open_ids:
             self.changes[session_id] = None
@@ -200,8 +222,6 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
     """
     started_s = clock()
     drafter = batch.drafter
-    if batch.ahead is not None:
-        return _draft_ahead(batch.ahead, drafter, clock)
     feature_drafter = batch.feature_drafter
     failed = _apply_updates(batch)
     proposals: list[Proposal] = []
@@ -219,18 +239,16 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
     if batch.prefiller is not None and not batch.requests:
         batch.prefiller.prefill()
     evicted = feature_drafter.take_evicted() if feature_drafter is not None else frozenset()
-    return BatchOutcome(tuple(proposals), started_s, clock(), evicted, failed, prefill=prefill)
-
-
-def _draft_ahead(work: AheadWork, drafter: Drafter, clock: Callable[[], float]) -> BatchOutcome:
-    started_s = clock()
-    try:
-        with panics_as_errors():
-            results = work.drafter.draft_ahead(work.requests, clock, work.interrupted)
-    except Exception as error:  # noqa: BLE001  # the rounds are drafted on demand instead
-        _probe(drafter)
-        return BatchOutcome((), started_s, clock(), ahead_error=error)
-    return BatchOutcome((), started_s, clock(), ahead=results)
+    ahead = AheadResult()
+    ahead_error = None
+    if (work := batch.ahead) is not None and not failed:
+        try:
+            with panics_as_errors():
+                ahead = work.drafter.draft_ahead(work.requests, clock, work.interrupted)
+        except Exception as error:  # noqa: BLE001  # the verifier decodes on without trees
+            _probe(drafter)
+            ahead_error = error
+    return BatchOutcome(tuple(proposals), started_s, clock(), evicted, failed, ahead, ahead_error, prefill)
 
 
 def _apply_updates(batch: DrafterBatch) -> dict[str, Exception]:

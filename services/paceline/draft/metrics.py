@@ -37,13 +37,16 @@ class DraftMetrics:
 
     def run_ended(self, run: DraftRun) -> None:
         duration_s, proposed, failed = self._runs(run.drafter)
-        proposed.inc(sum(part.drafted for part in run.parts))
-        if run.ahead:  # counted separately, because the autoscaler reads the others as demand
-            seconds, candidates = self._ahead(run.drafter)
-            seconds.inc((run.end_ns - run.start_ns) / 1e9)
-            candidates.inc(run.candidates)
-            return
-        duration_s.observe((run.end_ns - run.start_ns) / 1e9)
+        proposed.inc(run.num_nodes + sum(part.drafted for part in run.parts))
+        elapsed_s = (run.end_ns - run.start_ns) / 1e9
+        # The autoscaler reads the runs' duration as demand, and drafting ahead would fill any number of workers.
+        needed_s = min(run.needed_s, elapsed_s) if run.ahead else elapsed_s
+        if needed_s or not run.ahead:
+            duration_s.observe(needed_s)
+        if run.ahead:
+            seconds, branches = self._ahead(run.drafter)
+            seconds.inc(elapsed_s - needed_s)
+            branches.inc(run.num_branches)
         if run.error:
             failed.inc()
 

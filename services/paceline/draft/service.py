@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain, count
@@ -17,7 +18,7 @@ from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.interface import Drafter
+from paceline.drafters.interface import AheadResult, Drafter
 from paceline.runtime.calls import Context
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -25,7 +26,7 @@ from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun
-from paceline.types.messages import DraftResult, Proposal
+from paceline.types.messages import DraftResult
 from paceline.types.wire import from_chunk, to_want
 from paceline.types.workers import CacheTier, unversioned
 from paceline.v1 import common_pb2 as common
@@ -72,13 +73,16 @@ class DraftStreams(Streams):
 
     def deliver(self, routed: Iterable[RoutedResult]) -> None:
         """Send one message per router. Results for disconnected routers are dropped."""
-        by_router: dict[str, list[DraftResult]] = {}
+        messages: dict[str, pb.DraftBatchResult] = defaultdict(pb.DraftBatchResult)
         for router_id, result in routed:
-            by_router.setdefault(router_id, []).append(result)
-        for router_id, results in by_router.items():
+            if isinstance(result, DraftResult):
+                messages[router_id].results.append(wire.to_draft_result(result))
+            else:
+                wire.to_trees([result], messages[router_id].trees.add)
+        for router_id, message in messages.items():
             stream = self.latest(router_id)
             if stream is not None:
-                stream.send(pb.DraftBatchResult(results=[wire.to_draft_result(result) for result in results]))
+                stream.send(message)
 
 
 class RedisReporter:
@@ -265,6 +269,7 @@ class LaneRunner:
 
 def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int, error: Exception | None) -> DraftRun:
     lengths = [len(proposal.tokens) for proposal in outcome.proposals] if outcome else [0] * len(batch.requests)
+    ahead = outcome.ahead if outcome else AheadResult()
     return DraftRun(
         drafter=unversioned(batch.drafter.name),
         model_id=batch.drafter.model_id,
@@ -273,24 +278,16 @@ def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int
         parts=tuple(map(_part, batch.pending, lengths)),
         error=repr(error) if error else "",
         ahead=batch.ahead is not None,
-        candidates=sum(len(result.candidates.by_outcome) for result in outcome.ahead) if outcome else 0,
+        num_nodes=ahead.num_nodes,
+        num_branches=ahead.num_branches,
+        needed_s=ahead.needed_s,
     )
 
 
 def _part(pending: PendingTask, drafted: int) -> DraftPart:
     fence = pending.task.fence
-    drafted = max(0, drafted - pending.num_streamed)
     asked = pending.max_lookup_tokens if drafted > pending.max_tokens else pending.max_tokens
     return DraftPart(pending.task.trace, fence.session_id, fence.round_id, asked, drafted)
-
-
-def _observe_used_candidate(
-    observe: Callable[[DraftRun], None], drafter: Drafter, pending: PendingTask, proposal: Proposal
-) -> None:
-    """Record an instant run, so that the round has a draft span like any other."""
-    now_ns = time.time_ns()
-    parts = (_part(pending, len(proposal.tokens)),)
-    observe(DraftRun(unversioned(drafter.name), drafter.model_id, now_ns, now_ns, parts, ahead=True))
 
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["DraftService"].full_name
@@ -324,8 +321,6 @@ class DraftService(WorkerService, DraftServiceServicer):
         streams = DraftStreams()
         self._features = FeatureStreams(worker.intake)
         threads = threads or {}
-        if observe is not None:
-            worker.on_candidate_used = partial(_observe_used_candidate, observe)
         if redis_state is not None:
             background_tasks = [*background_tasks, RedisReporter(streams, redis_state)]
 
@@ -419,6 +414,11 @@ class DraftService(WorkerService, DraftServiceServicer):
         results = [result for result in submitted if result is not None]
         if results:
             stream.send(pb.DraftBatchResult(results=results))
+        for commits in message.commits:
+            try:
+                self._worker.commit(stream.router_id, wire.from_commits(commits), now)
+            except InvalidRequest as error:
+                self._warn("router %s sent malformed commits: %s", stream.router_id, error)
         self._features.wake()  # evicted features may have been requested again
 
     def _submit(self, router_id: str, message: pb.DraftTask, now: float) -> pb.DraftResult | None:

@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.speculation.pricing import Prices
 from paceline.types.messages import (
-    Candidate,
-    Candidates,
     DraftResult,
     DraftTask,
     Fence,
@@ -32,12 +30,10 @@ class PendingTask:
     arrived_s: float
     max_tokens: int  # K, capped by the worker's and the session's limits
     max_lookup_tokens: int = 0  # capped likewise
-    max_streamed_tokens: int = 0  # capped likewise
-    num_streamed: int = 0  # tokens already sent
 
     @property
     def max_proposal_tokens(self) -> int:
-        return max(self.max_tokens, self.max_lookup_tokens, self.max_streamed_tokens)
+        return max(self.max_tokens, self.max_lookup_tokens)
 
     @property
     def deadline_s(self) -> float:
@@ -59,8 +55,6 @@ class PendingTask:
             max_leaves=task.max_leaves,
             max_lookup_tokens=self.max_lookup_tokens,
             load=task.load,
-            max_streamed_tokens=self.max_streamed_tokens,
-            num_streamed=self.num_streamed,
         )
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:
@@ -92,7 +86,6 @@ class LeasedSession:
         self.fence: Fence | None = None
         self.pending: PendingTask | None = None
         self.result: DraftResult | None = None
-        self.candidates: Candidates | None = None  # for the round after ``fence``
         self.feature_progress = FeatureProgress()
         self.failed = False  # the drafter raised on this session, so it gets no more drafts under this lease
         self._opening = replace(opening, tokens=())
@@ -152,8 +145,8 @@ class LeasedSession:
         tokens.extend(new_tokens)
         return True
 
-    def append_final(self, append_from: int, appended: Sequence[int]) -> None:
-        """Append the final committed tokens, which no draft task carried, if they continue the known ones."""
+    def append_unfenced(self, append_from: int, appended: Sequence[int]) -> None:
+        """Append committed tokens that no task carried, if they continue the known ones."""
         tokens = self.session.tokens
         overlap = self.num_tokens - append_from
         fits = 0 <= overlap <= len(appended) <= overlap + self.num_remaining_tokens
@@ -161,14 +154,11 @@ class LeasedSession:
             self.session.digest.extend(appended[overlap:])
             tokens.extend(appended[overlap:])
 
-    def begin_round(self, fence: Fence) -> Candidate | None:
-        """Start a round, abandoning any unfinished earlier one. Returns its proposal if that was drafted ahead."""
-        candidate = None
-        if self.candidates is not None and self.fence is not None:
-            candidate = self.candidates.find(tuple(self.session.tokens[self.fence.base_len :]))
+    def begin_round(self, fence: Fence) -> None:
+        """Start a round, abandoning any unfinished earlier one."""
         self.fence = fence
-        self.pending = self.result = self.candidates = None
-        return candidate
+        self.pending = None
+        self.result = None
 
     def finish_round(self, result: DraftResult) -> DraftResult:
         """Finish the round and cache its result for retries."""

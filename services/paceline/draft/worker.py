@@ -2,8 +2,8 @@
 
     submit ──▶ PendingTask ──plan──▶ DrafterBatch ──run (drafter's thread)──▶ BatchOutcome ──complete──▶ results
 
-A task may ask to draft ahead. That work starts once its proposal is sent, yields to every other task, and ends in a
-second result with candidates. A streamed task is queued again after each chunk, until a newer task replaces it.
+A task may ask to draft ahead instead. The drafter then follows the session's commits and sends trees, until the
+session's next task. That work yields to every other task.
 
 Each drafter has its own lane with at most one batch running, so an n-gram lookup never waits for a model. All methods
 except ``run`` are called from one thread. Times are seconds on a single monotonic clock.
@@ -12,13 +12,13 @@ except ``run`` are called from one thread. Times are seconds on a single monoton
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
 from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter
-from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
+from paceline.speculation.tree_timing import TreeSchedule
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
@@ -38,7 +38,7 @@ class DraftWorker:
         max_queue: further tasks get empty proposals.
         max_draft_tokens: upper bound on K.
         session_ttl_s: a session idle for this long is released.
-        max_ahead_outcomes: upper bound on the verdicts per round that are drafted ahead for.
+        max_ahead_outcomes: upper bound on the branches of a session's tree.
         feature_wait_s: the longest a task waits for features in flight.
         compile_grammar: starts compiling a new session's grammar. The session gets no drafts until that is done.
 
@@ -76,7 +76,6 @@ class DraftWorker:
         self._ttl_s = session_ttl_s
         self._sessions: dict[str, LeasedSession] = {}
         self.intake = FeatureIntake(incarnation)
-        self.on_candidate_used: Callable[[Drafter, PendingTask, Proposal], None] | None = None
 
     def add(self, drafter: Drafter) -> None:
         """Offer another drafter. Raises InvalidRequest if one of its names is taken."""
@@ -152,7 +151,7 @@ class DraftWorker:
         leased = self._sessions.get(session_id)
         if leased is None or leased.session.lease_epoch > lease_epoch:
             return False
-        leased.append_final(append_from, appended)
+        leased.append_unfenced(append_from, appended)
         self._drop(session_id)
         return True
 
@@ -182,28 +181,31 @@ class DraftWorker:
             return leased.result
         if not leased.append(task):
             return DraftResult(fence, Resync(ResyncReason.PREFIX_MISMATCH, leased.num_tokens))
-        candidate = leased.begin_round(fence)
+        leased.begin_round(fence)
         self.intake.on_round(leased)
         lane = self._lane(leased.session.drafter)
         lane.queue.pop(fence.session_id, None)
-        lane.ahead_queue.pop(fence.session_id, None)
         # A round commits one token after the accepted drafts, so the final token needs no draft.
         limit = min(self.max_draft_tokens, leased.num_remaining_tokens - 1)
         max_tokens = min(task.max_draft_tokens, limit)
         pending = PendingTask(leased, task, router_id, now, max_tokens, min(task.max_lookup_tokens, limit))
-        if lane.ahead_drafter is not None:  # a draft model that can continue its own drafts
-            pending.max_streamed_tokens = min(task.max_streamed_tokens, limit)
-        if candidate is not None and max_tokens > 0:
-            proposal = candidate.proposal.prefix(pending.max_proposal_tokens)
-            self._queue_ahead(pending, proposal, now, was_candidate=True)
-            if self.on_candidate_used is not None:
-                self.on_candidate_used(lane.drafter, pending, proposal)
-            result = leased.finish_round(DraftResult(fence, proposal))
-            return None if task.used_candidate else result
+        if task.tree_interval_us:
+            self._request_ahead(pending, lane, now)
+            return leased.finish_round(DraftResult(fence, empty_proposal(lane.drafter)))
+        lane.ahead_requests.pop(fence.session_id, None)
         if max_tokens <= 0 or not leased.can_draft or self._num_queued() >= self.max_queue or lane.behind_prefill(task):
             return leased.finish_round(DraftResult(fence, empty_proposal(lane.drafter)))
         leased.pending = lane.queue[fence.session_id] = pending
         return None
+
+    def commit(self, router_id: str, commits: Commits, now: float) -> None:
+        """Extend the texts of sessions that are drafted ahead. Their next task checks the digest and fills any gap."""
+        schedule = TreeSchedule.after(commits, now)
+        for session_id, lease_epoch, position, tokens in commits.sessions:
+            leased = self._sessions.get(session_id)
+            if leased is not None and leased.router_id == router_id and leased.session.lease_epoch == lease_epoch:
+                leased.append_unfenced(position, tokens)
+                self._lane(leased.session.drafter).on_commit(session_id, schedule)
 
     def feed(self, source: str, chunk: FeatureChunk) -> None:
         """Queue context features from the stream ``source``. ``intake.reply`` returns what to send back."""
@@ -281,6 +283,7 @@ class DraftWorker:
         finished = [*zip(batch.pending, outcome.proposals, strict=True)]
         for session_id in outcome.failed.keys() - lane.changes.keys():  # skip sessions closed or reopened since
             self._sessions[session_id].failed = True
+            lane.ahead_requests.pop(session_id, None)
             if session_id in lane.queue:
                 finished.append((lane.queue.pop(session_id), empty_proposal(lane.drafter)))
         results = []
@@ -289,12 +292,19 @@ class DraftWorker:
             routed = self._finish(pending, proposal, outcome, now)
             if routed is not None:
                 results.append(routed)
-                self._queue_ahead(pending, proposal, now)
-        for session_id, base_len, candidates in outcome.ahead:
-            leased = None if session_id in lane.changes else self._sessions[session_id]
-            if leased is not None and leased.fence is not None and leased.fence.base_len == base_len:
-                leased.candidates = candidates
-                results.append((leased.router_id, DraftResult(leased.fence, candidates)))
+        return results + self._finish_ahead(lane, outcome)
+
+    def _finish_ahead(self, lane: Lane, outcome: BatchOutcome) -> list[RoutedResult]:
+        results: list[RoutedResult] = []
+        if outcome.ahead_error is not None:  # until routers renew them
+            lane.ahead_requests.clear()
+        for request, tree in outcome.ahead.trees:
+            session_id = request.limits.session_id
+            if session_id in lane.ahead_requests and session_id not in lane.changes:
+                leased = self._sessions[session_id]
+                echo_us = request.schedule.echo_us(outcome.ended_s)
+                update = TreeUpdate(session_id, leased.session.lease_epoch, request.round_id, tree, echo_us)
+                results.append((leased.router_id, update))
         return results
 
     def check_integrity(self) -> None:
@@ -312,7 +322,7 @@ class DraftWorker:
                 pending = self._sessions[session_id].pending
                 known = pending is None or pending is lane.queue.get(session_id) or pending in running
                 assert known, (name, session_id, pending)
-            assert lane.queue.keys() | lane.ahead_queue.keys() <= session_ids, (name, lane, session_ids)
+            assert lane.queue.keys() | lane.ahead_requests.keys() <= session_ids, (name, lane, session_ids)
         assert len(self._sessions) <= self.max_sessions, (len(self._sessions), self.max_sessions)
         assert self._num_queued() <= self.max_queue, (self._num_queued(), self.max_queue)
 
@@ -329,23 +339,16 @@ class DraftWorker:
             return Resync(ResyncReason.OTHER_INCARNATION, leased.num_tokens if leased else 0)
         return leased.check_fence(fence) if leased else None
 
-    def _queue_ahead(
-        self, pending: PendingTask, proposal: Proposal, now: float, *, was_candidate: bool = False
-    ) -> None:
-        """Queue drafting ahead, if the task asks for it.
-
-        Rejection mode is excluded: whether a round has a candidate would depend on the noise that drafts it.
-        """
-        leased, ahead_us = pending.leased, pending.task.ahead_us
-        lane = self._lane(leased.session.drafter)
-        if not (ahead_us and self._max_ahead_outcomes) or lane.ahead_drafter is None:
+    def _request_ahead(self, pending: PendingTask, lane: Lane, now: float) -> None:
+        """Rejection mode is excluded: whether a round finds a path would depend on the noise that drafts it."""
+        leased = pending.leased
+        if lane.ahead_drafter is None or not self._max_ahead_outcomes:
             return
-        if len(proposal.tokens) > pending.max_tokens:
-            return  # a long lookup is costly for the model to read, and the next one takes no time to draft
-        if not (leased.failed or leased.session.sampling.rejects):
-            lane.ahead_queue[leased.session.session_id] = AheadRequest(
-                pending.to_request(now), proposal, now + ahead_us / US_PER_S, self._max_ahead_outcomes, was_candidate
-            )
+        if leased.can_draft and pending.max_tokens > 0 and not leased.session.sampling.rejects:
+            interval_s = pending.task.tree_interval_us / US_PER_S
+            schedule = lane.schedule_of(leased.session.session_id) or TreeSchedule(now + interval_s / 2, interval_s)
+            round_id = pending.task.fence.round_id
+            lane.request_ahead(AheadRequest(pending.to_request(now), round_id, self._max_ahead_outcomes, schedule))
 
     def _num_queued(self) -> int:
         return sum(len(lane.queue) for lane in self._lanes.values())
@@ -372,17 +375,4 @@ class DraftWorker:
         timing = pending.timing(outcome.started_s, outcome.ended_s, now)
         prefill_us = round(outcome.prefill.duration_s * US_PER_S)
         deferred = fence.session_id in outcome.prefill.deferred
-        continues = self._queue_next_chunk(pending, proposal, now)
-        result = DraftResult(fence, proposal, timing, prefill_us, deferred, continues)
-        return pending.router_id, result if continues else leased.finish_round(result)
-
-    def _queue_next_chunk(self, pending: PendingTask, proposal: Proposal, now: float) -> bool:
-        """Continue a streamed draft if the model found its whole last chunk worth drafting."""
-        leased, length = pending.leased, len(proposal.tokens)
-        if not pending.num_streamed + STREAM_CHUNK_TOKENS <= length < pending.max_streamed_tokens:
-            return False
-        lane = self._lane(leased.session.drafter)
-        if proposal.proposer_model_id != lane.drafter.model_id or self._num_queued() >= self.max_queue:
-            return False
-        leased.pending = lane.queue[leased.session.session_id] = replace(pending, arrived_s=now, num_streamed=length)
-        return True
+        return pending.router_id, leased.finish_round(DraftResult(fence, proposal, timing, prefill_us, deferred))

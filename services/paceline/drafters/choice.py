@@ -2,7 +2,8 @@
 
 Lookups cost almost nothing, so they run first. The model runs only if it is expected to beat the best of them, and gets
 that guess as a hint: tokens on which both agree are more likely to be accepted, so it drafts further. The proposal with
-the higher expected gain is sent, under the name of the drafter that made it.
+the higher expected gain is sent, under the name of the drafter that made it. When drafting ahead, the best lookup is
+one more path of the model's tree, and the verifier chooses.
 
 In rejection mode the choice is made before the model draws anything. A guardrail can cap or disable each of the
 drafters separately, and the others then compete without it.
@@ -33,6 +34,7 @@ from paceline.drafters.interface import (
 )
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.guesses import better, max_tokens_of, model_request
+from paceline.types.draft_tree import DraftTree, Paths
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
@@ -108,7 +110,7 @@ class ChoiceDrafter:
                 lookup.close(session_id)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
-        guesses = self._look_up([request for request in requests if not request.num_streamed])
+        guesses = self._look_up(requests)
         if self._model is None:
             return [guess.proposal.prefix(guess.length) for guess in guesses.values()]
         allowed = [
@@ -125,18 +127,12 @@ class ChoiceDrafter:
 
     def draft_ahead(
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
-    ) -> list[AheadResult]:
+    ) -> AheadResult:
         assert self._ahead is not None
-        guesses = self._look_up([request.round for request in requests if request.was_candidate])
-        with_lookups = [
-            replace(
-                request,
-                round=model_request(request.round, request.round.max_tokens, guesses.get(request.round.session_id)),
-                guess=self._peek if request.round.session_id in self._sessions else None,
-            )
-            for request in requests
-        ]
-        return self._ahead.draft_ahead(with_lookups, clock, interrupted)
+        result = self._ahead.draft_ahead(requests, clock, interrupted)
+        guesses = self._look_up([replace(request.limits, base_len=tree.position) for request, tree in result.trees])
+        trees = [(request, _with_guess(tree, guesses.get(request.limits.session_id))) for request, tree in result.trees]
+        return result._replace(trees=trees)
 
     def _look_up(self, requests: Sequence[DraftRequest]) -> dict[str, Guess]:
         """Begin a round for the sessions that use lookups, and return their best guesses."""
@@ -149,11 +145,11 @@ class ChoiceDrafter:
             guesses[request.session_id] = _best_guess(request, found, state.acceptance)
         return guesses
 
-    def _peek(self, outcome: tuple[int, ...], request: DraftRequest) -> Guess:
-        """Return the best guess for ``request``, whose last tokens are the uncommitted ``outcome``."""
-        session_id, base_len = request.session_id, request.base_len - len(outcome)
-        found = [lookup.peek(session_id, base_len, outcome, request.lookup_limit) for lookup in self._lookups]
-        return _best_guess(request, found, [view.branch() for view in self._sessions[session_id].acceptance])
+
+def _with_guess(tree: DraftTree, guess: Guess | None) -> DraftTree:
+    if guess is None or not guess.proposal.tokens:
+        return tree
+    return tree._replace(proposers=(*tree.proposers, Paths.of(guess.proposal)))
 
 
 def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:

@@ -20,12 +20,11 @@ import time
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
 from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
-from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.prefix_cache.continuations import (
     TAIL_TOKENS,
@@ -208,14 +207,6 @@ class ContinuationDrafter:
 
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
         return [self._look_up(self._sessions[request.session_id], request) for request in requests]
-
-    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
-        cursor = self._sessions[session_id]
-        if cursor is None:
-            return Lookup(Proposal((), self.name, self.model_id), 0)
-        text = ExtendedText(cursor.session.tokens, base_len, outcome)
-        draft, match_len = replace(cursor).look_up(text, len(text), max_tokens)
-        return Lookup(Proposal(draft, self.name, self.model_id), match_len)
 
     def _look_up(self, cursor: _Cursor | None, request: DraftRequest) -> Lookup:
         draft: tuple[int, ...] = ()

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
 from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
+from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.cache_salt import cache_scope
-from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution
+from paceline.types.draft_tree import DraftTree
+from paceline.types.messages import PrefixDigest, Proposal, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
@@ -81,22 +83,25 @@ class DraftSession:
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class AheadRequest:
-    """A request to draft the next round for the likeliest verdicts on a proposal."""
+    """A standing request for a tree of drafts at the end of a session's text."""
 
-    round: DraftRequest  # the round that is being verified; the next one has the same limits and prices
-    proposal: Proposal
-    deadline_s: float  # candidates that are not ready by then are useless
-    max_outcomes: int
-    was_candidate: bool = False  # the proposal was itself drafted ahead, so ``propose`` has not seen this round
-    guess: Callable[[tuple[int, ...], DraftRequest], Guess] | None = None  # the lookups' offer after an outcome
+    limits: DraftRequest  # of each round, with its prices
+    round_id: int  # of the task that set them
+    max_branches: int
+    schedule: TreeSchedule
+
+    def reschedule(self, schedule: TreeSchedule) -> None:
+        """May be called while the drafter runs in another thread."""
+        self.schedule = schedule
 
 
 class AheadResult(NamedTuple):
-    session_id: str
-    base_len: int  # of the round that is being verified
-    candidates: Candidates
+    trees: Sequence[tuple[AheadRequest, DraftTree]] = ()  # that are due
+    num_nodes: int = 0  # this and the next two: see DraftRun
+    num_branches: int = 0
+    needed_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,14 +166,10 @@ class LookupDrafter(Drafter, Protocol):
         """Like ``propose``, but also return the match lengths."""
         ...
 
-    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
-        """Look up as if ``outcome`` were committed after the last request's ``base_len``. Changes no state."""
-        ...
-
 
 @runtime_checkable
 class AheadDrafter(Protocol):
-    """A drafter that drafts the next round while the current one is being verified.
+    """A drafter that keeps extending a tree of drafts for each session while the verifier decodes on.
 
     ``propose``, ``open`` and ``close`` cancel such work for their sessions.
     """
@@ -180,13 +181,13 @@ class AheadDrafter(Protocol):
 
     @property
     def ahead_pending(self) -> bool:
-        """Whether ``draft_ahead`` was interrupted and has work left."""
+        """Whether ``draft_ahead`` has work left even if no more tokens are committed."""
         ...
 
     def draft_ahead(
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
-    ) -> list[AheadResult]:
-        """Start the requests and continue earlier ones, until some are finished or ``interrupted`` after a step."""
+    ) -> AheadResult:
+        """Serve all standing requests until a tree is due, none can grow, or ``interrupted`` after a step."""
         ...
 
 

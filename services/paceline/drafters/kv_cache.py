@@ -81,10 +81,6 @@ class DraftKvCache:
         self._commit(entry, base_len - 1)
         return entry.computed
 
-    def holds(self, session_id: str, computed: list[int]) -> bool:
-        """Return whether the session still has the pages for which ``prepare`` returned ``computed``."""
-        return session_id in self._entries and self._entries[session_id].computed is computed
-
     def release(self, session_id: str) -> None:
         """Free a session's pages, leaving its text in the prefix cache for the next turn of the chat."""
         entry = self._entries.pop(session_id, None)

@@ -6,7 +6,7 @@ top tokens with independent noise, and returns the distributions.
 
 A call runs at most K engine steps, one per draft position, for all sessions at once. A step takes the sessions whose
 next tokens are together worth its cost (``length``). A session that is slightly behind catches up inside the draft
-steps. One that is far behind gets no drafts until its prefill is done, unless they are streamed or K is fixed.
+steps. One that is far behind gets no drafts until its prefill is done, unless K is fixed.
 
 Prefills start from the engine's prefix cache and run in chunks between calls. On a processor shared with the verifier
 they run at the start of a call instead, while the verifier waits, and only if they pay (``prefill_policy``).
@@ -15,7 +15,7 @@ Of a long text, the model reads only a part (``window``).
 On a GPU the steps run as one loop on the device (``engine.draft_loop``). Their number is then chosen in advance, and
 drafts are cut afterwards. Sessions with logits processors or rejection sampling still go step by step.
 
-Between calls it can draft the next round ahead; see ``ahead``.
+Between calls it can draft ahead for sessions whose rounds do not wait; see ``ahead``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from paceline.drafters.ahead import AheadDrafting
+from paceline.drafters.followed_session import TreeHost
 from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.logits_processing import DraftProcessors
@@ -35,8 +36,7 @@ from paceline.drafters.window import Window
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, ForkingEngine, PagedEngine
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.speculation.late_draft import STREAM_CHUNK_TOKENS
-from paceline.speculation.length import DraftedToken, LengthPolicy
+from paceline.speculation.length import LengthPolicy
 from paceline.speculation.prefill_policy import PrefillPolicy
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.messages import Proposal
@@ -46,6 +46,7 @@ log = logging.getLogger(__name__)
 STEP_TOKENS = 128
 DEVICE_STEP_TOKENS = 512  # on a GPU: two pending tokens for each of 256 sessions
 PREFILL_DEADLINE_SHARE = 0.25  # share of a draft deadline by which one prefill chunk may delay other sessions
+PREFILL_INTERVAL_SHARE = 0.5  # likewise of the verifier's step, while drafting ahead
 MIN_PREFILL_TOKENS = 8
 
 
@@ -80,13 +81,10 @@ class ModelDrafter:
         self._step_tokens = step_tokens = step_tokens or (DEVICE_STEP_TOKENS if self._loop else STEP_TOKENS)
         self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
-        self._ahead: AheadDrafting | None = None
-        if isinstance(engine, ForkingEngine):
-            self._ahead = AheadDrafting(engine, self._stepper, step_tokens, self.name, self._step_budget)
-        self._cache = DraftKvCache(engine, reclaim=self._ahead.cancel_all if self._ahead else lambda: False)
-        self._lengths = LengthPolicy()
         self._states: dict[str, ModelSession] = {}
-        self._streams: dict[str, ModelDraft] = {}  # drafts that the next request may extend
+        self._ahead = self._new_ahead_drafting(engine) if isinstance(engine, ForkingEngine) else None
+        self._cache = DraftKvCache(engine, reclaim=self._ahead.drop_trees if self._ahead else lambda: False)
+        self._lengths = LengthPolicy()
         self._prefill_queue: dict[str, ModelSession] = {}
         self._prefill_budget_s = math.inf
         self._prefill_policy = PrefillPolicy(self._step_budget.measured_step_s, step_tokens)
@@ -109,7 +107,6 @@ class ModelDrafter:
     def close(self, session_id: str) -> None:
         self._forget_ahead(session_id)
         self._states.pop(session_id, None)
-        self._streams.pop(session_id, None)
         self._prefill_queue.pop(session_id, None)
         self._prefill_policy.close(session_id)
         self._cache.release(session_id)
@@ -156,34 +153,25 @@ class ModelDrafter:
 
         If the engine itself fails, the batch's KV cache is discarded and the exception propagates.
         """
-        drafted = {
-            request.session_id: self._ahead.take_drafts(request, self._states[request.session_id].session.tokens)
-            for request in requests
-            if self._ahead is not None
-        }
+        for request in requests:
+            self._forget_ahead(request.session_id)
         budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
         self._prefill_budget_s = PREFILL_DEADLINE_SHARE * budget_s
         batch = {request.session_id for request in requests}
         timely = [request for request in requests if request.budget_s >= budget_s]
-        prepared = [
-            (request, run)
-            for request in timely
-            if not request.num_streamed
-            and (run := self._begin(request, batch, has_drafts=bool(drafted.get(request.session_id))))
-        ]
-        extended = {request.session_id: run for request in timely if (run := self._extend(request))}
-        with self._discarding_failures([*extended.values(), *(run for _, run in prepared)]):
+        prepared = [(request, run) for request in timely if (run := self._begin(request, batch))]
+        with self._discarding_failures([run for _, run in prepared]):
             # Sessions outside the batch may have another router, whose rounds do not expect to wait.
             max_wait_s = self._prefill_budget_s if len(self._states) > len(batch) else math.inf
             self._prefill_report = self._catch_up(prepared, max_wait_s)
-            runs = extended | {
-                request.session_id: self._start(request, run, drafted.get(request.session_id, ()))
+            runs = {
+                request.session_id: self._start(request, run)
                 for request, run in prepared
                 if request.session_id not in self._prefill_report.deferred
             }
             if not timely:
                 self._step_budget.refuse()
-            elif not (prepared or extended):
+            elif not prepared:
                 self._step_budget.skip()
             self._draft(list(runs.values()), budget_s)
         proposals = {session_id: run.proposal(self.name, self.model_id) for session_id, run in runs.items()}
@@ -202,39 +190,38 @@ class ModelDrafter:
 
     def draft_ahead(
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
-    ) -> list[AheadResult]:
-        """After an exception no work is pending, and the KV cache holds no branches."""
-        ahead = self._ahead
-        assert ahead is not None
+    ) -> AheadResult:
+        """If the engine itself fails, the sessions' KV cache is discarded and the exception propagates."""
+        assert self._ahead is not None
+        if requests:
+            self._prefill_budget_s = PREFILL_INTERVAL_SHARE * requests[0].schedule.interval_s
         try:
-            for request in requests:
-                ahead.begin_round(request, self._states[request.round.session_id])
-            admitted = ahead.admit(requests, clock())
-            parents = [(request, run) for request in admitted if (run := self._prepare_parent(request))]
-            with self._discarding_failures([run for _, run in parents]):
-                ahead.start(parents, clock)
-            return ahead.run(clock, interrupted)
+            return self._ahead.run(requests, clock, lambda: self.prefill_pending or interrupted())
         except Exception:
-            ahead.cancel_all()
+            for request in requests:
+                self._ahead.forget(request.limits.session_id)
+                self._cache.discard(request.limits.session_id)
             raise
 
-    def _prepare_parent(self, request: AheadRequest) -> ModelDraft | None:
-        """Return a run whose pending tokens end with the proposal, or None if the session cannot draft ahead now."""
-        state, base_len, drafts = (
-            self._states[request.round.session_id],
-            request.round.base_len,
-            request.proposal.tokens,
+    def _new_ahead_drafting(self, engine: ForkingEngine) -> AheadDrafting:
+        host = TreeHost(
+            drafter=self.name,
+            engine=engine,
+            step_tokens=self._step_tokens,
+            window=self._window,
+            processors=self._processors,
+            states=self._states,
+            prepare=self._prepare_tree,
+            is_prefilling=self.is_prefilling,
+            fail=self._fail,
         )
-        if max(drafts, default=0) >= self._info.vocab_size:
+        return AheadDrafting(host, self._stepper, self._step_budget)
+
+    def _prepare_tree(self, state: ModelSession, text_len: int) -> ModelDraft | None:
+        run = self._prepare(state, text_len, 0, protected=self._states)
+        if run is not None and len(run.sequence.pending) > min(MAX_CATCH_UP_TOKENS, self._step_tokens):
+            self._prefill_queue[state.session.session_id] = state
             return None
-        run = self._prepare(state, base_len, len(drafts), protected=self._states)
-        if run is None or len(run.sequence.pending) > MAX_CATCH_UP_TOKENS:
-            return None
-        if run.position(base_len) + len(drafts) >= self._info.context_length:
-            return None
-        self._prefill_queue.pop(request.round.session_id, None)
-        state.logits_processor = self._processors.at(state.session, state.logits_processor, base_len)
-        run.sequence.pending += drafts
         return run
 
     def _forget_ahead(self, session_id: str) -> None:
@@ -251,33 +238,22 @@ class ModelDrafter:
             raise
         for run in runs:
             if run.state.error is not None:
-                name = run.sequence.session_id
-                cause = run.state.error
-                self._cache.discard(name)
-                self._warn("draft model step failed for session %s: %r", name, cause, cause=cause)
+                self._fail(run.state, run.state.error)
 
-    def _begin(self, request: DraftRequest, batch: Collection[str], *, has_drafts: bool) -> ModelDraft | None:
+    def _fail(self, state: ModelSession, cause: Exception) -> None:
+        state.error = cause
+        self._cache.discard(state.session.session_id)
+        self._warn("draft model step failed for session %s: %r", state.session.session_id, cause, cause=cause)
+
+    def _begin(self, request: DraftRequest, batch: Collection[str]) -> ModelDraft | None:
         """Begin a session's round. Returns None if the model is not worth running for it, or cannot run."""
         state = self._states[request.session_id]
         state.length.begin(request)
         self._prefill_policy.begin_round(request)
         token_s = self._step_budget.per_row_s(len(batch))
-        if not has_drafts and not state.length.worth_starting(request.max_tokens, token_s=token_s):
+        if not state.length.worth_starting(request.max_tokens, token_s=token_s):
             return None
-        run = self._prepare(state, request.base_len, request.max_streamed_tokens or request.max_tokens, protected=batch)
-        if run is not None and request.max_streamed_tokens:
-            run.max_tokens = min(run.max_tokens, STREAM_CHUNK_TOKENS)
-            self._streams[request.session_id] = run
-        return run
-
-    def _extend(self, request: DraftRequest) -> ModelDraft | None:
-        """Return the streamed draft that a request continues, with room for another chunk."""
-        run = self._streams.get(request.session_id) if request.num_streamed else None
-        if run is None or not self._cache.holds(request.session_id, run.computed):
-            return None
-        limit = min(request.max_streamed_tokens, self._info.context_length - run.position(request.base_len))
-        run.max_tokens = min(limit, len(run.drafts) + STREAM_CHUNK_TOKENS)
-        return run
+        return self._prepare(state, request.base_len, request.max_tokens, protected=batch)
 
     def _catch_up(self, prepared: Sequence[tuple[DraftRequest, ModelDraft]], max_wait_s: float) -> PrefillReport:
         """Run or queue the prefills that pay, shortest first."""
@@ -291,9 +267,8 @@ class ModelDrafter:
                 duration_s += self._prefill_within(run, min(load.prefill_wait_s, max_wait_s) - duration_s)
             else:
                 self._prefill_queue[session_id] = run.state
-            # No round waits for a stream, and an empty one would make the router pause the session's drafts.
-            catches_up = request.max_streamed_tokens or not request.prices.token_s
-            if not admitted or (_is_far_behind(run) and not catches_up):
+            has_fixed_k = not request.prices.token_s
+            if not admitted or (_is_far_behind(run) and not has_fixed_k):
                 deferred.add(session_id)
         return PrefillReport(duration_s, frozenset(deferred))
 
@@ -308,12 +283,9 @@ class ModelDrafter:
             spent_s += step_s
         return spent_s
 
-    def _start(self, request: DraftRequest, run: ModelDraft, drafted: Sequence[DraftedToken]) -> ModelDraft:
-        """Start a run with the tokens that were ``drafted`` ahead and those that the grammar forces."""
-        state = run.state
-        state.logits_processor = self._processors.at(state.session, state.logits_processor, request.base_len)
-        for token in drafted[: run.max_tokens]:
-            run.append(*token)
+    def _start(self, request: DraftRequest, run: ModelDraft) -> ModelDraft:
+        """Start a run with the tokens that the grammar forces."""
+        run.state.update_processor(self._processors, request.base_len)
         run.append_forced()
         return run
 
@@ -322,7 +294,6 @@ class ModelDrafter:
     ) -> ModelDraft | None:
         """Return None if the session has failed, exceeds the vocabulary, or does not fit the KV cache."""
         session = state.session
-        self._streams.pop(session.session_id, None)  # its pages are rolled back
         if state.error is not None:
             return None
         cut = self._window.cut(session.prompt_len, base_len)

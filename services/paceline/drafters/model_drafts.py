@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from paceline.drafters.interface import DraftSession
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import isolation
 from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, PagedEngine, Slice, SliceResult, StepPlan
 from paceline.sampling.alternatives import runners_up_of
@@ -19,12 +20,15 @@ MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the p
 
 @dataclass(slots=True)
 class ModelSession:
-    """A draft model's state for one session, or for one branch of it."""
+    """A draft model's state for one session."""
 
     session: DraftSession
     length: DraftLength
     logits_processor: LogitsProcessor | None = None  # state at the last request's ``base_len``
     error: Exception | None = None  # once set, the session gets no more drafts under this lease
+
+    def update_processor(self, processors: DraftProcessors, text_len: int) -> None:
+        self.logits_processor = processors.at(self.session, self.logits_processor, text_len)
 
 
 @dataclass(slots=True)
@@ -38,7 +42,6 @@ class ModelDraft:
     ends: frozenset[int]  # tokens that end the draft
     drafts: list[int] = field(default_factory=list)
     stopped: bool = False
-    outcome: tuple[int, ...] = ()  # when drafting ahead: the uncommitted tokens before the draft
     distributions: list[SparseDistribution] = field(default_factory=list)  # one per draft, in rejection mode
     num_skipped: int = 0  # tokens of the session that are outside the model's window
 
@@ -66,7 +69,6 @@ class ModelDraft:
         sequence = self.sequence
         logits_processor = self.state.logits_processor
         samples = self.active and rows >= len(sequence.pending)
-        following = (*self.outcome, *self.drafts)
         return Slice(
             session_id=sequence.session_id,
             start=sequence.start,
@@ -75,7 +77,7 @@ class ModelDraft:
             sampling=sequence.sampling,
             prompt_len=sequence.prompt_len,
             choice=sequence.choice,
-            logits_processors=(logits_processor.row(following),) if logits_processor and samples else (),
+            logits_processors=(logits_processor.row(self.drafts),) if logits_processor and samples else (),
             proposes=sequence.sampling.rejects,
             confidence=samples and not sequence.sampling.rejects,
             alternatives=1 + self.num_runners_up if samples and self.num_runners_up else 0,
@@ -133,7 +135,7 @@ class ModelDraft:
         """
         logits_processor = self.state.logits_processor
         if logits_processor is not None and self.active and not self.sequence.sampling.rejects:
-            forced = logits_processor.forced((*self.outcome, *self.drafts))
+            forced = logits_processor.forced(self.drafts)
             for token in forced[: self.max_tokens - len(self.drafts)]:
                 self.append(token, 1.0)
 

@@ -18,7 +18,6 @@ from itertools import cycle, islice
 from operator import itemgetter
 from typing import NamedTuple
 
-from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal
@@ -137,15 +136,6 @@ class NgramDrafter:
                 Lookup(Proposal(draft, self.name, self.model_id, distributions=session.one_hot(draft)), match_len)
             )
         return found
-
-    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
-        index = self._indexes.get(session_id)
-        if index is None or index.length != base_len:
-            return Lookup(Proposal((), self.name, self.model_id), 0)
-        text = ExtendedText(self._sessions[session_id].tokens, base_len, outcome)
-        end, match_len = _find_match(text, len(text), index, self._copies.get(session_id))
-        draft = _draft_after(text, end, len(text), max_tokens)
-        return Lookup(Proposal(draft, self.name, self.model_id), match_len)
 
 
 def _find_match(tokens: Sequence[int], length: int, index: NgramIndex, copy: _Copy | None) -> tuple[int, int]:

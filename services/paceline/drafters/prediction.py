@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.speculation.prediction import Alignment
@@ -50,15 +50,6 @@ class PredictionDrafter:
 
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
         return [self._look_up(request) if request.session_id in self._cursors else _NO_MATCH for request in requests]
-
-    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
-        cursor = self._cursors.get(session_id)
-        if cursor is None or cursor.length != base_len:
-            return _NO_MATCH
-        alignment = replace(cursor.alignment)
-        for token in outcome:
-            alignment.feed(token)
-        return _draft(cursor.session, alignment, max_tokens)
 
     def _look_up(self, request: DraftRequest) -> Lookup:
         cursor = self._cursors[request.session_id]

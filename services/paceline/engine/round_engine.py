@@ -16,6 +16,7 @@ from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.speculation.padding import select_widths
 from paceline.types.messages import SessionOpen
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 NO_SCORES = Scores()
 
@@ -39,6 +40,8 @@ class Round(NamedTuple):
     continues: bool = False  # another round is expected to follow at once, so the engine may begin it
     later_drafts: Sequence[int] = ()  # follow ``drafts``, for that round; ``confidence`` covers them too
     max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts and no masks
+    max_drafts: int = MAX_DRAFT_TOKENS  # of ``drafts`` and ``later_drafts``, in any one step
+    has_tree: bool = False  # the next round will have better drafts if it begins after this one has ended
 
 
 # Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.

@@ -13,7 +13,17 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.discovery.links import Codecs, DraftAdapter, Info, Link, StepResults, Task, VerifierAdapter, WorkerAdapter
+from paceline.discovery.links import (
+    Codecs,
+    DraftAdapter,
+    Info,
+    Link,
+    StepResults,
+    Task,
+    VerifierAdapter,
+    WorkerAdapter,
+    session_ids_of,
+)
 from paceline.discovery.sources import members
 from paceline.router.chat.formats import chat_format_of, format_warnings
 from paceline.router.rounds.actions import Actions, Open
@@ -23,6 +33,7 @@ from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
+from paceline.types.draft_tree import TreeUpdate
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport
 from paceline.types.requests import Event
@@ -63,7 +74,9 @@ class Driver:
         verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
         self._adapters: dict[Side, WorkerAdapter[Any]] = {
             Side.VERIFIER: verifiers,
-            Side.DRAFT: DraftAdapter(self._on_drafts, self._continuations.__setitem__, self._on_versions),
+            Side.DRAFT: DraftAdapter(
+                self._on_drafts, self._continuations.__setitem__, self._on_versions, self._on_trees
+            ),
         }
         self._config = config
         self._trust = Trust.of(config)
@@ -186,7 +199,7 @@ class Driver:
         self._apply_membership(self._membership.down((side, address)))
 
     def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
-        self._rounds.record_router_time([task.fence.session_id for task in tasks], start)
+        self._rounds.record_router_time(session_ids_of(tasks), start)
 
     def connection_errors(self, side: Side) -> str:
         reasons = [f"{address}: {link.last_error}" for (kind, address), link in self._links.items() if kind is side]
@@ -219,8 +232,22 @@ class Driver:
         self._rounds.draft_versions_changed(address, versions, self._clock())
         self.flush()
 
+    def _on_trees(self, updates: Sequence[TreeUpdate]) -> None:
+        self._rounds.relay_trees(updates)
+        self.flush()
+
     def _on_verdicts(self, address: str, steps: Sequence[StepResults], start: float) -> None:
-        for results, step in steps:
+        if self._rounds.relay_commits(*steps[0]):
+            self.flush()
+            # The links write first. This still runs before the verifier's next message is read.
+            asyncio.get_running_loop().call_soon(self._commit, address, steps, start)
+        else:
+            self._commit(address, steps, start)
+
+    def _commit(self, address: str, steps: Sequence[StepResults], start: float) -> None:
+        for index, (results, step) in enumerate(steps):
+            if index:
+                self._rounds.relay_commits(results, step)
             self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
         self._rounds.record_router_time([result.fence.session_id for result in steps[0][0]], start)
@@ -243,6 +270,10 @@ class Driver:
     def _perform(self, actions: Actions) -> None:
         for address, drafts in actions.drafts.items():
             self._links[Side.DRAFT, address].put(drafts)
+        for address, commits in actions.commits.items():
+            self._links[Side.DRAFT, address].put(commits)
+        for address, trees in actions.trees.items():
+            self._links[Side.VERIFIER, address].put(trees)
         for address, verifies in actions.verifies.items():
             self._links[Side.VERIFIER, address].put(verifies)
         for opening in actions.opens:

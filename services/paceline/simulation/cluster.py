@@ -1,7 +1,8 @@
 """The real router, verifier and draft worker cores in virtual time, so that their scheduling is not modelled twice.
 
 Steps and ``Overheads`` take simulated time. Other host time is free, except that drafting ahead is charged what it
-really takes, since that limits its branches in large batches. Runs that draft ahead therefore vary slightly.
+really takes between the engine's steps, forks included, since that limits its branches in large batches. Runs that
+draft ahead therefore vary slightly.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ from paceline.simulation.loops import DraftWorkerLoop, VerifierLoop
 from paceline.simulation.router import VirtualRouter
 from paceline.simulation.step_times import Overheads
 from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
-from paceline.speculation.ahead import AheadMode
+from paceline.speculation.processors import AheadMode
 from paceline.types import wire
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.types.requests import Event
@@ -99,10 +101,11 @@ class VirtualCluster(VirtualRouter):
         super()._flush()
         self._draft_loop.work()
 
-    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None:
-        self._send((ROUTER, address), len(tasks), partial(self._draft_loop.receive, ROUTER, tasks))
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None:
+        num_sessions = sum(len(task.sessions) if isinstance(task, Commits) else 1 for task in tasks)
+        self._send((ROUTER, address), num_sessions, partial(self._draft_loop.receive, ROUTER, tasks))
 
-    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None:
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
         self._send((ROUTER, address), len(tasks), partial(self._verifier_loop.receive, ROUTER, tasks))
 
     def _open(self, call: Open) -> None:
@@ -140,7 +143,7 @@ class VirtualCluster(VirtualRouter):
         self._send((VERIFIER, router_id), len(results), partial(self._receive_verdicts, results, report))
 
     def _receive_verdicts(self, results: Sequence[VerifyResult], report: StepReport) -> None:
-        self.rounds.on_verdicts(VERIFIER, results, report, self.now)
+        self._on_verdicts(VERIFIER, results, report)
         sizes = [len(result.outcome.tokens) for result in results if isinstance(result.outcome, Verdict)]
         if sizes:
             self._target_device.pause(self._overheads.delivery(len(sizes), sum(sizes)))
@@ -149,10 +152,11 @@ class VirtualCluster(VirtualRouter):
         # A batch executes at once, so drafting ahead must return after each step to see the requests that arrive.
         stepwise = replace(batch, ahead=replace(batch.ahead, interrupted=lambda: True)) if batch.ahead else batch
         self._draft_clock.now = self.now
-        started = time.thread_time()
+        factor = self._overheads.tree_time_factor if batch.ahead else 0.0
+        started = time.thread_time() - self._draft_clock.replay_cpu_s
 
         def clock() -> float:
-            return self._draft_clock.now + (time.thread_time() - started if batch.ahead else 0.0)
+            return self._draft_clock.now + factor * (time.thread_time() - self._draft_clock.replay_cpu_s - started)
 
         outcome = self._draft.run(stepwise, clock)
         self._draft_device.run(outcome.ended_s - self.now, partial(self._finish_drafting, batch, outcome))
@@ -163,5 +167,5 @@ class VirtualCluster(VirtualRouter):
                 raise error
         self._draft_loop.finish(batch, replace(outcome, ended_s=self.now))
 
-    def _send_drafts(self, router_id: str, results: Sequence[DraftResult]) -> None:
-        self._send((DRAFT, router_id), len(results), lambda: self.rounds.on_drafts(DRAFT, results, self.now))
+    def _send_drafts(self, router_id: str, results: Sequence[DraftResult | TreeUpdate]) -> None:
+        self._send((DRAFT, router_id), len(results), partial(self._on_drafts, DRAFT, results))

@@ -33,8 +33,10 @@ class StepClock:
     """Runs ahead of the event queue while a drafter's batch, which executes at once, adds up its steps."""
 
     now: float = 0.0
+    replay_cpu_s: float = 0.0  # that simulating the steps really took
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: float, cpu_s: float = 0.0) -> None:
+        self.replay_cpu_s += cpu_s
         self.now += seconds
 
 

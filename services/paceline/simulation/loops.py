@@ -8,13 +8,14 @@ from typing import Any, Protocol, TypeVar
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.engine.interface import StepPlan
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import RoundOutput, Verifier
 
 ResultT = TypeVar("ResultT")
 SendVerdicts = Callable[[str, list[VerifyResult], StepReport], None]  # to a router id
-SendDrafts = Callable[[str, list[DraftResult]], None]
+SendDrafts = Callable[[str, list[DraftResult | TreeUpdate]], None]
 
 
 class Timers(Protocol):
@@ -33,8 +34,13 @@ class VerifierLoop:
         self._hold_until: float | None = None
         self._retry_at = 0.0
 
-    def receive(self, router_id: str, tasks: Sequence[VerifyTask]) -> None:
-        if immediate := [result for task in tasks if (result := self.core.submit(router_id, task, self._events.now))]:
+    def receive(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
+        now = self._events.now
+        immediate = self.core.receive_trees(router_id, [task for task in tasks if isinstance(task, TreeUpdate)], now)
+        for task in tasks:
+            if isinstance(task, VerifyTask) and (result := self.core.submit(router_id, task, now)):
+                immediate.append(result)
+        if immediate:
             self._send(router_id, immediate, StepReport())
         self.work()
 
@@ -69,8 +75,14 @@ class DraftWorkerLoop:
     ) -> None:
         self.core, self._events, self._run, self._send = core, events, run, send
 
-    def receive(self, router_id: str, tasks: Sequence[DraftTask]) -> None:
-        self._send_results((router_id, self.core.submit(router_id, task, self._events.now)) for task in tasks)
+    def receive(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> None:
+        results = []
+        for task in tasks:
+            if isinstance(task, Commits):
+                self.core.commit(router_id, task, self._events.now)
+            else:
+                results.append((router_id, self.core.submit(router_id, task, self._events.now)))
+        self._send_results(results)
         self.work()
 
     def work(self) -> None:
@@ -85,8 +97,9 @@ class DraftWorkerLoop:
         self._send_results(self.core.complete(batch, outcome, self._events.now))
         self.work()
 
-    def _send_results(self, routed: Iterable[tuple[str, DraftResult | None]]) -> None:
-        for router_id, results in _by_router(routed):
+    def _send_results(self, routed: Iterable[tuple[str, DraftResult | TreeUpdate | None]]) -> None:
+        by_router: Iterable[tuple[str, list[DraftResult | TreeUpdate]]] = _by_router(routed)
+        for router_id, results in by_router:
             self._send(router_id, results)
 
 

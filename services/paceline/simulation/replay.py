@@ -99,8 +99,9 @@ class ReplayDraftModel(ReplayEngine):
         self._clock = clock
 
     def step(self, plan: StepPlan) -> StepResult:
+        started = time.thread_time()
         result = super().step(plan)
-        self._clock.advance(result.duration_s)
+        self._clock.advance(result.duration_s, time.thread_time() - started)
         return result
 
     def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:

@@ -11,8 +11,9 @@ from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import Workers
 from paceline.simulation.events import EventQueue
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import PacelineError
-from paceline.types.messages import DraftTask, VerifyTask
+from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.types.requests import Event
 from paceline.types.workers import Release
 
@@ -32,6 +33,10 @@ class VirtualRouter(ABC):
         while actions := self.rounds.take_actions():
             for address, drafts in actions.drafts.items():
                 self._request_drafts(address, drafts)
+            for address, commits in actions.commits.items():
+                self._request_drafts(address, commits)
+            for address, trees in actions.trees.items():
+                self._request_verdicts(address, trees)
             for address, verifies in actions.verifies.items():
                 self._request_verdicts(address, verifies)
             for call in actions.opens:
@@ -45,6 +50,16 @@ class VirtualRouter(ABC):
             self._tick_at = deadline
             self._events.at(max(deadline, self.now), partial(self._tick, deadline))
 
+    def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport) -> None:
+        if self.rounds.relay_commits(results, step):
+            self._flush()
+        self.rounds.on_verdicts(address, results, step, self.now)
+
+    def _on_drafts(self, address: str, results: Sequence[DraftResult | TreeUpdate]) -> None:
+        self.rounds.relay_trees([result for result in results if isinstance(result, TreeUpdate)])
+        if replies := [result for result in results if isinstance(result, DraftResult)]:
+            self.rounds.on_drafts(address, replies, self.now)
+
     def _tick(self, deadline: float) -> None:
         if self._tick_at == deadline:
             self._tick_at = None
@@ -52,10 +67,10 @@ class VirtualRouter(ABC):
             self._flush()
 
     @abstractmethod
-    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None: ...
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None: ...
 
     @abstractmethod
-    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None: ...
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None: ...
 
     @abstractmethod
     def _open(self, call: Open) -> None: ...

@@ -52,19 +52,15 @@ class SessionAcceptance:
         """Score the previous round's drafts against ``text[:base_len]``, up to the first mismatch."""
         self._offset *= OFFSET_DECAY
         for (token, bucket), committed in zip(self._drafts, text[self._base_len : base_len], strict=False):
-            accepted = token == committed
-            self._offset += OFFSET_LEARNING_RATE * (accepted - self.probability(bucket))
-            self._table.add(bucket, accepted=accepted)
-            if not accepted:
+            self.observe(bucket, accepted=token == committed)
+            if token != committed:
                 break
         self._base_len = base_len
         self._drafts = []
 
-    def branch(self) -> SessionAcceptance:
-        """Return a view with the same estimates, for drafts that may never be used."""
-        branch = SessionAcceptance(self._table)
-        branch._offset = self._offset
-        return branch
+    def observe(self, bucket: int, *, accepted: bool) -> None:
+        self._offset += OFFSET_LEARNING_RATE * (accepted - self.probability(bucket))
+        self._table.add(bucket, accepted=accepted)
 
     def add(self, token: int, bucket: int) -> float:
         """Record this round's next draft token. Returns its probability of acceptance if all before it are accepted."""

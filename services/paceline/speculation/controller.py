@@ -12,6 +12,8 @@ Where the drafter can work while the verifier decodes on, none of this is risked
 requests drafts, and they show what waiting would have gained. It waits only if that beats using them late. A batch
 decides together and on measurements alone, since a few waiting requests delay it as much as all of them would.
 
+A draft model that can draft ahead is never waited for, unless its trees gain so little that it stops.
+
 If the verifier has a head, a step without remote drafts commits several tokens. Gains are then counted in such steps.
 
 Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
@@ -46,10 +48,11 @@ STALL_PRIOR_SHARE = 0.8  # the most that an isolated stall is charged, so that i
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; recalling its credit has a cost too
-MIN_LATE_GAIN = 0.25  # tokens per late draft that justify requesting the next one at once
-LATE_YIELD = 0.5  # of the ideal gain of late drafts, since they queue and pause after a miss; fitted in simulation
-STREAM_YIELD = 0.8  # likewise for streams, which can fall behind the text
-MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other late drafts; within these, one per step
+MIN_LATE_GAIN = 0.25  # tokens per unawaited draft that justify requesting the next one at once
+LATE_YIELD = 0.5  # of the ideal gain of unawaited drafts, since they queue and pause after a miss; fitted in simulation
+MIN_AHEAD_GAIN = 0.1  # tokens per round that justify drafting ahead
+AHEAD_WEIGHT = 1 / 16  # of one round in a request's estimate of that gain
+MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other unawaited drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
 LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these
@@ -115,7 +118,7 @@ class DraftedRound:
     prefill: PrefillState = PrefillState.DONE  # of the draft model; until then only lookups take part
     prefill_s: float = 0.0  # waited for prefills, in addition to ``wait_s``
     drafting_share: float = 1.0  # of the batch's requests; they are charged for the wait of all
-    accepted_later: int = 0  # of a late draft, beyond the tokens that one step can verify
+    accepted_later: int = 0  # of an unawaited draft, beyond the tokens that one step can verify
 
 
 class SharedGain:
@@ -167,8 +170,7 @@ class DrafterStats:
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
         self.accepted_late = Ema(0.1, 0.0)
-        self.first_chunk_s = Ema(0.1)  # until the first tokens of a stream reach the verifier
-        self.rejected = Ema(0.1, 1.0)  # the share of drafts that end in a rejection
+        self.ahead_gain = Ema(1 / GAIN_WINDOW_ROUNDS, INITIAL_GAIN)
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
@@ -187,14 +189,6 @@ class DrafterStats:
         self.wait_s.add(drafted.wait_s)
         self.verified.add(drafted.verified)
         self.accepted.add(drafted.accepted)
-        self.rejected.add(drafted.accepted < max(1, drafted.verified))
-
-    def stream_gain(self, costs: StepCosts) -> float:
-        """Return the tokens per step that streams gain. After each rejection, plain steps run until a chunk arrives."""
-        accepted = self.accepted.get(0.0)
-        rate = min(BEST_ACCEPTANCE, accepted / (accepted + self.rejected.get(1.0)))
-        survival = rate ** (1 + _steps_late(self.first_chunk_s.get(self.wait_s.get(0.0)), costs))
-        return STREAM_YIELD * survival / (1 - survival) * max(0.0, 1 - 2 * costs.plain.row_cost(0))
 
 
 class SpeculationController:
@@ -202,9 +196,9 @@ class SpeculationController:
 
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
-        self.uses_late_drafts = False  # set by the caller, which knows the workers
-        self.may_stream = False  # likewise
-        self.head: HeadAcceptance | None = None  # likewise
+        self.has_buffer = False
+        self._ahead_gain = Ema(AHEAD_WEIGHT, stats.ahead_gain.value)
+        self.head: HeadAcceptance | None = None
         self._initial_prior = _initial_prior(stats)
         self._is_new = True
         self._shared = stats.gain  # of rounds like its last one
@@ -219,6 +213,11 @@ class SpeculationController:
         self._load = 1.0  # the current batch size
         self._skips_round = False  # decided one round early, since the verifier then holds back the context features
 
+    def configure(self, *, has_buffer: bool, head: HeadAcceptance | None) -> None:
+        """Say what the request's current workers can do."""
+        self.has_buffer = has_buffer
+        self.head = head
+
     @property
     def speculates(self) -> bool:
         """Whether the next round waits for drafts."""
@@ -226,19 +225,19 @@ class SpeculationController:
 
     @property
     def only_probes(self) -> bool:
-        """Whether late drafts gain so little that they are requested only now and then."""
-        return self.uses_late_drafts and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
+        """Whether unawaited drafts gain so little that they are requested only now and then."""
+        return self.has_buffer and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
 
     @property
-    def streams(self) -> bool:
-        """Whether late drafts are streamed. A lone request gains more from drafting ahead."""
-        return self.may_stream and self._load > 1 and not self.only_probes
+    def gains_ahead(self) -> bool:
+        """Whether drafting ahead is worth the draft worker's time. It never delays the verifier."""
+        return self._ahead_gain.get(0.0) >= MIN_AHEAD_GAIN
 
     @property
     def _expects_gain(self) -> bool:
-        if self.uses_late_drafts and self._load > 1:
+        if self.has_buffer and self._load > 1:
             return self._shared.measured > MIN_BATCH_GAIN or self._gain > MAX_PRIOR
-        if self.uses_late_drafts and (self._shared.losing or self.head is not None):
+        if self.has_buffer and (self._shared.losing or self.head is not None):
             return self._gain > 0
         if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
             return True
@@ -263,11 +262,11 @@ class SpeculationController:
     def update_load(self, batch_size: float) -> None:
         """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
         self._load = batch_size
-        if self._is_new and not self.uses_late_drafts:  # the last requests of a burst have too little left to gain
+        if self._is_new and not self.has_buffer:  # the last requests of a burst have too little left to gain
             self.stats.gain.forget_heavier_load(batch_size)
             self._initial_prior = _initial_prior(self.stats)
         self._is_new = False
-        if batch_size <= self._batch_size / 2 and not self.uses_late_drafts:
+        if batch_size <= self._batch_size / 2 and not self.has_buffer:
             self._batch_size = batch_size
             self.retry(PROBE_SHARE)  # enough for one round
 
@@ -318,16 +317,14 @@ class SpeculationController:
         if is_probe and drafted.prefill is PrefillState.RUNNING and self._shared.probe_budget > -MAX_PROBE_DEBT:
             self.retry(PROBE_SHARE)  # by the next probe, the model would have fallen behind again
 
-    def observe_late(self, drafted: DraftedRound, costs: StepCosts) -> int:
+    def observe_unawaited(self, drafted: DraftedRound, costs: StepCosts) -> int:
         """Learn from drafts that no round waited for, as if one had. Return the rounds until the next request."""
         self._shared = self.stats.gain
         self._add(drafted, max(-MAX_PRIOR, self._net_gain(drafted, costs)), costs)
         # Nothing was really lost, so a long run of poor drafts must not outweigh good ones that follow.
         prior = 0.0 if self._shared.losing else self._initial_prior
         self._gain = max(self._gain, -(prior + STALL_LOSS) / costs.batch_size)
-        steps_late = _steps_late(
-            self.stats.first_chunk_s.get(drafted.wait_s) if self.streams else drafted.wait_s, costs
-        )
+        steps_late = _steps_late(drafted.wait_s, costs)
         accepted_late = max(0.0, self._steps_saved(drafted.accepted + drafted.accepted_later) - steps_late)
         self.stats.accepted_late.add(accepted_late)
         if steps_late > max(MIN_PROBE_INTERVAL, drafted.verified):
@@ -335,6 +332,17 @@ class SpeculationController:
             return max(self._slow_interval, probe_interval(costs))
         self._slow_interval = MIN_PROBE_INTERVAL
         return 0 if accepted_late or self.stats.accepted_late.get(0.0) >= MIN_LATE_GAIN else probe_interval(costs)
+
+    def observe_ahead(self, verified: int, accepted: int) -> None:
+        """Learn from a round whose session is drafted ahead."""
+        self._add_speed(DraftedRound(0.0, verified, accepted))
+        self._ahead_gain.add(accepted)
+        self.stats.ahead_gain.add(accepted)
+
+    def _add_speed(self, drafted: DraftedRound) -> None:
+        self.stats.observe(drafted)
+        self._accepted.add(drafted.accepted)
+        self._verified.add(drafted.verified)
 
     def _steps_saved(self, num_accepted: int) -> float:
         return num_accepted if self.head is None else (1 + num_accepted) / (1 + self.head.mean) - 1
@@ -345,25 +353,22 @@ class SpeculationController:
         rows_cost = costs.plain.cost(costs.per_request_s(drafted.verified) - costs.plain.token_s)
         steps_saved = self._steps_saved(drafted.accepted) if drafted.verified else 0.0
         gain = steps_saved - rows_cost - wait_cost
-        if not self.uses_late_drafts:
+        if not self.has_buffer:
             return gain
         steps_late = _steps_late(drafted.wait_s, costs)
         late_gain_per_step = LATE_YIELD * max(0.0, steps_saved - rows_cost - steps_late) / (1 + steps_late)
-        if self.may_stream and costs.batch_size > 1:
-            late_gain_per_step = self.stats.stream_gain(costs)
         return gain - late_gain_per_step * (1 + costs.plain.cost(drafted.wait_s / costs.batch_size))
 
     def _add(self, drafted: DraftedRound, gain: float, costs: StepCosts) -> None:
         self._load = self._batch_size = costs.batch_size
-        self.stats.observe(drafted)
-        self._shared.add(gain, costs.batch_size, 0 if self.uses_late_drafts else drafted.accepted)
-        self._accepted.add(drafted.accepted)
-        self._verified.add(drafted.verified)
+        self._add_speed(drafted)
+        self._ahead_gain.add(max(0, drafted.accepted - _steps_late(drafted.wait_s, costs)))
+        self._shared.add(gain, costs.batch_size, 0 if self.has_buffer else drafted.accepted)
         # A batch waits for drafts whether or not one request stops, and the drafter drops that request's poor tokens.
         own_share = 1 / costs.batch_size
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)
-        mean = self._shared.measured if self.uses_late_drafts else self._shared.mean
+        mean = self._shared.measured if self.has_buffer else self._shared.mean
         self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * mean)
 
 

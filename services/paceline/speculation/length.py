@@ -11,7 +11,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import takewhile
 from typing import NamedTuple
 
 from paceline.speculation import tree
@@ -38,6 +37,11 @@ class DraftedToken(NamedTuple):
     runners_up: Sequence[tuple[int, float]] = ()  # other tokens, with the model's odds against this one
 
 
+def confidence_level(confidence: float) -> int:
+    """Return the bucket in which a model's own confidence is calibrated."""
+    return bisect_right(_EDGES, confidence)
+
+
 class LengthPolicy:
     """Calibrates one model's confidences against acceptance, across all sessions."""
 
@@ -51,18 +55,18 @@ class LengthPolicy:
 class DraftLength:
     """Decides the length of one session's drafts. Each round: ``begin``, ``add`` for every token, then ``trim``."""
 
-    def __init__(self, session: SessionText, acceptance: SessionAcceptance, shares: Sequence[float] = ()) -> None:
+    def __init__(self, session: SessionText, acceptance: SessionAcceptance) -> None:
         self._session = session
         self._acceptance = acceptance
         self._rejects = session.sampling.rejects
         self._initial_shares = _ONLY_UNKNOWN if self._rejects else _INITIAL_SHARES
-        self._shares = list(shares or self._initial_shares)  # how often each level of confidence occurs
+        self._shares = list(self._initial_shares)  # how often each level of confidence occurs
         self._update_level_stats()
 
     def begin(self, request: DraftRequest) -> None:
         """Learn from the text committed since the last round, and start a new one."""
         self._acceptance.begin_round(self._session.tokens, request.base_len)
-        self.start_draft(request)
+        self._start_draft(request)
         shares = zip(self._shares, self._initial_shares, strict=True)
         self._shares = [share + _RECOVERY_RATE * (initial - share) for share, initial in shares]
         total = sum(self._shares)
@@ -72,13 +76,14 @@ class DraftLength:
     def _update_level_stats(self) -> None:
         self._level_stats = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
 
-    def branch(self, request: DraftRequest) -> DraftLength:
-        """Start a draft after tokens that are not committed yet. Nothing is learned from it."""
-        branch = DraftLength(self._session, self._acceptance.branch(), self._shares)
-        branch.start_draft(request)
-        return branch
+    def acceptance_by_level(self) -> list[float]:
+        return [self._acceptance.probability(level) for level in range(len(_LEVELS))]
 
-    def start_draft(self, request: DraftRequest) -> None:
+    def observe(self, level: int, *, accepted: bool) -> None:
+        """Learn from a token that was drafted outside any round."""
+        self._acceptance.observe(level, accepted=accepted)
+
+    def _start_draft(self, request: DraftRequest) -> None:
         self._request = request
         self._hint = () if self._rejects else request.hint
         self._confidences: list[float] = []
@@ -108,15 +113,6 @@ class DraftLength:
         token_s = self._request.prices.token_s
         return token_s * self._expected_gain(len(self._confidences), self._survival) if token_s else math.inf
 
-    def forgone_gain(self, max_tokens: int, token_s: float) -> float:
-        """Return the net gain expected from continuing the draft, at a drafting time of ``token_s`` per token."""
-        mean, cost = self._mean_acceptance(), self._request.prices.cost(token_s)
-        start = len(self._confidences)
-        gains = (
-            self._expected_gain(at, self._survival * mean ** (at - start)) - cost for at in range(start, max_tokens)
-        )
-        return sum(takewhile(lambda gain: gain > 0, gains))
-
     def planned_length(self, max_tokens: int, token_s: float) -> int:
         """Return how many tokens to draft, at least one, if that must be decided before any confidence is known."""
         mean, cost = self._mean_acceptance(), self._request.prices.cost(token_s)
@@ -131,7 +127,7 @@ class DraftLength:
     def add(self, token: int, confidence: float | None, runners_up: Sequence[tuple[int, float]] = ()) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
         self.drafted.append(DraftedToken(token, confidence, runners_up))
-        level = _UNKNOWN if confidence is None or self._rejects else bisect_right(_EDGES, confidence)
+        level = _UNKNOWN if confidence is None or self._rejects else confidence_level(confidence)
         if level == _UNKNOWN:
             self._initial_shares = _ONLY_UNKNOWN
             self._shares = list(_ONLY_UNKNOWN)

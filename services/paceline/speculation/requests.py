@@ -35,8 +35,6 @@ class DraftRequest:
     max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than ``max_tokens``, the limit for confident lookups
     load: VerifierLoad | None = None
-    max_streamed_tokens: int = 0  # if set, a model drafts one chunk, and later requests may extend it to this length
-    num_streamed: int = 0  # if set, it extends the last proposal, which had this many tokens
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self

@@ -11,7 +11,7 @@ from opentelemetry.util.types import AnyValue
 
 from paceline.telemetry import names
 from paceline.telemetry.provider import MAX_LINKS, MAX_ROUND_TOKENS, Tracing, extract, is_sampled, safe_text
-from paceline.types.facts import AheadOutcome, DraftPart, DraftRun, StepPart, StepRun
+from paceline.types.facts import DraftPart, DraftRun, StepPart, StepRun
 
 
 class DraftSpans:
@@ -36,8 +36,6 @@ class DraftSpans:
             names.DRAFTED: part.drafted,
             names.DRAFT_SESSIONS: len(run.parts),
         }
-        if run.ahead:
-            attributes[names.AHEAD] = AheadOutcome.HIT.value
         tracer = self._tracing.tracer
         _end(tracer.start_span(names.DRAFT, context, SpanKind.SERVER, attributes, start_time=run.start_ns), run)
 

@@ -66,16 +66,16 @@ UNPAIRED = Pairing()
 
 
 class AheadOutcome(StrEnum):
-    """Whether a round's proposal had been drafted ahead."""
+    """Whether a round that was drafted ahead found drafts in its tree."""
 
     HIT = "hit"
-    MISS = "miss"  # no candidate matched the verdict
-    ABSENT = "absent"  # no candidates had arrived, because the draft worker was busy or late
+    MISS = "miss"  # no path continued the text with drafts that were worth verifying
+    ABSENT = "absent"  # no recent tree had arrived, because the draft worker was busy or late
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class LateDraftScore:
-    """Acceptance of an asynchronous (late) draft, found by comparing it with the output instead of verifying it."""
+    """Acceptance of a proposal that no round waited for, found by comparing it with the output."""
 
     drafter: str
     num_matching: int  # leading tokens
@@ -98,7 +98,7 @@ class RoundFact:
     expected_cached_tokens: int = 0  # on the chosen verifier; 0 if it was chosen as least loaded
     since_s: float = 0.0  # since the previous commit or, in the first round, since the request arrived
     pairing: Pairing = UNPAIRED
-    ahead: AheadOutcome | None = None  # None unless the previous round asked for candidates
+    ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
     late_scores: tuple[LateDraftScore, ...] = ()  # since the previous round
 
@@ -136,8 +136,10 @@ class DraftRun:
     end_ns: int
     parts: tuple[DraftPart, ...]
     error: str = ""  # why the run failed, if it did
-    ahead: bool = False  # it drafted ahead in idle time, or took no time because its part was drafted ahead
-    candidates: int = 0  # that it finished
+    ahead: bool = False  # it extended trees, and has no parts
+    num_nodes: int = 0  # that it added to them
+    num_branches: int = 0  # that it began
+    needed_s: float = 0.0  # the part of its time that drafting on request would have taken
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

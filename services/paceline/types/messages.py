@@ -6,15 +6,15 @@ A round is draft → verify → commit for one session:
     router ──VerifyTask─▶ target       ──VerifyResult(Verdict | Resync)──▶ router
 
 A task with credit lets the target run further rounds by itself, each with its own result.
-While the target verifies, the draft worker may send a second result with ``Candidates`` for the next round.
+Those rounds take their drafts from a ``draft_tree``.
 """
 
 from __future__ import annotations
 
 import hashlib
 from array import array
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -195,12 +195,10 @@ class DraftTask:
     trace: Trace = NO_TRACE
     rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
-    ahead_us: int = 0  # time from the proposal to its expected verdict; 0 = do not draft ahead
-    used_candidate: bool = False  # the sender already has the proposal, from the previous round's candidates
     max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than max_draft_tokens, the limit for the confident lookups of `auto`
     load: VerifierLoad | None = None  # None = prefill whatever it costs
-    max_streamed_tokens: int = 0  # if set, a draft model may send a growing proposal of up to this many tokens
+    tree_interval_us: int = 0  # if set, draft ahead instead of proposing, for steps of about this duration
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,41 +273,13 @@ PREDICTION = "prediction"  # the same for tokens from a request's predicted outp
 HEAD = "head"  # the name of the drafter inside a verifier's engine
 
 
-class Candidate(NamedTuple):
-    """The next round's proposal, drafted before the verdict that it continues."""
-
-    proposal: Proposal
-    draft_us: int = 0  # estimated time to draft it on demand
-
-
-@dataclass(frozen=True, slots=True)
-class Candidates:
-    by_outcome: Mapping[tuple[int, ...], Candidate]  # keyed by the tokens that the verdict must commit
-
-    def find(self, outcome: tuple[int, ...]) -> Candidate | None:
-        """Return the candidate that continues ``outcome``.
-
-        An accepted leaf adds one token to a predicted outcome. If its candidate begins with that token, use the rest.
-        """
-        if (candidate := self.by_outcome.get(outcome)) is not None:
-            return candidate
-        proposal, draft_us = self.by_outcome.get(outcome[:-1], Candidate(EMPTY_PROPOSAL))
-        count = len(proposal.tokens)
-        if count < 2 or proposal.tokens[:1] != outcome[-1:]:
-            return None
-        leaves = tuple(leaf._replace(position=leaf.position - 1) for leaf in proposal.leaves if leaf.position)
-        rest = replace(proposal, tokens=proposal.tokens[1:], confidence=proposal.confidence[1:], leaves=leaves)
-        return Candidate(rest, draft_us * (count - 1) // count)
-
-
 @static_frozen_dataclass(frozen=True, slots=True)
 class DraftResult:
     fence: Fence
-    outcome: Proposal | Candidates | Resync
+    outcome: Proposal | Resync
     timing: Timing = Timing()
     prefill_us: int = 0  # time that the task's batch waited for prefills
     prefill_deferred: bool = False  # the draft model took no part, because it has not prefilled the session
-    continues: bool = False  # the proposal is streamed, and another result will follow
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -323,7 +293,7 @@ class VerifyTask:
     features_later: bool = False  # no draft request follows this round, so features can be deferred
     trimmable: bool = False  # the verifier may verify only a prefix, chosen by the proposal's confidences
     credit: int = 1  # rounds that the verifier may run without another task, starting with the fence's
-    is_update: bool = False  # that round has been started; this only brings new credit, a new feed or late drafts
+    is_update: bool = False  # that round has been started; this only brings new credit or a new feed
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
     max_merged_rounds: int = 1  # consecutive rounds without drafts that may share a verdict
     max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
@@ -351,6 +321,8 @@ class Verdict:
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
     verified_leaves: int = 0
+    tree_id: int = 0  # set if the drafts came from a tree
+    tree_proposer: int = 0  # their index in its ``proposers``
 
     def __post_init__(self) -> None:
         assert len(self.tokens) == len(self.sources), (self.tokens, self.sources)
@@ -389,6 +361,8 @@ class StepReport:
     waiting: int = 0  # sessions that wait for KV space
     preemptions: int = 0  # since the verifier started
     recomputed_tokens: int = 0  # due to preemption, since the verifier started
+    ended_us: int = 0  # this and the next: see ``speculation.tree_timing``
+    draft_round_trip_us: int = 0
     cost_curve: tuple[tuple[int, float], ...] = ()  # (rows, seconds) as learned so far; only some steps have it
 
 

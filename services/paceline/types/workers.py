@@ -78,6 +78,7 @@ class VerifierInfo:
     capabilities: Capabilities = field(default_factory=Capabilities)
     resources: ComputeResources | None = None  # None if not reported
     max_credit: int = 1  # the most rounds that it runs for one task
+    has_draft_buffers: bool = False  # it takes draft trees
     head: HeadInfo | None = None
 
 

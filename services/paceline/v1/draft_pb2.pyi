@@ -8,20 +8,22 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class DrafterDescription(_message.Message):
-    __slots__ = ("name", "model", "needs_features", "projector", "feature_width", "drafts_ahead")
+    __slots__ = ("name", "model", "needs_features", "projector", "feature_width", "drafts_ahead", "grows_trees")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NEEDS_FEATURES_FIELD_NUMBER: _ClassVar[int]
     PROJECTOR_FIELD_NUMBER: _ClassVar[int]
     FEATURE_WIDTH_FIELD_NUMBER: _ClassVar[int]
     DRAFTS_AHEAD_FIELD_NUMBER: _ClassVar[int]
+    GROWS_TREES_FIELD_NUMBER: _ClassVar[int]
     name: str
     model: _common_pb2.ModelDescription
     needs_features: bool
     projector: str
     feature_width: int
     drafts_ahead: bool
-    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ...) -> None: ...
+    grows_trees: bool
+    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ..., grows_trees: _Optional[bool] = ...) -> None: ...
 
 class DraftDescription(_message.Message):
     __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt")
@@ -48,7 +50,7 @@ class DraftDescription(_message.Message):
     def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens", "tree_interval_us")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +67,7 @@ class DraftTask(_message.Message):
     MAX_LOOKUP_TOKENS_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
     MAX_STREAMED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TREE_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -81,7 +84,28 @@ class DraftTask(_message.Message):
     max_lookup_tokens: int
     load: VerifierLoad
     max_streamed_tokens: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., max_streamed_tokens: _Optional[int] = ...) -> None: ...
+    tree_interval_us: int
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., max_streamed_tokens: _Optional[int] = ..., tree_interval_us: _Optional[int] = ...) -> None: ...
+
+class Commits(_message.Message):
+    __slots__ = ("session_ids", "lease_epochs", "positions", "counts", "tokens", "ended_us", "step_us", "draft_round_trip_us")
+    SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ENDED_US_FIELD_NUMBER: _ClassVar[int]
+    STEP_US_FIELD_NUMBER: _ClassVar[int]
+    DRAFT_ROUND_TRIP_US_FIELD_NUMBER: _ClassVar[int]
+    session_ids: _containers.RepeatedScalarFieldContainer[str]
+    lease_epochs: _containers.RepeatedScalarFieldContainer[int]
+    positions: _containers.RepeatedScalarFieldContainer[int]
+    counts: _containers.RepeatedScalarFieldContainer[int]
+    tokens: _containers.RepeatedScalarFieldContainer[int]
+    ended_us: int
+    step_us: int
+    draft_round_trip_us: int
+    def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., positions: _Optional[_Iterable[int]] = ..., counts: _Optional[_Iterable[int]] = ..., tokens: _Optional[_Iterable[int]] = ..., ended_us: _Optional[int] = ..., step_us: _Optional[int] = ..., draft_round_trip_us: _Optional[int] = ...) -> None: ...
 
 class VerifierLoad(_message.Message):
     __slots__ = ("batch_size", "plain_token_us", "shares_processor", "prefill_wait_us")
@@ -104,12 +128,14 @@ class ProposerLimit(_message.Message):
     def __init__(self, model_id: _Optional[str] = ..., max_draft_tokens: _Optional[int] = ...) -> None: ...
 
 class DraftBatch(_message.Message):
-    __slots__ = ("router_id", "tasks")
+    __slots__ = ("router_id", "tasks", "commits")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[DraftTask]
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ...) -> None: ...
+    commits: _containers.RepeatedCompositeFieldContainer[Commits]
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ..., commits: _Optional[_Iterable[_Union[Commits, _Mapping]]] = ...) -> None: ...
 
 class DraftProposal(_message.Message):
     __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions", "leaves")
@@ -164,16 +190,18 @@ class DraftResult(_message.Message):
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
-    __slots__ = ("results", "leaving", "redis", "versions")
+    __slots__ = ("results", "leaving", "redis", "versions", "trees")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     REDIS_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    TREES_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[DraftResult]
     leaving: bool
     redis: RedisState
     versions: DrafterVersions
-    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ...) -> None: ...
+    trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
+    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ...) -> None: ...
 
 class DrafterVersions(_message.Message):
     __slots__ = ("drafters",)

@@ -49,7 +49,7 @@ class TenantUsage(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ...) -> None: ...
 
 class VerifierDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head", "has_draft_buffers")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,7 @@ class VerifierDescription(_message.Message):
     RESOURCES_FIELD_NUMBER: _ClassVar[int]
     MAX_CREDIT_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
+    HAS_DRAFT_BUFFERS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -74,7 +75,8 @@ class VerifierDescription(_message.Message):
     resources: _common_pb2.ComputeResources
     max_credit: int
     head: HeadDescription
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ...) -> None: ...
+    has_draft_buffers: bool
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ..., has_draft_buffers: _Optional[bool] = ...) -> None: ...
 
 class HeadDescription(_message.Message):
     __slots__ = ("model_id", "fingerprint")
@@ -147,15 +149,17 @@ class VerifyTask(_message.Message):
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
-    __slots__ = ("router_id", "tasks")
+    __slots__ = ("router_id", "tasks", "trees")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
+    TREES_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[VerifyTask]
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ...) -> None: ...
+    trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves")
+    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves", "tree_id", "tree_proposer")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     VERIFY_LEN_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +173,8 @@ class Verdict(_message.Message):
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
     CACHED_FIELD_NUMBER: _ClassVar[int]
     VERIFIED_LEAVES_FIELD_NUMBER: _ClassVar[int]
+    TREE_ID_FIELD_NUMBER: _ClassVar[int]
+    TREE_PROPOSER_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     sources: _containers.RepeatedScalarFieldContainer[_common_pb2.TokenSource]
     verify_len: int
@@ -182,7 +188,9 @@ class Verdict(_message.Message):
     drafter: str
     cached: int
     verified_leaves: int
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ...) -> None: ...
+    tree_id: int
+    tree_proposer: int
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ..., tree_id: _Optional[int] = ..., tree_proposer: _Optional[int] = ...) -> None: ...
 
 class VerifyResult(_message.Message):
     __slots__ = ("fence", "verdict", "resync", "timing", "continues")
@@ -223,7 +231,7 @@ class PlainResults(_message.Message):
     def __init__(self, incarnation: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., prefix_digests: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., texts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StepReport(_message.Message):
-    __slots__ = ("step_id", "sessions", "tokens", "duration_us", "waiting", "preemptions", "recomputed_tokens", "cost_curve")
+    __slots__ = ("step_id", "sessions", "tokens", "duration_us", "waiting", "preemptions", "recomputed_tokens", "cost_curve", "ended_us", "draft_round_trip_us")
     STEP_ID_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -232,6 +240,8 @@ class StepReport(_message.Message):
     PREEMPTIONS_FIELD_NUMBER: _ClassVar[int]
     RECOMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     COST_CURVE_FIELD_NUMBER: _ClassVar[int]
+    ENDED_US_FIELD_NUMBER: _ClassVar[int]
+    DRAFT_ROUND_TRIP_US_FIELD_NUMBER: _ClassVar[int]
     step_id: int
     sessions: int
     tokens: int
@@ -240,7 +250,9 @@ class StepReport(_message.Message):
     preemptions: int
     recomputed_tokens: int
     cost_curve: _containers.RepeatedCompositeFieldContainer[_common_pb2.CostPoint]
-    def __init__(self, step_id: _Optional[int] = ..., sessions: _Optional[int] = ..., tokens: _Optional[int] = ..., duration_us: _Optional[int] = ..., waiting: _Optional[int] = ..., preemptions: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ...) -> None: ...
+    ended_us: int
+    draft_round_trip_us: int
+    def __init__(self, step_id: _Optional[int] = ..., sessions: _Optional[int] = ..., tokens: _Optional[int] = ..., duration_us: _Optional[int] = ..., waiting: _Optional[int] = ..., preemptions: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., ended_us: _Optional[int] = ..., draft_round_trip_us: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("session_ids", "kv_held", "num_received_tasks")

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from paceline.speculation.late_draft import LateDraft
-from paceline.types.messages import EMPTY_PROPOSAL, MAX_CREDIT, Fence, Proposal, Trace, VerifyTask, round_trace
+from paceline.types.messages import MAX_CREDIT, Trace, VerifyTask, round_trace
 
 LAG_DIVISOR = 4  # routers renew at half the credit, so one that leaves a quarter has fallen behind
 
@@ -18,14 +15,12 @@ class Credit:
         "_round_spans",
         "lag_round",
         "last_round",
-        "late_draft",
         "max_head_drafts",
         "max_merged_rounds",
     )
 
     def __init__(self, task: VerifyTask) -> None:
         self._first_round = task.fence.round_id
-        self.late_draft: LateDraft | None = None
         self._grant(task)
 
     def update(self, task: VerifyTask) -> bool:
@@ -33,22 +28,10 @@ class Credit:
         if task.fence.round_id < self._first_round:
             return False
         self._grant(task)
-        if task.proposal.tokens:
-            self.late_draft = LateDraft(task.fence.base_len, task.proposal)
         return True
 
     def next_trace(self, trace: Trace) -> Trace:
         return round_trace(trace, 1) if self._round_spans else trace
-
-    def drafts_after(self, text: Sequence[int]) -> Proposal:
-        """Return the late drafts that still continue ``text``."""
-        proposal = EMPTY_PROPOSAL if self.late_draft is None else self.late_draft.remainder(text)
-        if not proposal.tokens:
-            self.late_draft = None
-        return proposal
-
-    def task(self, fence: Fence, trace: Trace, text: Sequence[int]) -> VerifyTask:
-        return VerifyTask(fence, self.drafts_after(text), trace, trimmable=True)
 
     def _grant(self, task: VerifyTask) -> None:
         rounds = min(task.credit, MAX_CREDIT)

@@ -170,6 +170,9 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def _take(self, message: pb.VerifyBatch, stream: RouterStream) -> None:
         response = pb.VerifyBatchResult()
+        trees = wire.from_trees(message.trees, self._warn)
+        for failure in self._verifier.receive_trees(stream.router_id, trees, self._clock()):
+            response.results.append(self._results.encode(failure))
         for task in message.tasks:  # submitted without yielding, so that they share a step
             result = self._submit(stream.router_id, task)
             if result is not None:

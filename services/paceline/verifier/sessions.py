@@ -11,6 +11,7 @@ from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.sampling.acceptance import agree
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.speculation.tree import RankedTree, rank
 from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
@@ -146,6 +147,7 @@ class PendingRound:
     arrived_s: float
     credit: Credit
     drafter: str = ""  # GRAMMAR or HEAD, if the drafts are not the proposal's
+    chain: Chain = NO_CHAIN  # set if the drafts come from the session's buffer
     max_head_drafts: int = 0
     tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
@@ -201,6 +203,7 @@ class VerifierSession:
 
     __slots__ = (
         "arrival_index",
+        "buffer",
         "last_active_s",
         "ledger",
         "logits_processor",
@@ -220,6 +223,7 @@ class VerifierSession:
         self,
         opening: SessionOpen,
         output: OutputProcessor,
+        buffer: DraftBuffer,
         *,
         arrival_index: int,
         now: float,
@@ -229,6 +233,7 @@ class VerifierSession:
         self.session_id = opening.session_id
         self.router_id = opening.router_id
         self.output = output
+        self.buffer = buffer
         self.logits_processor = logits_processor
         self.arrival_index = arrival_index
         self.running = False  # whether it holds KV pages
@@ -260,6 +265,11 @@ class VerifierSession:
             return drafts[:num_allowed]
         return proposal.tokens[: min(num_known + 1, max_drafts, len(proposal.distributions))]
 
+    def usable_chain(self, chain: Chain) -> tuple[int, ...]:
+        """Cut a chain from the buffer to the output limit and the grammar."""
+        drafts = chain.drafts[: max(0, self.output.remaining - 1)]
+        return drafts if self.logits_processor is None else drafts[: self.logits_processor.num_valid_tokens(drafts)]
+
     def usable_tree(self, proposal: Proposal, info: EngineInfo, max_nodes: int) -> RankedTree | None:
         """Rank a proposal of usable drafts with its leaves, or return None if none can be verified."""
         sampling = self.ledger.opening.sampling
@@ -283,7 +293,7 @@ class VerifierSession:
             return DraftOffer(len(pending.drafts), forced=True)
         task = pending.task
         confidence = task.proposal.confidence if task.trimmable else ()
-        return DraftOffer(len(pending.drafts), confidence)
+        return DraftOffer(len(pending.drafts), confidence or pending.chain.path.confidence)
 
     def drafts_to_judge(self, pending: PendingRound) -> tuple[Draft, ...]:
         """Return a round's drafts, in rejection mode each with the distribution that it was sampled from."""
@@ -318,6 +328,7 @@ class VerifierSession:
         prompt_logprobs: Sequence[TokenLogprobs] = result.scores.prompt
         if self.prompt_logprobs:
             prompt_logprobs = EncodedLogprobs([*self.prompt_logprobs, *to_logprobs(prompt_logprobs)])
+        chain = pending.chain if drafts and not pending.drafter else NO_CHAIN
         verdict = Verdict(
             tokens=agreement.tokens[:num_committed],
             sources=agreement.sources[:num_committed],
@@ -331,6 +342,8 @@ class VerifierSession:
             prompt_logprobs=prompt_logprobs,
             lossy=any(result.relaxed[:num_committed]),
             drafter=pending.drafter,
+            tree_id=chain.tree_id,
+            tree_proposer=chain.proposer,
             cached=min(self.num_cached_tokens, prompt_len) if len(self.ledger.tokens) == prompt_len else 0,
         )
         self.prompt_logprobs = None
@@ -357,11 +370,6 @@ class VerifierSession:
         verdict = Verdict(merged, sources, 0, 0, pending.held_text, self.output.finish, model_id)
         self.ledger.commit(pending.fence, verdict)
         return verdict
-
-    def token_before_drafts(self, pending: PendingRound) -> int | None:
-        """Return the token that the running step must sample for late drafts to join the next one."""
-        drafts = pending.credit.drafts_after(self.ledger.tokens).tokens
-        return drafts[0] if len(drafts) > 1 else None
 
     def trace_part(self, pending: PendingRound, num_rows: int, verdict: Verdict | None) -> StepPart:
         opening = self.ledger.opening
@@ -485,8 +493,11 @@ class SessionTable:
         )
         arrival_index = self._num_opened if existing is None else existing.arrival_index
         self._num_opened += 1
+        # Whether a path fits depends on the tokens that were drawn, which would bias rejection sampling.
+        max_drafts = 0 if opening.sampling.rejects else self._limits.max_draft_tokens
+        buffer = DraftBuffer(max_drafts=max_drafts, vocab_size=self._info.vocab_size)
         session = VerifierSession(
-            opening, output, arrival_index=arrival_index, now=now, logits_processor=logits_processor
+            opening, output, buffer, arrival_index=arrival_index, now=now, logits_processor=logits_processor
         )
         self._sessions[opening.session_id] = session
         return existing

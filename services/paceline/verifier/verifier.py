@@ -4,7 +4,7 @@
                  ▲          │ repeat, resync: returned at once     │
                  └──────────┴── release, drop_router, expire ◀─────┘ fail: the step's sessions must be reopened
 
-While a session has credit, ``complete`` queues its next round.
+While a session has credit, ``complete`` queues its next round, with drafts from its buffer (``receive_trees``).
 
 ``Verifier`` fences rounds and commits tokens in the same way for every engine. A subclass decides who schedules steps
 and owns the KV cache: ``native.verifier`` does both itself, and ``delegating.verifier`` leaves them to an engine such
@@ -24,8 +24,11 @@ from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import NO_CHAIN
 from paceline.speculation.learned_cost import LearnedCostCurve
+from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
+from paceline.types.draft_tree import TreeUpdate
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
     GRAMMAR,
@@ -120,6 +123,8 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         self.feeds = FeatureFeeds(info.features, info.feature_dtype)
         self._table = SessionTable(info, limits, detokenizer)
         self._curve = LearnedCostCurve(cost_curve)
+        self._draft_round_trip = DraftRoundTrip()
+        self._step_ended_s = 0.0
 
     @property
     def sessions(self) -> int:
@@ -182,10 +187,30 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         fence = task.fence
         session = self._table.get(fence.session_id)
         if task.is_update:
-            return self._update(session, task) if session is not None and session.router_id == router_id else None
+            if session is not None and session.router_id == router_id:
+                self._update(session, task)
+            return None
         if session is None:
             return VerifyResult(fence, unknown_session_resync(fence, self.incarnation))
         return self._start_round(session, router_id, task, now)
+
+    def receive_trees(self, router_id: str, updates: Sequence[TreeUpdate], now: float) -> list[VerifyResult]:
+        """Replace the sessions' trees. Return the results of any sessions whose grammar fails on the new drafts."""
+        if echo_us := max((update.echo_us for update in updates), default=0):
+            self._draft_round_trip.observe(echo_us, now)
+        failures = []
+        for update in updates:
+            session = self._table.get(update.session_id)
+            if session is None or session.router_id != router_id or session.ledger.lease_epoch != update.lease_epoch:
+                continue
+            session.buffer.replace(update.id, update.tree)
+            pending = session.round
+            if pending is None or pending.started_s is not None or self._may_commit(session):
+                continue
+            session.buffer.reserve(session.ledger.tokens)
+            if failure := self._set_round(session, pending.task, pending.credit, pending.arrived_s):
+                failures.append(failure)
+        return failures
 
     def decode_wait_s(self, now: float) -> float:
         """Return how long the next step should wait for rounds that are still in flight from routers."""
@@ -261,18 +286,12 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             self._on_round(session)
         return failure
 
-    def _update(self, session: VerifierSession, task: VerifyTask) -> VerifyResult | None:
-        """Apply new credit and late drafts. A session that has stopped stays so: its verdict told the router."""
-        pending, fence = session.round, task.fence
-        if pending is None or (fence.incarnation, fence.lease_epoch) != (self.incarnation, session.ledger.lease_epoch):
-            return None
-        if not pending.credit.update(task):
-            return None
-        self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
-        if not task.proposal.tokens or pending.drafts or pending.started_s is not None or self._may_commit(session):
-            return None
-        with_drafts = pending.credit.task(pending.fence, pending.task.trace, session.ledger.tokens)
-        return self._set_round(session, with_drafts, pending.credit, pending.arrived_s)
+    def _update(self, session: VerifierSession, task: VerifyTask) -> None:
+        """Apply new credit. A session that has stopped stays so: its verdict told the router."""
+        fence = task.fence
+        is_this_lease = (fence.incarnation, fence.lease_epoch) == (self.incarnation, session.ledger.lease_epoch)
+        if is_this_lease and session.round is not None and session.round.credit.update(task):
+            self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
 
     def _set_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> VerifyResult | None:
         try:
@@ -284,15 +303,19 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
 
     def _make_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> PendingRound:
         proposal, max_drafts = task.proposal, self.limits.max_draft_tokens
-        drafts = proposal.tokens and session.usable_drafts(
-            proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size
-        )
+        if proposal.tokens:
+            chain = NO_CHAIN
+            drafts = session.usable_drafts(proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size)
+        else:
+            chain = session.buffer.chain(session.ledger.tokens)
+            drafts = session.usable_chain(chain) if chain.length else ()
         forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
-        pending = PendingRound(task, drafts or forced, now, credit, GRAMMAR if forced else "")
+        pending = PendingRound(task, drafts or forced, now, credit, GRAMMAR if forced else "", chain)
         if self.info.head is not None:
             pending.max_head_drafts = min(credit.max_head_drafts, max_drafts, session.output.remaining - 1)
         pending.may_merge = (
             not proposal.tokens
+            and not drafts
             and not pending.max_head_drafts
             and session.logits_processor is None
             and session.ledger.opening.sampling.logprobs is None
@@ -312,7 +335,7 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         """Commit a round's samples, and begin the next if there is credit. Return None if its verdict is held."""
         outcome: Verdict | Resync | None
         if pending.may_merge and (token := result.samples[0]) != NO_TOKEN:
-            hold = self._may_hold(pending, now) and token != session.token_before_drafts(pending)
+            hold = self._may_hold(pending, now) and not session.buffer.chain(session.ledger.tokens, (token,)).length
             outcome = session.commit_merged(pending, token, self.info.model_id, hold=hold)
         else:
             outcome = session.commit(pending, num_drafts, result, self.info.model_id)
@@ -325,7 +348,7 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             if isinstance(outcome, Verdict) and not pending.is_last_on_credit:
                 credit, ledger = pending.credit, session.ledger
                 fence = ledger.fence_after(pending.fence, outcome.num_rounds)
-                task = credit.task(fence, credit.next_trace(pending.task.trace), ledger.tokens)
+                task = VerifyTask(fence, trace=credit.next_trace(pending.task.trace))
                 session.round = self._make_round(session, task, credit, now)
                 self._on_round(session)
         else:  # a finished request needs no more drafts
@@ -333,7 +356,7 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         return outcome
 
     def _may_hold(self, pending: PendingRound, now: float) -> bool:
-        """Merging rounds saves CPU time that only a large batch of short steps lacks, and it delays late drafts."""
+        """Merging rounds saves CPU time that only a large batch of short steps lacks, and it delays draft requests."""
         limit = min(pending.credit.max_merged_rounds, len(self._table) // SESSIONS_PER_MERGED_ROUND)
         return pending.num_held + 1 < limit and not pending.is_last_on_credit and now - pending.arrived_s < MAX_HOLD_S
 

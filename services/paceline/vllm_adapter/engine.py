@@ -175,13 +175,14 @@ class VllmEngine:
         """Return the requests for a step behind the one in flight, if that pays.
 
         A request whose next step needs its tokens on the host, for masks or drafts, would run in every second step.
+        One with a tree of drafts would lose its branches, which are chosen on the host.
         """
         if not (self.runs_ahead and self._in_flight[0].schedule.total_num_scheduled_tokens):
             return []
         if self.needs_exact_lengths and self._in_flight[0].schedule.scheduled_spec_decode_tokens:
             return []
         able = {entry for entry, item in rounds.items() if item.continues and not entry.has_masks}
-        if 2 * len(able) <= len(rounds):
+        if 2 * sum(not rounds[entry].has_tree for entry in able) <= len(rounds):
             return []
         return [entry for entry in rounds if not entry.outputs and (entry in able or not entry.is_sampling)]
 
@@ -228,7 +229,7 @@ class VllmEngine:
                 tokens = tuple(takewhile(vocabulary.__contains__, offered))  # others would crash the embedding
                 num_head = 0 if entry.has_masks else min(item.max_head_drafts, entry.num_head_drafts)
                 drafts[entry.request.request_id] = PlacedDraft(len(item.tokens), tokens, num_head)
-                offer = self._offer(entry, len(tokens), item.confidence)
+                offer = self._offer(entry, len(tokens), item)
                 offer = DraftOffer(max(num_head, offer.num_tokens)) if num_head else offer
             offers.append(offer)
         widths = self.widths.of_batch(len(decodes)) if pads else []
@@ -236,13 +237,13 @@ class VllmEngine:
             entry.request.spec_token_ids = [vocabulary[-1]] * max(width, self.widths.min_width)
         return drafts
 
-    def _offer(self, entry: _Entry, num_drafts: int, confidence: Sequence[float]) -> DraftOffer:
+    def _offer(self, entry: _Entry, num_drafts: int, item: Round) -> DraftOffer:
         """Describe the drafts that remain if the step in flight follows them as far as it can."""
         num_used = entry.request.num_output_placeholders
-        num_tokens = min(num_drafts - num_used, self.max_draft_tokens)
+        num_tokens = min(num_drafts - num_used, item.max_drafts, self.max_draft_tokens)
         if num_tokens <= 0:
             return _NO_OFFER
-        first, rest = confidence[: num_used + 1], confidence[num_used + 1 :]
+        first, rest = item.confidence[: num_used + 1], item.confidence[num_used + 1 :]
         return DraftOffer(num_tokens, (math.prod(first), *rest) if first else ())
 
     def _make_masks(self, schedule: SchedulerOutput, rounds: dict[_Entry, Round]) -> dict[str, list[RowMask]]:

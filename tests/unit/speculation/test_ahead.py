@@ -4,8 +4,8 @@ import random
 
 import pytest
 from paceline.runtime.resources import available_cpus, local_resources
-from paceline.speculation.ahead import ExpectedCandidates, may_draft_ahead
 from paceline.speculation.calibration import MIN_TOKENS, RunningCalibration
+from paceline.speculation.processors import ExpectedCandidates, may_draft_ahead
 from paceline.types import wire
 from paceline.types.facts import AheadOutcome
 from paceline.types.messages import Candidate, Candidates, Fence, Proposal

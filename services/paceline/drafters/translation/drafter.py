@@ -61,7 +61,6 @@ class TranslatingDrafter(ModelDrafter):
         self, state: ModelSession, base_len: int, max_tokens: int, *, protected: Collection[str]
     ) -> ModelDraft | None:
         session, context = state.session, self._contexts[state.session.session_id]
-        self._streams.pop(session.session_id, None)  # its pages are rolled back
         if state.error is not None:
             return None
         try:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 from paceline.types.messages import DraftTask, SessionOpen, VerifyTask
@@ -31,9 +32,11 @@ class Actions:
 
     drafts: dict[str, list[DraftTask]] = field(default_factory=lambda: defaultdict(list))
     verifies: dict[str, list[VerifyTask]] = field(default_factory=lambda: defaultdict(list))
+    commits: dict[str, list[Commits]] = field(default_factory=lambda: defaultdict(list))
+    trees: dict[str, list[TreeUpdate]] = field(default_factory=lambda: defaultdict(list))
     opens: list[Open] = field(default_factory=list)
     releases: list[Release] = field(default_factory=list)
     events: list[tuple[str, Event | PacelineError]] = field(default_factory=list)  # by session id; an error is final
 
     def __bool__(self) -> bool:
-        return any((self.verifies, self.events, self.drafts, self.opens, self.releases))
+        return any((self.verifies, self.events, self.drafts, self.commits, self.trees, self.opens, self.releases))

@@ -77,7 +77,6 @@ class Cohorts:
         self._count_is_fixed = bool(fixed_count)
         self._draft_deadline_s = draft_deadline_s
         self._rows_per_session = Ema()
-        self._step_deviation = Ema(0.1, 0.0)  # mean relative distance of steps from the estimate
         self._cohorts = (_Cohort(), _Cohort())
         self._prefills = _Cohort()
         self._on_credit = _Cohort()  # its members are always verifying
@@ -255,10 +254,6 @@ class Cohorts:
         """Estimate the duration of a batch's step."""
         return self.curve.seconds(num_sessions * self._rows_per_session.get(1.0))
 
-    def short_step_s(self, num_sessions: float) -> float:
-        """Estimate a duration that most steps of a batch exceed."""
-        return self.step_s(num_sessions) * max(0.5, 1 - self._step_deviation.get(0.0))
-
     def verify_s(self, num_sessions: float) -> float:
         """Estimate the time from dispatching a batch to receiving its verdicts."""
         return self.step_s(num_sessions) + self.network_s.get(0.0)
@@ -303,7 +298,6 @@ class Cohorts:
         elif is_decode or not expected_s:
             self.curve.observe(num_rows, duration_s)
         if is_decode:
-            self._step_deviation.add(min(1.0, abs(duration_s / expected_s - 1)) if expected_s else 0.0)
             self._rows_per_session.add(num_rows / num_sessions)
 
     def cycle_times_s(self) -> tuple[float, float]:

@@ -29,7 +29,7 @@ class CreditGrants:
 
     def start(self, session: Session, cohorts: Cohorts) -> None:
         """Send the task that starts the session's current round."""
-        self._send(session, cohorts, session.proposal, is_update=False)
+        self._send(session, cohorts, session.slot.proposal, is_update=False)
 
     def review(self, session: Session, cohorts: Cohorts) -> None:
         """Recall or renew the credit of a session whose round is on its verifier, if either is due."""
@@ -38,9 +38,9 @@ class CreditGrants:
         if not session.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
             self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
 
-    def forward(self, session: Session, cohorts: Cohorts, proposal: Proposal) -> None:
-        """Send drafts to a verifier that is decoding on. It uses those that still fit."""
-        self._send(session, cohorts, proposal, is_update=True)
+    def renew(self, session: Session, cohorts: Cohorts) -> None:
+        """Renew the credit of a session that decodes on, because its terms have changed."""
+        self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
 
     def _send(self, session: Session, cohorts: Cohorts, proposal: Proposal, *, is_update: bool) -> None:
         assert session.verifier is not None, "only sessions that a verifier holds run rounds"
@@ -81,12 +81,12 @@ def rounds_per_chunk(num_sessions: int, step_s: float, max_gap_s: float) -> int:
 
 
 def _credit(session: Session, cohorts: Cohorts) -> int:
-    return 1 if session.waits_for_drafts or session.backpressured or cohorts.in_lockstep else cohorts.credit
+    return 1 if session.slot.waits or session.backpressured or cohorts.in_lockstep else cohorts.credit
 
 
 def _may_merge(session: Session) -> bool:
     """Whether the client, the trace and the drafter can all do without a verdict for each round."""
-    if not session.spec.merges_rounds or session.trace.traceparent:
+    if not session.spec.merges_rounds or session.trace.traceparent or session.slot.ahead_since_round:
         return False
     controller = session.controller
     return controller is None or (controller.only_probes and session.prediction_watch is None)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from paceline.router.rounds.draft_prefill import defers_prefill
 from paceline.router.rounds.heads import DraftSources, draft_sources
 from paceline.router.rounds.leases import Leases
-from paceline.router.rounds.pending_draft import PendingDraft
+from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker
@@ -19,15 +19,16 @@ from paceline.speculation.controller import DrafterStats, SpeculationController
 from paceline.speculation.head import HeadAcceptance, shared_acceptance
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
 from paceline.types.features import Feed
-from paceline.types.messages import EMPTY_PROPOSAL, HEAD
+from paceline.types.messages import HEAD
 from paceline.types.moving_average import Ema
 from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
 
 
 class DraftPlacement:
-    def __init__(self, state: RoundsState, leases: Leases) -> None:
+    def __init__(self, state: RoundsState, leases: Leases, relay: Relay) -> None:
         self._state = state
         self._leases = leases
+        self._relay = relay
         self._steering = Steering()
         self._drafter_stats: dict[tuple[str, DrafterInfo], DrafterStats] = {}  # by target model and drafter
         self._head_acceptance: dict[HeadInfo | None, Ema] = defaultdict(shared_acceptance)
@@ -77,7 +78,6 @@ class DraftPlacement:
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
         if session.controller is None or session.controller.stats is not stats:
             session.controller = SpeculationController(stats)
-        session.pending_draft = PendingDraft()
         deferred = defers_prefill(session, worker.address, self._state.cohorts, self._state.workers)
         name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
         session.draft = self._leases.open(session, worker, name, defer_prefill=deferred)
@@ -91,10 +91,14 @@ class DraftPlacement:
             self._watch_probe(session, worker, now)
 
     def unresponsive(self, address: str, router_id: str, now: float) -> None:
-        """Open a worker's circuit breaker, unless the failed call was made on an earlier connection."""
+        """Open a worker's circuit breaker and move its sessions, unless the call was made on an earlier connection."""
         worker = self._state.workers.draft_workers.get(address)
         if worker is not None and worker.router_id == router_id:
             worker.breaker.trip(now)
+            for session in [self._state.sessions[session_id] for session_id in sorted(worker.sessions)]:
+                is_open = session.draft is not None and session.draft.incarnation  # other opens fail by themselves
+                if is_open and self._has_alternative(session, worker):
+                    self.switch(session, now, release=True)
 
     def open_failed(self, session: Session, now: float) -> None:
         self._leases.schedule_placement(
@@ -102,10 +106,10 @@ class DraftPlacement:
         )
         session.draft_retries += 1
 
-    def timed_out(self, session: Session, now: float) -> None:
+    def timed_out(self, session: Session, sent_at: float, now: float) -> None:
         """Record a missed deadline. If that opens the circuit breaker, move the worker's sessions if possible."""
         worker = self._state.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
-        if worker is None or not worker.breaker.record_timeout(session.pending_draft.started_at, now):
+        if worker is None or not worker.breaker.record_timeout(sent_at, now):
             return
         if self._has_alternative(session, worker):
             for session_id in sorted(worker.sessions):
@@ -126,7 +130,10 @@ class DraftPlacement:
         for session in self._state.sessions.values():
             lease = session.draft
             if lease is not None and lease.drafter is not None:
-                lease.limits = self._limits(session, lease.worker, lease.drafter)
+                limits = self._limits(session, lease.worker, lease.drafter)
+                if limits != lease.limits:
+                    self._relay.recall(session)
+                lease.limits = limits
                 deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
                 withdrawn = lease.drafter.is_learned and lease.drafter.model_id not in self._versions(session)
                 if lease.is_fallback or withdrawn or deprioritised or lease.limits.fallback:
@@ -135,16 +142,17 @@ class DraftPlacement:
 
     def switch(self, session: Session, now: float, *, release: bool) -> None:
         """Drop the draft lease and look for another draft worker. Rounds run without drafts meanwhile."""
+        self._relay.recall(session)
         self._leases.drop(session, Side.DRAFT, release=release)
         if session.phase is Phase.DRAFTING:
-            self._state.finish_drafting(session, EMPTY_PROPOSAL, now)
+            self._state.finish_drafting(session, now)
         self.place(session, now)
 
     def _has_alternative(self, session: Session, worker: KnownDraftWorker) -> bool:
         return self._state.workers.has_other_draft_worker(worker.address, session.model, session.remote_drafter or "")
 
     def _watch_probe(self, session: Session, worker: KnownDraftWorker, now: float) -> None:
-        """Move the session if the worker fails again. No round waits for a probe, so ``timed_out`` is never called."""
+        """Move the session if the worker fails again. ``timed_out`` moves none while the breaker is open."""
         lease, times_opened = session.draft, worker.breaker.opened
 
         def review(at: float) -> None:

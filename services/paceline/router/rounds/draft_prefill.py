@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.session import Lease, Session
+from paceline.router.rounds.lease import Lease
+from paceline.router.rounds.session import Session
 from paceline.router.rounds.workers import Workers
 from paceline.speculation.controller import PrefillState
 from paceline.types.messages import VerifierLoad
@@ -36,7 +37,7 @@ def prefill_state(session: Session, workers: Workers) -> PrefillState:
     if session.draft is None or session.verifier is None or not session.draft.prefill_deferred:
         return PrefillState.DONE
     shared = workers.share_processor(session.verifier.worker, session.draft.worker)
-    return PrefillState.DEFERRED if shared and not session.draft_prefill_s else PrefillState.RUNNING
+    return PrefillState.DEFERRED if shared and not session.slot.prefill_s else PrefillState.RUNNING
 
 
 def verifier_load(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers) -> VerifierLoad:
@@ -45,7 +46,7 @@ def verifier_load(session: Session, lease: Lease, cohorts: Cohorts, workers: Wor
     shared = workers.share_processor(session.verifier.worker, lease.worker)
     maybe_behind = lease.prefill_deferred or len(session.tokens) - lease.num_synced_tokens > MAX_UNSYNCED_TOKENS
     wait_s = 0.0
-    if shared and maybe_behind and session.num_requested_tokens and not cohorts.has_other_prefills(session.session_id):
+    if shared and maybe_behind and session.slot.is_awaited and not cohorts.has_other_prefills(session.session_id):
         wait_s = cohorts.draft_deadline_s * (SOLO_WAIT_DEADLINES if len(cohorts) == 1 else 1)
     costs = cohorts.costs
     return VerifierLoad(round(costs.batch_size), int(costs.plain.token_s * 1e6), shared, int(wait_s * 1e6))

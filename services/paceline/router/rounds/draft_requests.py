@@ -2,95 +2,119 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.draft_prefill import verifier_load
+from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import Lease, Session
+from paceline.router.rounds.session import Session
 from paceline.router.rounds.workers import KnownDraftWorker, Workers
-from paceline.speculation.ahead import MAX_AHEAD_BATCH
 from paceline.speculation.controller import SpeculationController, probe_interval
-from paceline.speculation.late_draft import MAX_STREAMED_TOKENS
-from paceline.speculation.pricing import FREE
-from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal
+from paceline.speculation.pricing import FREE, Prices
+from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal, VerifierLoad
 
 DRAFT_BUDGET_FRACTION = 0.8  # of the draft deadline, so that a drafter using its whole budget is still on time
+RENEW_AHEAD_S = 0.5  # a renewal updates the prices, checks the worker's text, and shows that the worker is alive
+
+
+def request_ahead(
+    session: Session, cohorts: Cohorts, workers: Workers, policy: RoundPolicy, now: float
+) -> DraftTask | None:
+    """Return the task that starts or renews drafting ahead, if one is due."""
+    lease, slot, controller = session.draft, session.slot, session.controller
+    if lease is None or controller is None or not lease.incarnation:
+        return None
+    if not session.rounds_on_verifier or now < slot.renew_ahead_at:
+        return None
+    lengths = _max_draft_tokens(session, lease, workers.draft_workers[lease.worker], policy)
+    renew_at = (now // RENEW_AHEAD_S + 1) * RENEW_AHEAD_S  # the same for all sessions, so that they share a message
+    slot.draft_ahead(session.round_id, renew_at)
+    task = _task(session, lease, lengths, controller.prices(cohorts.costs))
+    slot.call.start(task.fence, now, cohorts.draft_deadline_s)
+    return replace(task, tree_interval_us=max(1, int(cohorts.step_s(len(cohorts)) * 1e6)))
 
 
 def request_drafts(
     session: Session, cohorts: Cohorts, workers: Workers, policy: RoundPolicy, now: float
 ) -> DraftTask | None:
-    """Return the task for the session's draft worker, if drafts are enabled and worthwhile.
-
-    Sets the session's ``num_requested_tokens`` if the round waits for the result, and its ``proposal`` if a candidate
-    already provides that. A round on credit has begun, so it cannot wait.
-    """
-    lease, pending, controller = session.draft, session.pending_draft, session.controller
+    """Return the task that requests a proposal, if that is worthwhile. The slot records whether the round waits."""
+    lease, slot, controller = session.draft, session.slot, session.controller
     worker = workers.draft_workers.get(lease.worker) if lease is not None and lease.incarnation else None
     if lease is None or worker is None or controller is None:
         return None
-    ahead, candidate = lease.candidates.take(session.tokens)
     is_auto = session.is_auto
     if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
         return None  # the step is a prefill, which a draft could only delay
-    if not pending.may_start(now) or (is_auto and cohorts.costs.compute_bound):
+    if not slot.call.may_start(now) or (is_auto and cohorts.costs.compute_bound):
         return None
     max_tokens, max_lookup_tokens = _max_draft_tokens(session, lease, worker, policy)
-    waits, prices = pending.on_time and worker.breaker.closed, FREE
+    waits = slot.call.on_time and worker.breaker.closed
+    prices = FREE
     if is_auto:  # a fixed K is drafted whatever it costs
         controller.update_load(cohorts.costs.batch_size)
         _retry_at_prediction(session, controller)
         prices = controller.prices(cohorts.costs)
         waits = waits and controller.speculates
         num_tokens = controller.next_round(max_tokens, prices)
-        if controller.uses_late_drafts and not waits:
-            num_tokens = controller.draft_length(max_tokens, prices) if _take_late_turn(session, cohorts, now) else 0
+        if controller.has_buffer and not waits:
+            num_tokens = controller.draft_length(max_tokens, prices) if _take_turn(session, cohorts, now) else 0
             prices = prices.for_batch(cohorts.costs.batch_size)
         max_tokens = num_tokens
-    timeout_s = cohorts.draft_deadline_s
-    if not max_tokens or (waits and session.on_credit) or not worker.breaker.allows(session.session_id, now, timeout_s):
+    if waits and session.on_credit:  # the round has begun
         return None
-    fence = session.fence(lease)
-    max_streamed_tokens = 0 if waits or not controller.streams else min(MAX_STREAMED_TOKENS, lease.limits.max_k)
-    pending.max_tokens = max(max_tokens, max_lookup_tokens, max_streamed_tokens)
-    ahead_us = 0
+    timeout_s = cohorts.draft_deadline_s
+    if not max_tokens or not worker.breaker.allows(session.session_id, now, timeout_s):
+        return None
     if waits:
-        session.num_requested_tokens = pending.max_tokens
-        session.ahead, session.late_draft = ahead, None
-        if ahead_us := _ahead_us(session, lease, cohorts, workers, policy):
-            lease.candidates.expect(fence)
-    else:  # a probe needs a response
-        candidate = None
-    if candidate is None:
-        pending.start(fence, now, timeout_s)
-    else:
-        session.proposal = usable_proposal(session, lease, candidate.proposal.prefix(pending.max_tokens))
-        session.hidden_draft_us = candidate.draft_us
+        slot.await_proposal()
+    task = _task(
+        session,
+        lease,
+        (max_tokens, max_lookup_tokens),
+        prices,
+        deadline_s=timeout_s * DRAFT_BUDGET_FRACTION,
+        load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
+        max_leaves=policy.max_draft_leaves if is_auto and waits and _verifies_trees(session) else 0,
+    )
+    slot.call.limit(max(max_tokens, max_lookup_tokens))
+    slot.call.start(task.fence, now, timeout_s)
+    return task
+
+
+def _task(
+    session: Session,
+    lease: Lease,
+    lengths: tuple[int, int],
+    prices: Prices,
+    *,
+    deadline_s: float = 0.0,
+    load: VerifierLoad | None = None,
+    max_leaves: int = 0,
+) -> DraftTask:
+    max_tokens, max_lookup_tokens = lengths
     rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
     return DraftTask(
-        fence=fence,
+        fence=session.fence(lease),
         appended=tuple(session.tokens[lease.num_synced_tokens :]),
         append_from=lease.num_synced_tokens,
         max_draft_tokens=max_tokens,
         max_lookup_tokens=max_lookup_tokens,
-        max_streamed_tokens=max_streamed_tokens,
-        deadline_us=int(timeout_s * DRAFT_BUDGET_FRACTION * 1e6),
+        deadline_us=int(deadline_s * 1e6),
         token_us=int(prices.token_s * 1e6),
         row_us=sum(rows_us) // len(rows_us),
         rows_us=rows_us,
         proposer_limits=lease.limits.by_proposer,
         trace=session.trace,
-        load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
-        ahead_us=ahead_us,
-        used_candidate=candidate is not None,
-        max_leaves=policy.max_draft_leaves if is_auto and waits and _verifies_trees(session) else 0,
+        load=load,
+        max_leaves=max_leaves,
     )
 
 
-def _take_late_turn(session: Session, cohorts: Cohorts, now: float) -> bool:
-    """Whether to request a late draft now. A session has one at a time."""
-    if session.round_id < session.next_draft_round or session.late_draft or session.pending_draft.is_outstanding(now):
+def _take_turn(session: Session, cohorts: Cohorts, now: float) -> bool:
+    if not session.slot.may_probe(session.round_id, now):
         return False
-    session.next_draft_round = session.round_id + probe_interval(cohorts.costs)
+    session.slot.pause_until(session.round_id + probe_interval(cohorts.costs))
     return True
 
 
@@ -99,9 +123,11 @@ def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position
 
     In ``auto`` mode, ensure that it has confidences, and drop it if the verifier's head would do better.
     """
-    if len(proposal.tokens) > session.pending_draft.max_tokens:
+    if len(proposal.tokens) > session.slot.call.max_tokens:
         return EMPTY_PROPOSAL
     proposal = truncate_to_vocab(proposal, session.model.vocab_size)
+    if len(proposal.tokens) > lease.limits.max_k:  # a guardrail has lowered it since the request
+        proposal = proposal.prefix(lease.limits.max_k)
     for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
         if model_id == proposal.proposer_model_id:
             proposal = proposal.prefix(max_k)
@@ -138,7 +164,7 @@ def _max_draft_tokens(session: Session, lease: Lease, worker: KnownDraftWorker, 
     if (requested := session.spec.speculation.max_draft_tokens) is not None:
         return min(requested, step_limit), 0
     has_lookups = lease.drafter is not None and worker.info.has_lookups(lease.drafter)
-    # The text overtakes much of one step's worth of late drafts before they arrive.
+    # The text overtakes much of one step's worth of unawaited drafts before they arrive.
     max_lookup_tokens = min(policy.max_lookup_tokens, limit if session.on_credit else step_limit)
     return min(policy.default_draft_tokens, step_limit), max_lookup_tokens if has_lookups else 0
 
@@ -151,15 +177,3 @@ def _retry_at_prediction(session: Session, controller: SpeculationController) ->
 
 def _verifies_trees(session: Session) -> bool:
     return session.model.capabilities.tree_drafts and session.spec.sampling.relaxed_acceptance is None
-
-
-def _ahead_us(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers, policy: RoundPolicy) -> int:
-    """Return the time that the draft worker may spend on the next round, or 0."""
-    if lease.drafter is None or not lease.drafter.drafts_ahead or lease.limits.model_disabled:
-        return 0
-    batch_size = cohorts.costs.batch_size
-    if batch_size > MAX_AHEAD_BATCH or session.verifier is None or session.spec.sampling.rejects:
-        return 0
-    if not workers.may_draft_ahead(policy.draft_ahead, session.verifier.worker, lease.worker):
-        return 0
-    return int(cohorts.short_step_s(batch_size) * 1e6)  # the round trips to both workers cancel out

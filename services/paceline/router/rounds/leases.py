@@ -10,8 +10,9 @@ from collections.abc import Callable
 from functools import partial
 
 from paceline.router.rounds.actions import Open
+from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.types.errors import PacelineError
@@ -72,6 +73,7 @@ class Leases:
             self._state.cohorts[lease.worker].remove(session.session_id)
         else:
             session.draft = None
+            session.slot.end_lease()
             worker = self._state.workers.draft_workers.get(lease.worker)
             if worker is not None:
                 worker.sessions.discard(session.session_id)

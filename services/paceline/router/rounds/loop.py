@@ -4,7 +4,7 @@ A round is draft → verify → commit for one session. Rounds of many sessions 
 
              opened          begin: request drafts             drafts arrive or time out
     OPENING ───────▶ (begin) ───────────────────────▶ DRAFTING ─────────────────────────────▶ READY
-       ▲              ▲  ├ no drafts to wait for, or they were drafted ahead ──────────────────▶ │
+       ▲              ▲  ├ no drafts to wait for ──────────────────────────────────────────────▶ │
        │              │  ├ backpressure ─▶ PAUSED ─ client catches up ─▶ (begin)                 │ batch is
        │              │  └ verifier is draining, another has capacity ─▶ OPENING                 │ dispatched
        │ lost, resync │ verdict                                                                  │
@@ -20,15 +20,14 @@ from __future__ import annotations
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.drafting import Drafting
+from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.records import RoundRecords, network_us
-from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.types.errors import StaleLease, dead_end
-from paceline.types.facts import AheadOutcome
 from paceline.types.messages import (
-    EMPTY_PROPOSAL,
     HEAD,
     Fence,
     Finish,
@@ -72,8 +71,8 @@ class RoundLoop:
         session.on_credit = False
         self._next_round(session, session.verifier, now)
         task = self._drafting.request(session, session.verifier.worker, now)
-        awaits_draft = session.num_requested_tokens > 0 and session.ahead is not AheadOutcome.HIT
-        draft_deadline = session.pending_draft.deadline if awaits_draft else None
+        awaits_draft = session.slot.is_awaited
+        draft_deadline = session.slot.call.deadline if awaits_draft else None
         cohorts.begin_round(session.session_id, now, draft_deadline, is_prefill=session.rounds_on_verifier == 0)
         if awaits_draft:
             if task is not None and task.load is not None:
@@ -88,19 +87,16 @@ class RoundLoop:
             session.on_credit = True
             cohorts.decode_on_credit(session.session_id)
         self._next_round(session, verifier, now)
-        is_due = session.round_id >= session.next_draft_round or session.prediction_watch is not None
-        if session.waits_for_drafts or (is_due and session.draft is not None):
+        if self._drafting.is_due(session, now):
             self._drafting.request(session, verifier.worker, now)
-        if session.round_id >= session.renewal_round or session.waits_for_drafts or session.backpressured:
+        if session.round_id >= session.renewal_round or session.slot.waits or session.backpressured:
             self._grants.review(session, cohorts)
 
     def _next_round(self, session: Session, verifier: Lease, now: float) -> None:
         session.round_id += 1
         session.began_at = session.ready_at = session.sent_at = now
-        session.missed_draft = False
-        session.draft_prefill_s = 0.0
-        session.proposal, session.ahead = EMPTY_PROPOSAL, None
-        session.num_requested_tokens = session.network_us = session.hidden_draft_us = 0
+        session.network_us = 0
+        session.slot.begin_round()
         self._records.round_began(session, verifier)
 
     def dispatch(self, now: float) -> None:
@@ -111,15 +107,14 @@ class RoundLoop:
                 self._state.counters.verify_batches += 1
                 self._state.counters.verify_batch_sessions += len(batch)
                 sessions = [self._state.sessions[session_id] for session_id in batch]
-                if not any(session.proposal.tokens and session.ahead is not AheadOutcome.HIT for session in sessions):
+                slots = [session.slot for session in sessions]
+                if not any(slot.is_awaited and slot.proposal.tokens for slot in slots):
                     cohorts.draft_s.add(0.0)
-                drafting = [session for session in sessions if session.num_requested_tokens]
-                for session in drafting:
-                    session.drafting_share = len(drafting) / (len(sessions) + cohorts.num_on_credit)
+                drafting_share = sum(slot.is_awaited for slot in slots) / (len(sessions) + cohorts.num_on_credit)
                 for session in sessions:
                     session.enter(Phase.VERIFYING)
                     session.sent_at = now
-                    _use_late_draft(session)
+                    session.slot.dispatch(drafting_share)
                     self._grants.start(session, cohorts)
 
     def on_verdict(self, session: Session, result: VerifyResult, now: float) -> None:
@@ -131,9 +126,8 @@ class RoundLoop:
         elif isinstance(outcome, Resync):
             self._on_resync(session, verifier, outcome.reason, now)
         else:
-            if outcome.verify_len and not outcome.drafter and not session.proposal.tokens:
-                _use_late_draft(session)
-                session.proposal = session.proposal.prefix(outcome.verify_len)  # the rest is left for later rounds
+            if outcome.tree_id:
+                session.slot.take_from_tree(outcome, session.tokens)
             if not _is_valid_verdict(outcome, session):
                 self._verifiers.reopen(session, now, release=True)
                 return
@@ -164,7 +158,7 @@ class RoundLoop:
             self._verifiers.reopen(session, now, release=is_held)
 
     def _commit(self, session: Session, verdict: Verdict, timing: Timing, cohorts: Cohorts, now: float) -> None:
-        proposal = session.proposal
+        proposal = session.slot.proposal
         by_verifier = verdict.drafter  # set if the verifier drafted the tokens itself
         drafted = len(proposal.tokens) + (verdict.verify_len if by_verifier else 0)
         proposer_model_id = by_verifier or proposal.proposer_model_id
@@ -182,7 +176,7 @@ class RoundLoop:
         )
         session.tokens.extend(verdict.tokens)
         session.digest.extend(verdict.tokens)
-        session.stats.add(verdict, drafted, session.missed_draft)
+        session.stats.add(verdict, drafted, session.slot.is_missed)
         session.num_reopens = 0
         session.refused_by.clear()
         session.rounds_on_verifier += 1
@@ -191,7 +185,7 @@ class RoundLoop:
         session.round_id += verdict.num_rounds - 1
         if not session.on_credit:
             cohorts.network_s.add(network_us(now - session.sent_at, timing) / 1e6)
-        self._drafting.observe(session, verdict, cohorts, now)
+        self._drafting.observe(session, verdict, cohorts)
 
     def _complete(self, session: Session, finish: Finish) -> None:
         self._state.counters.answers_completed += 1
@@ -206,14 +200,9 @@ class RoundLoop:
         self._leases.end(session)
 
 
-def _use_late_draft(session: Session) -> None:
-    if session.late_draft is not None and not session.proposal.tokens:
-        session.proposal = session.late_draft.remainder(session.tokens)
-
-
 def _is_valid_verdict(verdict: Verdict, session: Session) -> bool:
     """Check a verdict against its proposal. An empty verdict is invalid, since it could be retried forever."""
-    fits = bool(verdict.drafter) or verdict.verify_len <= len(session.proposal.tokens)
+    fits = bool(verdict.drafter) or verdict.verify_len <= len(session.slot.proposal.tokens)
     max_tokens = verdict.verify_len + 1
     if session.spec.merges_rounds and verdict.num_rounds > 1:
         max_tokens += session.max_credited_round - session.round_id

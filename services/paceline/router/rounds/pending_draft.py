@@ -6,18 +6,24 @@ slow for all requests is handled by its circuit breaker (``runtime.breaker``).
 
 from __future__ import annotations
 
+import math
+
 from paceline.types.messages import Fence
+
+SILENCE_S = 1.0  # beyond a deadline; a slow reply costs nothing if no round waits for it, so only silence counts
 
 
 class PendingDraft:
     """Times are seconds on the caller's clock."""
 
-    __slots__ = ("_fence", "deadline", "max_tokens", "on_time", "started_at")
+    __slots__ = ("_fence", "_silence_limit_at", "deadline", "max_tokens", "on_time", "started_at", "unanswered_since")
 
     def __init__(self) -> None:
         self.started_at = self.deadline = 0.0
         self.max_tokens = 0  # of the last call
         self.on_time = True  # whether the last call met its deadline
+        self.unanswered_since = 0.0  # the start of the first call after the last one that ended
+        self._silence_limit_at = math.inf
         self._fence: Fence | None = None
 
     def may_start(self, now: float) -> bool:
@@ -27,8 +33,19 @@ class PendingDraft:
     def is_outstanding(self, now: float) -> bool:
         return self._fence is not None and now < self.deadline
 
+    def is_silent(self, now: float) -> bool:
+        """Whether calls have gone unanswered for so long that the worker may be frozen."""
+        return self._fence is not None and now > self._silence_limit_at
+
+    def limit(self, max_tokens: int) -> None:
+        """Set the longest proposal that the next call may bring."""
+        self.max_tokens = max_tokens
+
     def start(self, fence: Fence, now: float, timeout_s: float) -> None:
         """Start a call, abandoning any earlier one."""
+        if self._fence is None:
+            self.unanswered_since = now
+            self._silence_limit_at = now + timeout_s + SILENCE_S
         self._fence = fence
         self.started_at = now
         self.deadline = now + timeout_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paceline.speculation.ahead import AheadMode
+from paceline.speculation.processors import AheadMode
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.router.rounds.actions import RoundObserver
-from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.lease import Lease
+from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.facts import RoundFact
 from paceline.types.messages import Timing, round_trace
@@ -20,8 +21,8 @@ class RoundRecords:
 
     def round_began(self, session: Session, verifier: Lease) -> None:
         session.trace = round_trace(session.spec.trace, session.round_id) if self.traced else session.spec.trace
-        if self._observers and session.late_draft is None:  # a late draft keeps the pairing that drafted it
-            session.record_pairing(verifier)
+        if self._observers:
+            session.record_pairing(verifier, session.draft)
 
     def round_committed(self, session: Session, committed: Committed, timing: Timing, now: float) -> None:
         verify_s = now - session.sent_at
@@ -37,31 +38,36 @@ class RoundRecords:
         counters.drafted_tokens += committed.drafted
         counters.verified_tokens += verdict.verify_len
         counters.accepted_tokens += verdict.accepted
-        counters.missed_drafts += session.missed_draft
-        if session.ahead is not None:
-            counters.count_ahead(session.ahead, session.hidden_draft_us)
+        counters.missed_drafts += session.slot.is_missed
+        ahead = session.slot.ahead_outcome(len(session.tokens))
+        if ahead is not None:
+            counters.count_ahead(ahead, session.slot.hidden_us)
         counters.draft_wait_us += draft_us
         counters.verify_wait_us += verify_us
         counters.network_us += session.network_us
         since_s, session.last_commit_at = now - session.last_commit_at, now
-        late_scores, session.late_scores = session.late_scores, ()
+        late_scores = session.slot.take_scores()
         if not self._observers:
             return
+        draft = session.draft
+        if session.slot.used_tree is not None and session.verifier is not None:
+            draft = session.slot.used_tree.lease
+            session.record_pairing(session.verifier, draft)
         fact = RoundFact(
             session_id=session.session_id,
             trace=session.trace,
             round_id=session.round_id,
             lasted_s=now - session.began_at,
             committed=committed,
-            missed_draft=session.missed_draft,
+            missed_draft=session.slot.is_missed,
             waits=Waits(draft_us, verify_us, 0, session.network_us),
-            draft_worker=session.draft.worker if session.draft is not None else "",
+            draft_worker=draft.worker if draft is not None else "",
             verifier=session.verifier.worker if session.verifier is not None else "",
             expected_cached_tokens=session.verifier.expected_cached_tokens if session.verifier is not None else 0,
             since_s=since_s,
             pairing=session.pairing,
-            ahead=session.ahead,
-            hidden_draft_us=session.hidden_draft_us,
+            ahead=ahead,
+            hidden_draft_us=session.slot.hidden_us,
             late_scores=late_scores,
         )
         self._notify_observers(fact)

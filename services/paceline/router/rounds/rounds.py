@@ -1,7 +1,7 @@
 """The router's sans-I/O state machine. It takes events with their time and produces ``Actions``.
 
-Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting``, ``loop`` or
-``expiry``.
+Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting``, ``relay``,
+``loop`` or ``expiry``.
 
 The package never blocks, reads a clock or uses randomness, and an input takes time proportional to the sessions in it.
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
@@ -24,11 +24,13 @@ from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.loop import RoundLoop
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.records import RoundRecords
+from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session, SessionSpec
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers import Workers
 from paceline.speculation.steering import Steering
+from paceline.types.draft_tree import TreeUpdate
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
@@ -72,9 +74,10 @@ class Rounds:
         self._leases = Leases(state, self._records)
         self._expiry = Expiry(state, self._leases)
         self._verifiers = VerifierPlacement(state, self._records, self._leases, self._resume_session)
-        self._drafts = DraftPlacement(state, self._leases)
         grants = CreditGrants(state, round_spans=self._records.traced)
-        self._drafting = Drafting(state, self._drafts, grants)
+        self._relay = Relay(state)
+        self._drafts = DraftPlacement(state, self._leases, self._relay)
+        self._drafting = Drafting(state, self._drafts, grants, self._relay)
         self._loop = RoundLoop(
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )
@@ -212,6 +215,13 @@ class Rounds:
             self._handle_isolated(self._drafting.on_result, result, now)
         self._loop.dispatch(now)
 
+    def relay_trees(self, updates: Sequence[TreeUpdate]) -> None:
+        self._relay.trees(updates)
+
+    def relay_commits(self, results: Sequence[VerifyResult], step: StepReport) -> bool:
+        """Call this before ``on_verdicts``. If it returns True, draft models are waiting for the actions."""
+        return self._relay.commits(results, step)
+
     def on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
         verifier, cohorts = self.workers.verifiers.get(address), self.cohorts.get(address)
         if verifier is not None:
@@ -226,7 +236,7 @@ class Rounds:
         self._loop.dispatch(now)
 
     def tick(self, now: float) -> None:
-        """Expire late drafts, run due timers and dispatch due batches."""
+        """Expire overdue draft requests, run due timers and dispatch due batches."""
         self._drafting.expire(now)
         self._state.run_timers(now)
         self._loop.dispatch(now)

@@ -7,22 +7,19 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.router.rounds.affinity import prefix_hashes
-from paceline.router.rounds.pending_draft import PendingDraft
-from paceline.speculation.ahead import ExpectedCandidates
+from paceline.router.rounds.draft_slot import DraftSlot
+from paceline.router.rounds.lease import Lease
 from paceline.speculation.controller import SpeculationController
 from paceline.speculation.head import HeadAcceptance
-from paceline.speculation.late_draft import LateDraft
 from paceline.speculation.prediction import PredictionWatch
-from paceline.speculation.steering import UNLIMITED, DraftLimits
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
-from paceline.types.facts import UNPAIRED, AheadOutcome, LateDraftScore, Pairing
-from paceline.types.features import Feed
-from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
+from paceline.types.facts import UNPAIRED, Pairing
+from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Waits
-from paceline.types.workers import DrafterInfo, Side, VerifierInfo
+from paceline.types.workers import Side, VerifierInfo
 
 
 class Phase(StrEnum):
@@ -77,23 +74,6 @@ class SessionSpec:
         return cache_scope(self.tenant, self.cache_salt)
 
 
-@dataclass(slots=True)
-class Lease:
-    """A session's claim on one worker."""
-
-    worker: str  # address
-    epoch: int
-    num_synced_tokens: int  # tokens that the worker is known to have
-    incarnation: str = ""  # empty until the worker has opened the session
-    feed: Feed | None = None  # destination of context features, if the drafter needs them
-    expected_cached_tokens: int = 0  # verifiers only: the prefix cache hit predicted at placement
-    drafter: DrafterInfo | None = None  # draft workers only
-    is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
-    prefill_deferred: bool = False  # as far as is known, the draft model has not prefilled the session
-    limits: DraftLimits = UNLIMITED  # set by guardrails
-    candidates: ExpectedCandidates = field(default_factory=ExpectedCandidates)  # draft workers only
-
-
 class Session:
     """One sequence being generated. Times are seconds on the caller's clock.
 
@@ -108,8 +88,6 @@ class Session:
     # Its time limit, which ``expiry`` keeps.
     advanced_at = 0.0  # its latest progress other than a commit
     expiry_check_at = 0.0
-
-    late_scores: tuple[LateDraftScore, ...] = ()  # reported with the next committed round
 
     def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
         self.spec = spec
@@ -144,25 +122,16 @@ class Session:
         self.trace = NO_TRACE
         self.began_at = self.ready_at = self.sent_at = 0.0
         self.last_commit_at = 0.0  # the arrival time before the first commit
-        self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
-        self.ahead: AheadOutcome | None = None
-        self.drafting_share = 1.0  # of the sessions in its batch, those that requested drafts
-        self.draft_prefill_s = 0.0  # the part of the wait for drafts that went to prefills
-        self.proposal = EMPTY_PROPOSAL
-        self.missed_draft = False
-        self.network_us = self.hidden_draft_us = 0
+        self.network_us = 0
         self.on_credit = False  # the verifier began it without a task
         self.pairing = UNPAIRED
         self.pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
-        self.pending_draft = PendingDraft()
+        # Speculation.
+        self.slot = DraftSlot()
         self.controller: SpeculationController | None = None  # set once it has a drafter
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
-        # Credit, and drafts that no round waits for.
-        self.waits_for_drafts = False
+        # Credit.
         self.last_credited_round = self.renewal_round = self.max_credited_round = 0  # recalls keep the maximum
-        self.next_draft_round = 0  # the first that may request drafts without waiting for them
-        self.late_draft: LateDraft | None = None  # kept until it no longer fits, since the verifier may use it
-        self.late_draft_s = 0.0  # its latency
         # Totals over all rounds, reported as ``waits``.
         self.total_draft_us = self.total_verify_us = self.total_network_us = 0
         self.total_router_us = 0.0
@@ -182,9 +151,10 @@ class Session:
     def lease(self, side: Side) -> Lease | None:
         return self.verifier if side is Side.VERIFIER else self.draft
 
-    def record_pairing(self, verifier: Lease) -> None:
-        """Record the round's workers at its start, because the draft worker may be gone by its end."""
-        draft = self.draft if self.draft is not None and self.draft.incarnation else None
+    def record_pairing(self, verifier: Lease, draft: Lease | None) -> None:
+        """Record the workers to which the round is attributed. The draft worker may be gone by its end."""
+        if draft is not None and not draft.incarnation:
+            draft = None
         epochs = verifier.epoch, 0 if draft is None else draft.epoch
         if epochs != self.pairing_epochs:
             values = [self.model.model_id, self.model.fingerprint, self.numerics_class, verifier.incarnation]

@@ -12,7 +12,6 @@ from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.workers import Workers
-from paceline.types.messages import Proposal
 from paceline.types.workers import VerifierInfo
 
 log = logging.getLogger(__name__)
@@ -59,10 +58,9 @@ class RoundsState:
             except Exception:
                 log.exception("internal error in a timer callback")
 
-    def finish_drafting(self, session: Session, proposal: Proposal, now: float) -> None:
+    def finish_drafting(self, session: Session, now: float) -> None:
         """Queue the round for verification, once its drafts have arrived or been given up."""
         assert session.verifier is not None, "a session drafts only while a verifier holds it"
-        session.proposal = proposal
         session.ready_at = now
         session.enter(Phase.READY)
         self.cohorts[session.verifier.worker].mark_ready(session.session_id, now)

@@ -22,9 +22,10 @@ from functools import partial
 
 from paceline.router.rounds.affinity import Affinity
 from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.leases import Leases, Place
 from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.session import Lease, Phase, Session
+from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownVerifier
 from paceline.speculation.cost import CostCurve

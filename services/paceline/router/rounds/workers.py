@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.router.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
-from paceline.speculation.ahead import AheadMode, may_draft_ahead
+from paceline.speculation.processors import AheadMode, may_draft_ahead
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model

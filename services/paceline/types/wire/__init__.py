@@ -8,4 +8,5 @@ repeated fields are read by slicing, three times faster than iterating; error te
 from paceline.types.wire.common import *  # noqa: F403
 from paceline.types.wire.draft import *  # noqa: F403
 from paceline.types.wire.features import *  # noqa: F403
+from paceline.types.wire.trees import *  # noqa: F403
 from paceline.types.wire.verifier import *  # noqa: F403

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.types.messages import Candidate, Candidates, DraftResult, DraftTask, Proposal, Resync, VerifierLoad
+from paceline.types.draft_tree import Commits
+from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, VerifierLoad
 from paceline.types.wire.common import (
     check_protocol,
     from_confidence,
@@ -25,15 +26,19 @@ from paceline.types.wire.common import (
     to_timing,
     to_trace,
 )
+from paceline.types.wire.trees import to_commits
 from paceline.types.workers import DrafterInfo, DraftInfo
 from paceline.v1 import draft_pb2
 
 
-def to_draft_batch(router_id: str, tasks: Iterable[DraftTask]) -> draft_pb2.DraftBatch:
+def to_draft_batch(router_id: str, tasks: Iterable[DraftTask | Commits]) -> draft_pb2.DraftBatch:
     batch = draft_pb2.DraftBatch(router_id=router_id)
     add = batch.tasks.add
     for task in tasks:
-        to_draft_task(task, add())
+        if isinstance(task, Commits):
+            to_commits(task, batch.commits.add())
+        else:
+            to_draft_task(task, add())
     return batch
 
 
@@ -49,10 +54,7 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.rows_us.extend(task.rows_us)
     message.max_leaves = task.max_leaves
     message.max_lookup_tokens = task.max_lookup_tokens
-    message.max_streamed_tokens = task.max_streamed_tokens
-    if task.ahead_us or task.used_candidate:
-        message.ahead_us = task.ahead_us
-        message.used_candidate = task.used_candidate
+    message.tree_interval_us = task.tree_interval_us
     if (load := task.load) is not None:
         _to_load(load, message.load)
     for model_id, max_draft_tokens in task.proposer_limits:
@@ -75,12 +77,10 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         rows_us=tuple(message.rows_us[:]),
         proposer_limits=tuple((limit.model_id, limit.max_draft_tokens) for limit in limits) if limits else (),
         trace=from_trace(message.trace),
-        ahead_us=message.ahead_us,
-        used_candidate=message.used_candidate,
         max_leaves=message.max_leaves,
         load=_from_load(message.load) if message.HasField("load") else None,
         max_lookup_tokens=message.max_lookup_tokens,
-        max_streamed_tokens=message.max_streamed_tokens,
+        tree_interval_us=message.tree_interval_us,
     )
 
 
@@ -96,18 +96,12 @@ def _from_load(message: draft_pb2.VerifierLoad) -> VerifierLoad:
 
 
 def to_draft_result(result: DraftResult) -> draft_pb2.DraftResult:
-    message = draft_pb2.DraftResult(
-        prefill_us=result.prefill_us, prefill_deferred=result.prefill_deferred, continues=result.continues
-    )
+    message = draft_pb2.DraftResult(prefill_us=result.prefill_us, prefill_deferred=result.prefill_deferred)
     outcome = result.outcome
     to_fence(result.fence, message.fence)
     to_timing(result.timing, message.timing)
     if isinstance(outcome, Resync):
         message.resync.CopyFrom(to_resync(outcome))
-    elif isinstance(outcome, Candidates):
-        message.candidates.SetInParent()
-        for tokens, (proposal, draft_us) in outcome.by_outcome.items():
-            _to_proposal(proposal, message.candidates.candidates.add(outcome=tokens, draft_us=draft_us).proposal)
     else:
         _to_proposal(outcome, message.proposal)
     return message
@@ -126,19 +120,10 @@ def _to_proposal(proposal: Proposal, into: draft_pb2.DraftProposal) -> None:
 
 def from_draft_result(message: draft_pb2.DraftResult) -> DraftResult:
     kind = message.WhichOneof("outcome")
-    require(kind is not None, "outcome", "a proposal, candidates or a resync", kind)
-    outcome: Proposal | Candidates | Resync
-    if kind == "proposal":
-        outcome = _from_proposal(message.proposal)
-    elif kind == "candidates":
-        items = message.candidates.candidates
-        outcome = Candidates(
-            {tuple(item.outcome[:]): Candidate(_from_proposal(item.proposal), item.draft_us) for item in items}
-        )
-    else:
-        outcome = from_resync(message.resync)
+    require(kind in {"proposal", "resync"}, "outcome", "a proposal or a resync", kind)
+    outcome = _from_proposal(message.proposal) if kind == "proposal" else from_resync(message.resync)
     fence, timing = from_fence(message.fence), from_timing(message.timing)
-    return DraftResult(fence, outcome, timing, message.prefill_us, message.prefill_deferred, message.continues)
+    return DraftResult(fence, outcome, timing, message.prefill_us, message.prefill_deferred)
 
 
 def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
@@ -151,9 +136,10 @@ def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
 
 def from_drafter(message: draft_pb2.DrafterDescription, *, is_learned: bool = False) -> DrafterInfo:
     return DrafterInfo(
-        **select(message, ("name", "needs_features", "projector", "drafts_ahead")),
+        **select(message, ("name", "needs_features", "projector")),
         **select(message.model, ("tokenizer_fingerprint", "model_id", "fingerprint")),
         vocabulary=from_vocabulary(message.model.vocabulary),
+        drafts_ahead=message.grows_trees,
         is_learned=is_learned,
     )
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
+from paceline.types.draft_tree import TreeUpdate
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
     Fence,
@@ -45,6 +46,7 @@ from paceline.types.wire.common import (
     to_trace,
 )
 from paceline.types.wire.features import from_feed, to_feed
+from paceline.types.wire.trees import to_trees
 from paceline.types.workers import CacheTier, HeadInfo, VerifierInfo
 from paceline.v1 import common_pb2, verifier_pb2
 
@@ -61,11 +63,16 @@ _plain_columns = attrgetter(
 _step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
 
 
-def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask]) -> verifier_pb2.VerifyBatch:
+def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask | TreeUpdate]) -> verifier_pb2.VerifyBatch:
     batch = verifier_pb2.VerifyBatch(router_id=router_id)
     add = batch.tasks.add
+    trees = []
     for task in tasks:
-        to_verify_task(task, add())
+        if isinstance(task, TreeUpdate):
+            trees.append(task)
+        else:
+            to_verify_task(task, add())
+    to_trees(trees, batch.trees.add)
     return batch
 
 
@@ -235,6 +242,8 @@ def to_step(report: StepReport) -> verifier_pb2.StepReport:
         waiting=report.waiting,
         preemptions=report.preemptions,
         recomputed_tokens=report.recomputed_tokens,
+        ended_us=report.ended_us,
+        draft_round_trip_us=report.draft_round_trip_us,
         cost_curve=[common_pb2.CostPoint(tokens=rows, seconds=seconds) for rows, seconds in report.cost_curve],
     )
 
@@ -275,7 +284,7 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
     check_protocol(message.protocol_version)
     model = message.model
     return VerifierInfo(
-        **select(message, ("incarnation", "sampler_version", "codec_fingerprint")),
+        **select(message, ("incarnation", "sampler_version", "codec_fingerprint", "has_draft_buffers")),
         **select(model, _MODEL_FIELDS),
         **select(message.limits, ("max_sessions", "max_draft_tokens", "kv_tokens")),
         eos_token_ids=tuple(model.eos_token_ids),

@@ -93,6 +93,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         return self._plan
 
     def complete(self, plan: RoundBatch, result: BatchResult, now: float) -> list[RoundOutput]:
+        self._step_ended_s = now
         entries = self._end_step(plan, result)
         stalled = not result.results and len(self._pending) <= len(entries)
         self._stalled_since_s = now if stalled else None
@@ -134,6 +135,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             waiting=result.num_blocked,
             preemptions=result.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=result.num_recomputed_tokens,
+            ended_us=to_us(self._step_ended_s),
+            draft_round_trip_us=self._draft_round_trip.allowance_us,
             cost_curve=self._curve.report(plan.step_id),
         )
 
@@ -154,10 +157,12 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         ledger, drafts = session.ledger, pending.drafts
         continues = not pending.is_last_on_credit and session.output.remaining > 1
         confidence = session.draft_offer(pending).confidence if drafts else ()
-        late = pending.credit.drafts_after(ledger.tokens)
-        later_drafts = late.tokens[len(drafts) :] if late.tokens[: len(drafts)] == drafts and continues else ()
+        chain = pending.chain
+        later_drafts: tuple[int, ...] = ()
+        if continues and chain.path.tokens[: len(drafts)] == drafts:
+            later_drafts = chain.path.tokens[len(drafts) :]
         if later_drafts:
-            confidence = late.confidence
+            confidence = chain.path.confidence
         processor = session.logits_processor
         return Round(
             request_id,
@@ -169,6 +174,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             continues,
             later_drafts,
             pending.max_head_drafts,
+            chain.max_length or len(drafts),
+            session.buffer.is_growing(len(ledger.tokens)),
         )
 
     def _observe_step(self, result: BatchResult) -> None:

@@ -1,8 +1,8 @@
 """A decode step that is planned while its predecessor runs, so that the engine need not wait for the event loop.
 
-The engine's thread fills in the sampled tokens and the late drafts that fit them, and starts it at once. Committing,
-detokenising and sending then overlap with it. Stop strings and cancellations are found too late for that, so
-the row of such a session is discarded.
+The engine's thread fills in the sampled tokens and the buffered drafts that follow them, and starts it at once.
+Committing, detokenising and sending then overlap with it. Stop strings and cancellations are found too late for that,
+so the row of such a session is discarded.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from typing import NamedTuple
 from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.sampling.acceptance import agree
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import DraftBuffer
 
 
 class Continuation(NamedTuple):
-    """How one session goes on. Counts and drafts start at the first token that the running step samples."""
+    """How one session goes on. Counts start at the first token that the running step samples."""
 
     stop_tokens: frozenset[int]
     num_remaining: int  # tokens of its output
     num_reserved: int  # KV positions
-    late_drafts: tuple[int, ...]
+    text: Sequence[int]  # unchanged while the step runs
+    buffer: DraftBuffer | None
 
 
 class FollowUp(NamedTuple):
@@ -37,12 +39,14 @@ class FollowUp(NamedTuple):
         for old, samples, continuation in zip(self.running.slices, result.samples, self.continuations, strict=True):
             if continuation is None:
                 continue
-            stop_tokens, num_remaining, num_reserved, drafts = continuation
+            stop_tokens, num_remaining, num_reserved, text, buffer = continuation
             new = samples if old.samples == 1 else agree(old.tokens[1 - old.samples :], samples).tokens
             count = len(new)
             if count >= num_remaining or new[-1] == NO_TOKEN or not stop_tokens.isdisjoint(new):
                 continue
-            tokens = drafts[count - 1 : num_remaining - 1] if drafts[:count] == new else new[-1:]
+            tokens = new[-1:]
+            if buffer is not None and buffer.may_continue(len(text)):
+                tokens += buffer.reserve(text, new).drafts[: num_remaining - count - 1]
             if count - 1 + len(tokens) > num_reserved:
                 return None
             start, options = old.end - old.samples + count, (old.sampling, old.prompt_len, old.choice)

@@ -120,7 +120,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         return self._plan
 
     def follow_up(self) -> FollowUp | None:
-        """Plan the step after the running one, if it only has to decode on and verify late drafts.
+        """Plan the step after the running one, if it only has to decode on and verify buffered drafts.
 
         Ask again after every other input. An outdated follow-up is still correct, but delays that input by a step.
         """
@@ -142,22 +142,22 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _continuation(self, entry: _BatchEntry) -> Continuation | None:
         """Return None if the session's next step needs planning."""
-        session, pending, _ = entry
+        session = entry.session
         if session.logits_processor is not None or self.feeds.is_sending(session.session_id):
             return None
         tokens, output = session.ledger.tokens, session.output
-        late = pending.credit.drafts_after(tokens)
-        drafts = late.tokens and session.usable_drafts(
-            late, max_drafts=self.limits.max_draft_tokens, vocab_size=self.info.vocab_size
-        )
-        if drafts and session.ledger.opening.sampling.relaxed_acceptance is not None:
+        engine_judges_drafts = session.ledger.opening.sampling.relaxed_acceptance is not None
+        if engine_judges_drafts and session.buffer.may_continue(len(tokens)):
             return None
-        return Continuation(output.stop_tokens, output.remaining, session.num_reserved_tokens - len(tokens), drafts)
+        buffer = None if engine_judges_drafts else session.buffer
+        num_reserved = session.num_reserved_tokens - len(tokens)
+        return Continuation(output.stop_tokens, output.remaining, num_reserved, tokens, buffer)
 
     def complete(
         self, plan: StepPlan, result: StepResult, now: float, following: StepPlan | None = None
     ) -> list[RoundOutput]:
         """``following`` is the follow-up step that the engine has started meanwhile."""
+        self._step_ended_s = now
         self._publish_abandoned_chunks(plan, result)
         entries = self._end_step(plan, following=following)
         assert len(result.samples) == len(entries), (len(result.samples), len(entries))
@@ -201,6 +201,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             waiting=sum(session.round is not None and not session.running for session in self._table),
             preemptions=self._admission.num_preemptions,
             recomputed_tokens=self._admission.num_recomputed_tokens,
+            ended_us=to_us(self._step_ended_s),
+            draft_round_trip_us=self._draft_round_trip.allowance_us,
             cost_curve=self._curve.report(plan.step_id),
         )
 
@@ -303,7 +305,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         sessions = {entry.session.session_id: entry.session for entry in previous if entry is not None}
         for piece in plan.slices:
             session = sessions[piece.session_id]
-            drafts = piece.tokens[1:]  # an update may have replaced them meanwhile
+            drafts = piece.tokens[1:]
             if session.round is not None and self._is_open(session) and session.round.drafts[: len(drafts)] == drafts:
                 self._queue.remove(session.router_id, session.session_id)
                 if session.round.started_s is None:

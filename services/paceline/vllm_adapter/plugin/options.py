@@ -13,7 +13,7 @@ from paceline.config.common import ClusterTls
 from paceline.config.loading import parse
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import VARIABLE, Trust
-from paceline.speculation.ahead import AheadMode
+from paceline.speculation.processors import AheadMode
 from paceline.types.errors import InvalidRequest
 
 _ADDRESS = re.compile(r"(?:[\w-]{1,63}(?:\.[\w-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):(\d{1,5})", re.ASCII)

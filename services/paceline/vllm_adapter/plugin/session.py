@@ -5,8 +5,9 @@ from __future__ import annotations
 import uuid
 from collections.abc import Sequence
 
-from paceline.speculation.ahead import ExpectedCandidates
-from paceline.types.messages import Candidate, DraftTask, Fence, PrefixDigest, SessionOpen
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.types.draft_tree import Commit
+from paceline.types.messages import DraftTask, Fence, PrefixDigest, SessionOpen
 from paceline.types.params import SamplingParams
 from paceline.types.workers import Release, Side
 
@@ -26,7 +27,6 @@ class Session:
         self.request_id = request_id
         self.session_id = f"v-{uuid.uuid4().hex}"  # clients can choose request ids, and workers are shared
         self.lease_epoch = 0
-        self.candidates = ExpectedCandidates()
         self._tokens = list(tokens)
         self._digest = PrefixDigest(tokens)
         self._prompt_len = prompt_len
@@ -48,7 +48,6 @@ class Session:
     def open(self, router_id: str, drafter: str, tenant: str, tokenizer_fingerprint: str) -> SessionOpen:
         """Start a lease. Without a tenant, the session is its own tenant and shares nothing."""
         self.lease_epoch += 1
-        self.candidates = ExpectedCandidates()
         self._num_sent = len(self._tokens)
         return SessionOpen(
             self.session_id,
@@ -64,31 +63,25 @@ class Session:
         )
 
     def next_task(
-        self, incarnation: str, max_draft_tokens: int, deadline_us: int, ahead_us: int = 0
-    ) -> tuple[DraftTask, Candidate | None]:
-        """Return the next round's task, and its proposal if that was drafted ahead.
-
-        The stream is ordered, and a worker keeps the tokens of a late round, so each token is sent once.
-        """
-        _, candidate = self.candidates.take(self._tokens)
+        self, incarnation: str, max_draft_tokens: int, deadline_us: int, tree_interval_us: int = 0
+    ) -> DraftTask:
+        """The stream is ordered, and a worker keeps the tokens of a late round, so each task sends only new ones."""
         self._round_id += 1
         start, self._num_sent = self._num_sent, len(self._tokens)
         fence = Fence(
             self.session_id, incarnation, self.lease_epoch, self._round_id, self._num_sent, self._digest.value
         )
-        if ahead_us:
-            self.candidates.expect(fence)
-        task = DraftTask(
-            fence,
-            tuple(self._tokens[start:]),
-            start,
-            max_draft_tokens,
-            deadline_us,
-            TOKEN_US,
-            ahead_us=ahead_us,
-            used_candidate=candidate is not None,
+        appended = tuple(self._tokens[start:])
+        return DraftTask(
+            fence, appended, start, max_draft_tokens, deadline_us, TOKEN_US, tree_interval_us=tree_interval_us
         )
-        return task, candidate
+
+    def commit(self) -> Commit:
+        """Return the tokens since the last task. The next task repeats them, since it may overtake them."""
+        return Commit(self.session_id, self.lease_epoch, self._num_sent, self._tokens[self._num_sent :])
+
+    def drafts_from(self, buffer: DraftBuffer) -> tuple[int, ...]:
+        return buffer.chain(self._tokens).drafts
 
     def release(self, address: str) -> Release:
         """End the lease, with the tokens that no round has carried, for drafters that learn from completions."""

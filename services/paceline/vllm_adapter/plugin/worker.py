@@ -16,9 +16,12 @@ from paceline.discovery.links import DraftAdapter, Info, Link, Task
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect
-from paceline.speculation.ahead import MAX_AHEAD_BATCH, may_draft_ahead
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.speculation.processors import may_draft_ahead
+from paceline.speculation.tree_timing import DraftRoundTrip
+from paceline.types.draft_tree import MAX_PATH_TOKENS, Commits, TreeUpdate
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
-from paceline.types.messages import Candidates, DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
+from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
 from paceline.types.workers import DraftInfo, Release, Side, VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import Session
@@ -30,7 +33,8 @@ REFUSAL_PAUSE_S = 1.0
 RECONNECT_MAX_S = 2.0
 FIRST_PAUSE_DEADLINES = 10  # so that steps spend at most about a tenth of their time on a worker's missed deadlines
 MAX_PAUSE_S = 10.0
-DRAFTING_SHARE = 0.8  # of the deadline, or of a step; the rest is for the network and serialisation
+DRAFTING_SHARE = 0.8  # of the deadline; the rest is for the network and serialisation
+RENEW_AHEAD_ROUNDS = 32  # such a round waits for the worker's reply, which shows that it is alive
 DEFAULT_MAX_SESSIONS = 1024  # for a worker that reports no limit
 
 OnDraft = Callable[[Session, tuple[int, ...]], None]
@@ -39,6 +43,8 @@ OnDraft = Callable[[Session, tuple[int, ...]], None]
 @dataclass(slots=True)
 class _Lease:
     session: Session
+    buffer: DraftBuffer
+    ahead_tokens: int = 0  # the draft length for which the worker was asked to draft ahead
     release: asyncio.Future[Release] = field(default_factory=asyncio.Future)  # set when the lease ends
 
 
@@ -67,6 +73,9 @@ class Worker:
         self._router_id = ""
         self._drafter = ""  # empty if the worker has no usable drafter or is draining
         self._drafts_ahead = False
+        self._round_trip = DraftRoundTrip()
+        self._num_rounds = 0
+        self._has_missed = False  # the deadline of the last round that waited
         self._refuses_until = 0.0
         self._leases: dict[str, _Lease] = {}  # by session id, from the start of Open
         self._opened: set[str] = set()  # the leases whose Open has succeeded
@@ -74,9 +83,9 @@ class Worker:
         self._pending: dict[str, Fence] = {}  # the current round's unanswered tasks, by session id
         self._asked_at: float | None = None  # None between rounds
         self._warn = RateLimitedLogger(log)
-        self._link: Link[DraftTask] = Link(
+        self._link: Link[DraftTask | Commits] = Link(
             address,
-            DraftAdapter(self._receive),
+            DraftAdapter(self._receive, on_trees=self._receive_trees),
             self,
             connect=connect,
             router_id=f"vllm-{uuid.uuid4().hex}",
@@ -138,7 +147,8 @@ class Worker:
     def open(self, session: Session) -> None:
         """Open a session in the background. Rounds skip it until that has succeeded."""
         opening = session.open(self._router_id, self._drafter, self._options.tenant, self._target.tokenizer_fingerprint)
-        lease = self._leases[session.session_id] = _Lease(session)
+        buffer = DraftBuffer(max_drafts=MAX_PATH_TOKENS, vocab_size=self._target.vocab_size)
+        lease = self._leases[session.session_id] = _Lease(session, buffer)
         holder = asyncio.create_task(self._hold(lease, opening))
         self._holders.add(holder)
         holder.add_done_callback(self._holders.discard)
@@ -186,20 +196,25 @@ class Worker:
         if not asked or self.paused or self._info is None:
             return {}, 0
         deadline_us = max(1, round(DRAFTING_SHARE * self._deadline_s * 1e6))
-        ahead_us = (
-            round(DRAFTING_SHARE * step_s * 1e6) if self._drafts_ahead and len(sessions) <= MAX_AHEAD_BATCH else 0
-        )
-        tasks, ready = [], {}
-        self._pending = {}
+        step_us = round(step_s * 1e6) if self._drafts_ahead else 0
+        self._num_rounds += 1
+        renews = self._num_rounds % RENEW_AHEAD_ROUNDS == 0 or self._has_missed
+        tasks = []
+        ready = {}
         for session in asked:
-            task, candidate = session.next_task(self._info.incarnation, max_draft_tokens, deadline_us, ahead_us)
-            tasks.append(task)
-            if candidate is None:
-                self._pending[session.session_id] = task.fence
-            else:
-                ready[session.request_id] = self._valid_tokens(candidate.proposal)
-        self._asked_at = time.monotonic()
+            lease = self._leases[session.session_id]
+            if not step_us or renews or lease.ahead_tokens != max_draft_tokens:
+                tasks.append(session.next_task(self._info.incarnation, max_draft_tokens, deadline_us, step_us))
+            if step_us:
+                lease.ahead_tokens = max_draft_tokens
+                ready[session.request_id] = session.drafts_from(lease.buffer)
+        now = time.monotonic()
+        self._pending = {task.fence.session_id: task.fence for task in tasks}
+        self._asked_at = now if tasks else None
         self._link.put(tasks)
+        if step_us:
+            commits = [session.commit() for session in asked]
+            self._link.put([Commits(commits, round(now * 1e6), step_us, self._round_trip.allowance_us)])
         return ready, len(self._pending)
 
     def end_round(self) -> bool:
@@ -207,6 +222,7 @@ class Worker:
         asked_at, self._asked_at = self._asked_at, None
         if asked_at is None:
             return False
+        self._has_missed = bool(self._pending)
         if not self._pending:
             self._breaker.record_success()
             return False
@@ -229,11 +245,17 @@ class Worker:
             if isinstance(outcome, Resync):
                 self._warn("draft worker %s lost a session (%s); reopening it", address, outcome.reason.name)
                 self.release(lease.session)
-            elif isinstance(outcome, Candidates):
-                lease.session.candidates.receive(fence, outcome)
             elif self._pending.get(fence.session_id) == fence:
                 del self._pending[fence.session_id]
                 self._on_draft(lease.session, self._valid_tokens(outcome))
+
+    def _receive_trees(self, updates: Sequence[TreeUpdate]) -> None:
+        if echo_us := max(update.echo_us for update in updates):
+            self._round_trip.observe(echo_us, time.monotonic())
+        for update in updates:
+            lease = self._leases.get(update.session_id)
+            if lease is not None and lease.session.lease_epoch == update.lease_epoch:
+                lease.buffer.replace(update.id, update.tree)
 
     def _valid_tokens(self, proposal: Proposal) -> tuple[int, ...]:
         """An id outside the vocabulary would fail vLLM's whole step."""

@@ -74,6 +74,6 @@ def test_remote_drafts_are_sent_and_awaited_only_if_they_beat_the_head(head_toke
             router.rounds.on_drafts("d", [DraftResult(router.draft_requests.pop("s")[1].fence, proposal)], router.now)
             sent |= bool(router.drain_actions())
         router.play(f"verdict s {head_tokens} head on")
-        waited |= session.waits_for_drafts
+        waited |= session.slot.waits
     assert session.phase is Phase.VERIFYING
     assert (sent, waited) == (remote_wins, remote_wins)

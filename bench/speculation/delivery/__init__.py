@@ -1,0 +1,1 @@
+"""How drafts reach the verifier, in virtual time."""

@@ -1,0 +1,172 @@
+"""The owner of a session's drafts in flight, from their request until they are verified or the text has passed them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from paceline.router.rounds.lease import Lease
+from paceline.router.rounds.pending_draft import PendingDraft
+from paceline.types.draft_tree import DraftTree
+from paceline.types.facts import AheadOutcome, LateDraftScore
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict
+
+MAX_TREES = 256  # reached only if the text stands still while trees keep coming
+
+
+class SentTree(NamedTuple):
+    id: int
+    tree: DraftTree
+    lease: Lease  # under which it was drafted
+
+
+class Probe(NamedTuple):
+    """A proposal that no round waited for. Comparing it with the output shows what waiting would have gained."""
+
+    position: int
+    proposal: Proposal
+    latency_s: float
+
+    def score(self, text: Sequence[int]) -> LateDraftScore | None:
+        """Return None while the text is still within it."""
+        tokens = self.proposal.tokens
+        committed = text[self.position : self.position + len(tokens)]
+        for index, token in enumerate(committed):
+            if token != tokens[index]:
+                return LateDraftScore(self.proposal.drafter, index, is_refuted=True)
+        if len(committed) < len(tokens):
+            return None
+        return LateDraftScore(self.proposal.drafter, len(tokens), is_refuted=False)
+
+
+class DraftSlot:
+    """Only its methods change its fields."""
+
+    def __init__(self) -> None:
+        self.call = PendingDraft()
+        self.waits = False  # the session's rounds wait for drafts, so it gets no credit
+        self.batch_share = 1.0  # of the sessions in its last batch with drafts, those that requested any
+        self.next_request_round = 0  # the first that may request drafts without waiting for them
+        self.ahead_since_round = 0  # when drafting ahead began under the current limits; 0 while it is off
+        self.renew_ahead_at = 0.0
+        self.probe: Probe | None = None
+        self._scores: tuple[LateDraftScore, ...] = ()
+        self._trees: deque[SentTree] = deque()  # that the verifier may still use, oldest first
+        self._last_tree_id = 0
+        self.begin_round()
+
+    # The current round --------------------------------------------------------------------------------------------
+
+    def begin_round(self) -> None:
+        self.proposal = EMPTY_PROPOSAL
+        self.used_tree: SentTree | None = None
+        self.is_awaited = False
+        self.is_scored = False  # its verdict tells what waiting for the current drafter gains
+        self.is_missed = False
+        self.prefill_s = 0.0  # the part of its wait that went to the draft model's prefills
+
+    def set_waiting(self, waits: bool) -> None:
+        self.waits = waits
+
+    def await_proposal(self) -> None:
+        self.is_awaited = True
+        self.is_scored = True
+        self.probe = None
+
+    def fill(self, proposal: Proposal, prefill_s: float) -> None:
+        self.proposal = proposal
+        self.prefill_s = prefill_s
+
+    def miss_deadline(self) -> None:
+        self.is_missed = True
+        self.call.time_out()
+
+    def dispatch(self, batch_share: float) -> None:
+        if self.is_awaited:
+            self.batch_share = batch_share
+
+    def take_from_tree(self, verdict: Verdict, text: Sequence[int]) -> None:
+        """Find the drafts that the verifier chose in the router's own copy of the tree. It never uses older ones."""
+        trees = self._trees
+        while trees and trees[0].id < verdict.tree_id:
+            trees.popleft()
+        if trees and trees[0].id == verdict.tree_id and verdict.tree_proposer < len(trees[0].tree.proposers):
+            self.used_tree = trees[0]
+            tree = self.used_tree.tree
+            path = tree.proposers[verdict.tree_proposer].after(text[tree.position :])
+            self.proposal = path.prefix(verdict.verify_len)
+
+    def ahead_outcome(self, text_len: int) -> AheadOutcome | None:
+        if not self.ahead_since_round:
+            return None
+        if self.used_tree is not None:
+            return AheadOutcome.HIT
+        return AheadOutcome.MISS if self.has_tree(text_len) else AheadOutcome.ABSENT
+
+    @property
+    def hidden_us(self) -> int:
+        """The drafting time that the round did not have to wait for."""
+        return 0 if self.used_tree is None else self.used_tree.tree.draft_step_us * len(self.proposal.tokens)
+
+    # Trees --------------------------------------------------------------------------------------------------------
+
+    def draft_ahead(self, round_id: int, renew_at: float) -> None:
+        self.ahead_since_round = self.ahead_since_round or round_id
+        self.renew_ahead_at = renew_at
+        self.next_request_round = 0
+        self.probe = None
+
+    def stop_drafting_ahead(self) -> None:
+        if self.ahead_since_round:
+            self.call.abandon()  # its empty reply is no proposal
+        self.ahead_since_round = 0
+        self.renew_ahead_at = 0.0
+
+    def has_tree(self, text_len: int) -> bool:
+        return bool(self._trees) and not self._trees[-1].tree.is_passed(text_len)
+
+    def keep_tree(self, tree: DraftTree, lease: Lease, text_len: int) -> int | None:
+        """Return the id under which to send it, or None if too many are in flight."""
+        trees = self._trees
+        while trees and trees[0].tree.is_passed(text_len):
+            trees.popleft()
+        if tree.proposers:
+            if len(trees) >= MAX_TREES:
+                return None
+            trees.append(SentTree(self._last_tree_id + 1, tree, lease))
+        self._last_tree_id += 1
+        return self._last_tree_id
+
+    # Probes -------------------------------------------------------------------------------------------------------
+
+    def may_probe(self, round_id: int, now: float) -> bool:
+        return round_id >= self.next_request_round and self.probe is None and not self.call.is_outstanding(now)
+
+    def pause_until(self, round_id: int) -> None:
+        self.next_request_round = round_id
+
+    def begin_probe(self, probe: Probe) -> None:
+        self.probe = probe
+
+    def end_probe(self, score: LateDraftScore) -> None:
+        self.probe = None
+        if score.num_matching or score.is_refuted:
+            self._scores += (score,)
+
+    def take_scores(self) -> tuple[LateDraftScore, ...]:
+        scores = self._scores
+        self._scores = ()
+        return scores
+
+    # Withdrawal ---------------------------------------------------------------------------------------------------
+
+    def withdraw(self) -> None:
+        """Disown the drafts in flight. Sent trees remain, to attribute the verdicts that are already on their way."""
+        self.stop_drafting_ahead()
+        self.probe = None
+
+    def end_lease(self) -> None:
+        self.withdraw()
+        self.call = PendingDraft()
+        self.is_scored = False

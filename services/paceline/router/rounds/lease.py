@@ -1,0 +1,23 @@
+"""A session's claim on one worker."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paceline.speculation.steering import UNLIMITED, DraftLimits
+from paceline.types.features import Feed
+from paceline.types.workers import DrafterInfo
+
+
+@dataclass(slots=True)
+class Lease:
+    worker: str  # address
+    epoch: int
+    num_synced_tokens: int  # tokens that the worker is known to have
+    incarnation: str = ""  # empty until the worker has opened the session
+    feed: Feed | None = None  # destination of context features, if the drafter needs them
+    expected_cached_tokens: int = 0  # verifiers only: the prefix cache hit predicted at placement
+    drafter: DrafterInfo | None = None  # draft workers only
+    is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
+    prefill_deferred: bool = False  # as far as is known, the draft model has not prefilled the session
+    limits: DraftLimits = UNLIMITED  # set by guardrails

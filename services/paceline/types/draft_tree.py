@@ -1,0 +1,105 @@
+"""Drafts that no round waits for: a tree of possible continuations, and the commits that a draft model follows.
+
+    verifier ──verdicts──▶ router ──Commits──▶ draft worker
+    verifier ◀──trees───── router ◀──trees──── draft worker
+
+A tree is sent whole, so a lost or late one needs no repair. Its paths stay packed as on the wire: the router relays
+them unread, and one ``bytes.find`` selects the path that the text has taken.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.types.params import MAX_DRAFT_TOKENS
+
+MAX_PATH_TOKENS = MAX_DRAFT_TOKENS
+TOKEN_BYTES = 4
+_SEPARATOR = b"\xff" * TOKEN_BYTES
+_ONE = 255
+FRACTIONS = tuple(value / _ONE for value in range(_ONE + 1))  # by packed value
+
+
+def pack_fractions(values: Iterable[float]) -> bytes:
+    return bytes([min(_ONE, round(value * _ONE)) for value in values])
+
+
+class Paths(NamedTuple):
+    """One proposer's part of a tree. Each path comes after the one that it branches from."""
+
+    drafter: str
+    proposer_model_id: str
+    max_draft_tokens: int  # in one round
+    tokens: bytes  # uint32; a separator precedes each path
+    confidences: bytes  # a packed fraction for each token and separator
+
+    @classmethod
+    def of(cls, proposal: Proposal, max_draft_tokens: int = MAX_PATH_TOKENS) -> Paths:
+        """The proposal must have confidences."""
+        tokens, confidences = join_paths([array("I", proposal.tokens)], [pack_fractions(proposal.confidence)])
+        return cls(proposal.drafter, proposal.proposer_model_id, max_draft_tokens, tokens, confidences)
+
+    def after(self, committed: Sequence[int]) -> Proposal:
+        """Return the rest of the first path that begins with ``committed``."""
+        separator = self._find(_SEPARATOR + array("I", committed).tobytes(), 0)
+        start = separator + 1 + len(committed)
+        end = self._find(_SEPARATOR, start)
+        if start >= end:
+            return EMPTY_PROPOSAL
+        tokens = array("I", self.tokens[TOKEN_BYTES * start : TOKEN_BYTES * end])
+        confidence = [FRACTIONS[value] for value in self.confidences[start:end]]
+        return Proposal(tuple(tokens), self.drafter, self.proposer_model_id, tuple(confidence))
+
+    def _find(self, pattern: bytes, start: int) -> int:
+        """Return the index of the first match from the token ``start`` on, or the end if there is none."""
+        offset = self.tokens.find(pattern, TOKEN_BYTES * start)
+        while offset > 0 and offset % TOKEN_BYTES:
+            offset = self.tokens.find(pattern, offset + 1)
+        return len(self.confidences) if offset < 0 else offset // TOKEN_BYTES
+
+
+def join_paths(tokens: Iterable[array[int]], confidences: Iterable[bytes | bytearray]) -> tuple[bytes, bytes]:
+    """Return the last two fields of ``Paths``."""
+    return _SEPARATOR.join([b"", *tokens]), b"\0".join([b"", *confidences])
+
+
+class DraftTree(NamedTuple):
+    position: int  # the length of the text that its paths continue
+    proposers: tuple[Paths, ...] = ()
+    row_costs: bytes = b""  # packed fractions of a token, for each successive draft token; the last repeats
+    draft_step_us: int = 0  # set if a draft model keeps extending it
+
+    def is_passed(self, text_len: int) -> bool:
+        return text_len >= self.position + MAX_PATH_TOKENS
+
+    def may_continue(self, text_len: int) -> bool:
+        return bool(self.proposers) and self.position <= text_len < self.position + MAX_PATH_TOKENS
+
+
+class TreeUpdate(NamedTuple):
+    """Replaces a session's tree."""
+
+    session_id: str
+    lease_epoch: int  # on the worker that sends or receives it
+    id: int  # from a draft worker, the round of the task whose limits apply; to a verifier, a growing number
+    tree: DraftTree
+    echo_us: int = 0  # see ``speculation.tree_timing``
+
+
+class Commit(NamedTuple):
+    session_id: str
+    lease_epoch: int  # on the draft worker
+    position: int
+    tokens: Sequence[int]
+
+
+class Commits(NamedTuple):
+    """The tokens of one verifier step. ``speculation.tree_timing`` explains the times."""
+
+    sessions: Sequence[Commit]
+    ended_us: int = 0
+    step_us: int = 0
+    draft_round_trip_us: int = 0
