@@ -15,16 +15,16 @@ from paceline.drafters.branches import Branch
 from paceline.drafters.followed_session import FollowedSession, TreeHost
 from paceline.drafters.interface import AheadRequest, AheadResult
 from paceline.engine import isolation
-from paceline.engine.interface import DraftStepper, Slice, StepPlan
+from paceline.engine.interface import RUNNERS_UP, DraftStepper, Slice, StepPlan
 from paceline.sampling.alternatives import runners_up_of
 from paceline.speculation.cost import MAX_SLOWDOWN
 from paceline.speculation.step_budget import StepBudget
 from paceline.types.moving_average import Ema
 
-STEP_SLACK = 1.3  # branches may lengthen the shortest possible step by this factor
+STEP_SLACK = 1.4  # branches may lengthen the shortest possible step by this factor
 MIN_STEPS_PER_INTERVAL = 6.0  # or further, while this many steps fit into one of the verifier's
 INITIAL_WIDTH = 2.0
-WIDTH_GAIN = 0.25  # exponent of the correction after each step
+WIDTH_GAIN = 0.1  # exponent of the correction after each step
 
 Clock = Callable[[], float]
 _Chosen = list[tuple[FollowedSession, Branch]]
@@ -69,9 +69,13 @@ class AheadDrafting:
             self._stepper.run_consecutively(partial(self._run_steps, self._stepper, clock, interrupted))
         now = clock()
         step_s = self._step_s.get(0.0)
-        horizon_s = now + step_s if self.pending else math.inf
-        due = [session for session in self._sessions.values() if session.due_s < horizon_s]
-        trees = [(session.request, session.take_tree(now, step_s)) for session in due]
+        trees = []
+        if not self.pending or self._is_due(now):
+            # Those of other verifiers stay, unless they are due soon enough to share the message.
+            due = [
+                session for session in self._sessions.values() if session.is_due_soon(now, step_s) or not self.pending
+            ]
+            trees = [(session.request, session.take_tree(now, step_s)) for session in due if session.has_changed]
         needed_s = self._num_committed * self._step_times.per_row_s(len(requests))
         return AheadResult(trees, self._num_nodes, self._num_branches, needed_s)
 
@@ -102,8 +106,13 @@ class AheadDrafting:
             self._step(chosen, stepper)
             now = clock()
             self._observe_step(now - started_s, goal_s, was_full=len(chosen) == max_branches)
-            if interrupted() or min([session.due_s for session in sessions]) < now + self._step_s.get(0.0):
+            if interrupted() or self._is_due(now):
                 return
+
+    def _is_due(self, now: float) -> bool:
+        """Whether a tree would be late after another step."""
+        step_end_s = now + self._step_s.get(0.0)
+        return any(session.has_changed and session.due_s < step_end_s for session in self._sessions.values())
 
     def _choose(self, sessions: Sequence[FollowedSession], max_branches: int) -> _Chosen:
         """Take the likeliest nodes, whichever sessions have them."""
@@ -115,15 +124,17 @@ class AheadDrafting:
         heapify(heap)
         chosen: _Chosen = []
         num_free_rows = self._host.step_tokens
+        num_runners_up = min(RUNNERS_UP, round(self._width) - 1)
         while heap and heap[0][0] < math.inf and len(chosen) < max_branches:
             _, index, branches = heappop(heap)
-            branch = branches.take(num_free_rows)
+            branch = branches.take(num_free_rows, num_runners_up)
             if branch is not None:
                 chosen.append((sessions[index], branch))
                 num_rows = len(branch.sequence.pending)
                 num_free_rows -= num_rows
                 self._num_branches += num_rows > 1
-                heappush(heap, (branches.next_surprise(), index, branches))
+                if num_runners_up:
+                    heappush(heap, (branches.next_surprise(), index, branches))
         return chosen
 
     def _step(self, chosen: _Chosen, stepper: DraftStepper | None) -> None:

@@ -28,7 +28,8 @@ from paceline.types.draft_tree import join_paths, pack_fractions
 
 MAX_DEPTH = 32
 MAX_SURPRISE = -math.log(0.02)  # less likely nodes are not extended
-NUM_RUNNERS_UP = 3
+MAX_BRANCH_SURPRISE = -math.log(0.05)  # of a runner-up, once the text has reached its parent
+BRANCH_PENALTY = 0.5  # added to its surprise in the frontier, since its first step takes several rows
 MAX_SPARE_LAG = PAGE  # tokens; a fork of whole pages would catch up sooner
 MAX_PRIVATE_TOKENS = 4 * PAGE  # a spare with a longer copy of the text is freed
 _MAX_FRONTIER = 512  # entries, before those that the text has passed are removed
@@ -61,6 +62,7 @@ class Branches:
     """
 
     def __init__(self, engine: ForkingEngine, run: ModelDraft, *, max_len: int, max_branches: int) -> None:
+        self.is_out_of_room = False  # a branch has stopped for lack of KV pages
         self._engine = engine
         self._run = run
         self._max_len = max_len
@@ -71,7 +73,6 @@ class Branches:
         self._frontier: list[tuple[float, int, Branch, _RunnerUp | None]] = []  # a heap; None is the branch's tip
         self._serial = count()
         self._own = run.sequence
-        self._own.num_runners_up = NUM_RUNNERS_UP if max_branches > 1 else 0
         self.calibrate()
         self._spares.append(Branch(self._own, 0, 0, array("I"), bytearray(), []))
         self._plant()
@@ -89,6 +90,7 @@ class Branches:
         """Adopt the current acceptance rates."""
         self._acceptance = self._run.state.length.acceptance_by_level()
         self._surprises = [-math.log(rate) for rate in self._acceptance]
+        self._has_likely_runners_up = [-math.log(1 - rate) < MAX_BRANCH_SURPRISE for rate in self._acceptance]
         self._confidences = pack_fractions(self._acceptance).ljust(256, b"\0")
 
     def commit(self, tokens: Sequence[int]) -> None:
@@ -105,7 +107,8 @@ class Branches:
                 self._refute(branch, committed)
         self._branches = remaining
         self._text += tokens
-        self._sort_spares()
+        if self._spares:
+            self._sort_spares()
         if not remaining:
             self._plant()
         elif len(self._frontier) > _MAX_FRONTIER:
@@ -117,7 +120,7 @@ class Branches:
         frontier = self._frontier
         while frontier:
             surprise, _, branch, runner_up = frontier[0]
-            if not self._is_current(branch, runner_up):
+            if branch.is_refuted or (runner_up is not None and not self._is_current(branch, runner_up)):
                 heappop(frontier)
                 continue
             surprise -= branch.surprises[0]
@@ -125,7 +128,7 @@ class Branches:
             return math.inf if is_too_deep or surprise > MAX_SURPRISE else surprise
         return math.inf
 
-    def take(self, max_rows: int) -> Branch | None:
+    def take(self, max_rows: int, num_runners_up: int) -> Branch | None:
         """Return the branch at the likeliest node, or None if the step or the KV cache has no room for it."""
         surprise, _, branch, runner_up = self._frontier[0]
         if runner_up is None:
@@ -137,7 +140,13 @@ class Branches:
             return None
         heappop(self._frontier)
         taken = branch if runner_up is None else self._branch_off(branch, runner_up, surprise)
-        return taken if taken is not None and self._reserve(taken) else None
+        if taken is None:
+            return None
+        end = taken.sequence.start + num_rows
+        if end > taken.num_reserved and not self._reserve(taken, end):
+            return None
+        taken.sequence.num_runners_up = num_runners_up if self._max_branches > 1 else 0
+        return taken
 
     def extend(self, branch: Branch) -> None:
         """Add the token that the branch's sequence has just sampled, and remember its runners-up."""
@@ -147,7 +156,8 @@ class Branches:
         level = confidence_level(sequence.confidence)
         surprise = branch.surprises[-1] + self._surprises[level]
         if sequence.start + 1 < self._max_len:
-            self._offer_runners_up(branch, 1 - self._acceptance[level])
+            if sequence.num_runners_up and self._has_likely_runners_up[level]:
+                self._offer_runners_up(branch, 1 - self._acceptance[level])
             if sequence.sampled not in self._run.ends:
                 heappush(self._frontier, (surprise, next(self._serial), branch, None))
         branch.tokens.append(sequence.sampled)
@@ -194,11 +204,14 @@ class Branches:
         for token, odds in sequence.runners_up:
             probability = rejection_rate * min(1.0, odds / odds_against)
             surprise = -math.log(probability) if probability > 0 else math.inf
-            if surprise > MAX_SURPRISE:
+            if surprise > MAX_BRANCH_SURPRISE:
                 break
             if token not in self._run.ends:
                 runner_up = _RunnerUp(sequence.start, token)
-                heappush(self._frontier, (branch.surprises[-1] + surprise, next(self._serial), branch, runner_up))
+                heappush(
+                    self._frontier,
+                    (branch.surprises[-1] + surprise + BRANCH_PENALTY, next(self._serial), branch, runner_up),
+                )
 
     def _refute(self, branch: Branch, committed: Sequence[int]) -> None:
         num_valid = len(self._text)
@@ -233,7 +246,9 @@ class Branches:
         tokens = parent.tokens[:depth]
         tokens.append(runner_up.token)
         # A runner-up is never verified, so its level does not matter.
-        return self._add_branch(tokens, parent.levels[: depth + 1], [*parent.surprises[: depth + 1], surprise])
+        return self._add_branch(
+            tokens, parent.levels[: depth + 1], [*parent.surprises[: depth + 1], surprise - BRANCH_PENALTY]
+        )
 
     def _fork(self, parent: Branch) -> bool:
         own = self._own
@@ -242,7 +257,6 @@ class Branches:
         if not self._engine.fork(parent.sequence.session_id, fork_id, length, length + 1):
             return False
         sequence = DraftSequence(fork_id, own.sampling, own.prompt_len, own.choice, length, [])
-        sequence.num_runners_up = own.num_runners_up
         self._spares.append(Branch(sequence, length, 0, array("I"), bytearray(), []))
         return True
 
@@ -254,11 +268,10 @@ class Branches:
         self._branches.append(branch)
         return branch
 
-    def _reserve(self, branch: Branch) -> bool:
-        length = len(self._text) + len(branch.tokens)
-        if length > branch.num_reserved:
-            rounded = min(self._max_len, -(-length // PAGE) * PAGE)
-            if not self._engine.reserve(branch.sequence.session_id, rounded):
-                return False
-            branch.num_reserved = rounded
+    def _reserve(self, branch: Branch, length: int) -> bool:
+        rounded = min(self._max_len, -(-length // PAGE) * PAGE)
+        if not self._engine.reserve(branch.sequence.session_id, rounded):
+            self.is_out_of_room = True
+            return False
+        branch.num_reserved = rounded
         return True

@@ -37,13 +37,14 @@ class FollowedSession:
         self.branches: Branches | None = None  # None while the model prefills, or has no room
         self._host = host
         self._text_len = len(self.state.session.tokens)
-        self._has_changed = True
+        self.has_changed = True
         self._last_due_s = -math.inf
+        self._schedule = request.schedule
+        self.due_s = request.schedule.due_s
         self.renew(request)
 
-    @property
-    def due_s(self) -> float:
-        return self.request.schedule.next_due_s(self._last_due_s) if self._has_changed else math.inf
+    def is_due_soon(self, now: float, step_s: float) -> bool:
+        return self.due_s < now + max(step_s, self._schedule.interval_s / 2)
 
     def renew(self, request: AheadRequest) -> None:
         self.request = request
@@ -51,16 +52,21 @@ class FollowedSession:
         self._row_costs = pack_fractions(map(prices.cost, prices.rows_s))
         self._max_draft_tokens = max_tokens_of(request.limits, self._host.engine.info.model_id)
         self._may_plant = self._max_draft_tokens > 0
-        if self.branches is not None:
+        if not self._may_plant:
+            self.drop_tree()
+        elif self.branches is not None:
             self.branches.calibrate()
 
     def catch_up(self) -> int:
         """Apply the tokens that were committed since the last call, and return their number."""
+        if self._schedule is not self.request.schedule:
+            self._schedule = self.request.schedule
+            self.due_s = self._schedule.next_due_s(self._last_due_s)
         session = self.state.session
         committed = session.tokens[self._text_len :]
         if committed:
             self._text_len += len(committed)
-            self._has_changed = True
+            self.has_changed = True
             if self.branches is not None:
                 self._commit(self.branches, committed)
         if self.branches is None and self._may_plant and not self._host.is_prefilling(session.session_id):
@@ -70,12 +76,13 @@ class FollowedSession:
     def extend(self, branch: Branch) -> None:
         if self.branches is not None:  # another of its branches may have failed
             self.branches.extend(branch)
-            self._has_changed = True
+            self.has_changed = True
 
     def take_tree(self, now: float, step_s: float) -> DraftTree:
-        if self.due_s < now + step_s:  # a tree that is finished early does not replace the one for this step
+        if self.is_due_soon(now, step_s):  # a tree that is finished early does not replace the one for this step
             self._last_due_s = max(self.due_s, now - step_s)
-        self._has_changed = False
+            self.due_s = self._schedule.next_due_s(self._last_due_s)
+        self.has_changed = False
         if self.branches is None:
             return DraftTree(self._text_len, (), self._row_costs)
         paths = Paths(
@@ -99,7 +106,7 @@ class FollowedSession:
             self.drop_tree()
             return
         branches.commit(tokens)
-        if branches.lag > min(MAX_CATCH_UP_TOKENS, host.step_tokens):
+        if branches.is_out_of_room or branches.lag > min(MAX_CATCH_UP_TOKENS, host.step_tokens):
             self.drop_tree()
         elif self.state.logits_processor is not None:
             self.state.update_processor(host.processors, self._text_len)

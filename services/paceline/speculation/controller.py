@@ -50,8 +50,9 @@ MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; recalling its credit has a cost too
 MIN_LATE_GAIN = 0.25  # tokens per unawaited draft that justify requesting the next one at once
 LATE_YIELD = 0.5  # of the ideal gain of unawaited drafts, since they queue and pause after a miss; fitted in simulation
-MIN_AHEAD_GAIN = 0.1  # tokens per round that justify drafting ahead
+MIN_AHEAD_GAIN = 0.05  # tokens per round that justify drafting ahead
 AHEAD_WEIGHT = 1 / 16  # of one round in a request's estimate of that gain
+SHARED_AHEAD_WEIGHT = 1 / 128  # and in that of all requests
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other unawaited drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
@@ -170,7 +171,7 @@ class DrafterStats:
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
         self.accepted_late = Ema(0.1, 0.0)
-        self.ahead_gain = Ema(1 / GAIN_WINDOW_ROUNDS, INITIAL_GAIN)
+        self.ahead_gain = Ema(SHARED_AHEAD_WEIGHT, INITIAL_GAIN)
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
@@ -230,8 +231,11 @@ class SpeculationController:
 
     @property
     def gains_ahead(self) -> bool:
-        """Whether drafting ahead is worth the draft worker's time. It never delays the verifier."""
-        return self._ahead_gain.get(0.0) >= MIN_AHEAD_GAIN
+        """Whether drafting ahead is worth the draft worker's time.
+
+        While it is for most requests, a hard one stays too: it gets few nodes, and its probes would hold up all trees.
+        """
+        return max(self._ahead_gain.get(0.0), self.stats.ahead_gain.get(0.0)) >= MIN_AHEAD_GAIN
 
     @property
     def _expects_gain(self) -> bool:
