@@ -10,7 +10,8 @@ streamed. Compared settings take turns. The cases and their bars:
             before the requests. At least 0.97 of the undisturbed share.
   router    tokens per CPU second of the router replica at 256 requests: at least 3 times the baseline's.
   replayed  engines that replay a recorded pair at 8 ms per target step and 1.5 ms per draft step, against the computed
-            rate of drafting inside the engine at its best K. At least 1 at 1 request, and 0.85 at 16.
+            rate of drafting inside the engine at its best K. At least 1 at 1 request, and 0.85 at 16. With --against,
+            at least 1.1 and 1.2 times the baseline, which is assumed to be release 0.3.0.
   real      the demo model at 1 and 16 requests: at least as fast as the baseline.
 
 `router` and `real` need --against, and their bars assume a checkout of 58cdeba4.

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import subprocess
+import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
@@ -16,9 +19,20 @@ from paceline.local.supervisor import Supervisor
 
 from bench.lib.checkout import RunningCluster, checkout_environment
 from bench.lib.machine import ROOT
+from bench.speculation.replay.engine import Curve
 from bench.speculation.replay.processes import Addresses
 
 Pids = Mapping[str, tuple[int, ...]]
+
+# It runs in a checkout of release 0.3.0 or later, until its input ends.
+_SERVE_REPLAY = """
+import json, pathlib, sys
+from bench.speculation.replay.processes import replay_workers
+curves = [tuple(map(tuple, curve)) for curve in json.loads(sys.argv[2])]
+with replay_workers(pathlib.Path(sys.argv[1]), *curves) as workers:
+    print(*workers, flush=True)
+    sys.stdin.read()
+"""
 
 
 class Endpoint(NamedTuple):
@@ -38,10 +52,10 @@ def _endpoint(address: str, host_pid: int, replica_pid: int, workers: Pids) -> E
 
 
 def listening_pids(workers: Addresses) -> Pids:
-    """Find the workers among the children of this process."""
+    """Find the workers among the descendants of this process."""
     by_port = {
         connection.laddr.port: child.pid
-        for child in psutil.Process().children()
+        for child in psutil.Process().children(recursive=True)
         for connection in child.net_connections("tcp")
         if connection.status == psutil.CONN_LISTEN
     }
@@ -53,7 +67,9 @@ def router_settings(cluster: RunningCluster) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def router_for(workers: Addresses, pids: Pids, settings: Mapping[str, Any]) -> AsyncIterator[Endpoint]:
+async def router_for(
+    workers: Addresses, pids: Pids, settings: Mapping[str, Any], checkout: Path = ROOT
+) -> AsyncIterator[Endpoint]:
     """Start a Ray Serve router on free ports, in front of running workers."""
     addresses = {"verifiers": [workers.verifier], "drafts": [workers.draft], "http_port": 0, "grpc_port": 0}
     with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
@@ -62,10 +78,25 @@ async def router_for(workers: Addresses, pids: Pids, settings: Mapping[str, Any]
         command = ("-m", "paceline.router", "--config", str(config))
         supervisor = Supervisor(Path(folder))
         try:
-            (ready,) = await supervisor.start(ProcessSpec("router", command, environment=checkout_environment(ROOT)))
+            (ready,) = await supervisor.start(
+                ProcessSpec("router", command, environment=checkout_environment(checkout))
+            )
             yield _endpoint(ready.address, ready.pid, ready.pids[0], pids)
         finally:
             await supervisor.stop()
+
+
+@contextmanager
+def replay_workers_of(checkout: Path, recording: Path, curves: tuple[Curve, Curve]) -> Iterator[Addresses]:
+    command = [sys.executable, "-c", _SERVE_REPLAY, str(recording), json.dumps(curves)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(
+        command, cwd=checkout, env=checkout_environment(checkout), stdin=pipe, stdout=pipe, text=True
+    ) as process:
+        assert process.stdout is not None
+        if not (addresses := process.stdout.readline().split()):
+            raise RuntimeError(f"the replay workers of {checkout} did not start")
+        yield Addresses(*addresses)
 
 
 @contextmanager

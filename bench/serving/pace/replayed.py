@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 
 from bench.lib import stats
-from bench.serving.pace.clusters import listening_pids, router_for
+from bench.lib.checkout import BASELINE, THIS, checkouts_to_compare
+from bench.serving.pace.clusters import Endpoint, listening_pids, replay_workers_of, router_for
 from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
-from bench.serving.pace.samples import Load, Sample, judge, measure_in_turn, take_sample
+from bench.serving.pace.samples import Load, Sample, judge, judge_ratio, measure_in_turn, take_sample
 from bench.speculation.pair import workload
 from bench.speculation.replay.engine import Curve, expected_output, prompt_of
-from bench.speculation.replay.processes import replay_workers
 from bench.speculation.replay.recording import Position, Recording, load_recording, recording_file
 
 DRAFT_STEP_S = 0.0015
 PROMPTS_PER_KIND = 1
 MAX_K = 64
 MIN_RATIOS = {1: 1.0, 16: 0.85}  # by concurrency
+MIN_BASELINE_RATIOS = {1: 1.1, 16: 1.2}
 
 
 def in_engine_s(output: Sequence[Position], k: int) -> float:
@@ -59,21 +62,29 @@ async def measure(arguments: Namespace) -> bool:
     speedup = num_tokens * STEP_S / best_s
     print(f"in-engine drafting (computed): K = {best_k}, {speedup:.2f} times as fast as plain decoding")
     met = identical = True
-    with replay_workers(path, _flat(STEP_S), _flat(DRAFT_STEP_S)) as workers:
-        async with router_for(workers, listening_pids(workers), {}) as endpoint:
 
-            async def checked(load: Load, streamed: bool) -> Sample:
-                nonlocal identical
-                sample = await take_sample(endpoint, load, streamed)
-                identical &= sample.outputs == [expected[request["prompt"]] for client in load for request in client]
-                return sample
+    async def checked(endpoint: Endpoint, load: Load, streamed: bool) -> Sample:
+        nonlocal identical
+        sample = await take_sample(endpoint, load, streamed)
+        identical &= sample.outputs == [expected[request["prompt"]] for client in load for request in client]
+        return sample
 
-            for concurrency, bar in MIN_RATIOS.items():
-                label = f"concurrency {concurrency}, tokens/s, this / in-engine drafting"
-                starts = [client % len(requests) for client in range(concurrency)]
-                load = [requests[start:] + requests[:start] for start in starts]
-                await take_sample(endpoint, [client[:1] for client in load])  # warm-up
-                loads = [load] * (arguments.repeats + 1)
-                figures = await measure_in_turn(label, {"ratio": checked}, loads, lambda ours: best_s / ours.seconds)
-                met &= judge(label, figures["ratio"], bar)
+    async with AsyncExitStack() as stack:
+        settings = {}
+        for side, checkout in checkouts_to_compare(arguments.against).items():
+            workers = stack.enter_context(replay_workers_of(checkout, path, (_flat(STEP_S), _flat(DRAFT_STEP_S))))
+            endpoint = await stack.enter_async_context(router_for(workers, listening_pids(workers), {}, checkout))
+            settings[side] = partial(checked, endpoint)
+        for concurrency, bar in MIN_RATIOS.items():
+            label = f"concurrency {concurrency}, tokens/s, this / in-engine drafting"
+            starts = [client % len(requests) for client in range(concurrency)]
+            load = [requests[start:] + requests[:start] for start in starts]
+            for setting in settings.values():
+                await setting([client[:1] for client in load], streamed=False)  # warm-up
+            loads = [load] * (arguments.repeats + 1)
+            figures = await measure_in_turn(label, settings, loads, lambda ours: best_s / ours.seconds)
+            met &= judge(label, figures[THIS], bar)
+            if arguments.against:
+                label = f"concurrency {concurrency}, tokens/s, this / baseline"
+                met &= judge_ratio(label, figures[THIS], figures[BASELINE], MIN_BASELINE_RATIOS[concurrency])
     return stats.bars({"all outputs equal the recording": identical}) and met
