@@ -69,14 +69,19 @@ class AheadDrafting:
             self._stepper.run_consecutively(partial(self._run_steps, self._stepper, clock, interrupted))
         now = clock()
         step_s = self._step_s.get(0.0)
+        chain_step_s = self._step_times.measured_step_s(len(requests))
         trees = []
         if not self.pending or self._is_due(now):
             # Those of other verifiers stay, unless they are due soon enough to share the message.
             due = [
                 session for session in self._sessions.values() if session.is_due_soon(now, step_s) or not self.pending
             ]
-            trees = [(session.request, session.take_tree(now, step_s)) for session in due if session.has_changed]
-        needed_s = self._num_committed * self._step_times.per_row_s(len(requests))
+            trees = [
+                (session.request, session.take_tree(now, step_s, chain_step_s))
+                for session in due
+                if session.has_changed
+            ]
+        needed_s = self._num_committed * chain_step_s / len(requests)
         return AheadResult(trees, self._num_nodes, self._num_branches, needed_s)
 
     def _follow(self, requests: Sequence[AheadRequest]) -> None:

@@ -78,7 +78,8 @@ class FollowedSession:
             self.branches.extend(branch)
             self.has_changed = True
 
-    def take_tree(self, now: float, step_s: float) -> DraftTree:
+    def take_tree(self, now: float, step_s: float, chain_step_s: float) -> DraftTree:
+        """``chain_step_s`` is what a step would take without branches."""
         if self.is_due_soon(now, step_s):  # a tree that is finished early does not replace the one for this step
             self._last_due_s = max(self.due_s, now - step_s)
             self.due_s = self._schedule.next_due_s(self._last_due_s)
@@ -88,7 +89,7 @@ class FollowedSession:
         paths = Paths(
             self._host.drafter, self._host.engine.info.model_id, self._max_draft_tokens, *self.branches.pack()
         )
-        return DraftTree(self._text_len, (paths,), self._row_costs, max(1, round(1e6 * step_s)))
+        return DraftTree(self._text_len, (paths,), self._row_costs, max(1, round(1e6 * chain_step_s)))
 
     def drop_tree(self) -> None:
         if self.branches is not None:

@@ -12,7 +12,7 @@ Where the drafter can work while the verifier decodes on, none of this is risked
 requests drafts, and they show what waiting would have gained. It waits only if that beats using them late. A batch
 decides together and on measurements alone, since a few waiting requests delay it as much as all of them would.
 
-A draft model that can draft ahead is never waited for, unless its trees gain so little that it stops.
+A draft model that can draft ahead is not waited for, unless its trees gain little or the wait would be very short.
 
 If the verifier has a head, a step without remote drafts commits several tokens. Gains are then counted in such steps.
 
@@ -51,6 +51,8 @@ MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; rec
 MIN_LATE_GAIN = 0.25  # tokens per unawaited draft that justify requesting the next one at once
 LATE_YIELD = 0.5  # of the ideal gain of unawaited drafts, since they queue and pause after a miss; fitted in simulation
 MIN_AHEAD_GAIN = 0.05  # tokens per round that justify drafting ahead
+MAX_CHEAP_WAIT = 0.18  # of a step; a shorter wait in every round costs less than the rounds in which a tree misses
+TYPICAL_DRAFT_STEPS = 4
 AHEAD_WEIGHT = 1 / 16  # of one round in a request's estimate of that gain
 SHARED_AHEAD_WEIGHT = 1 / 128  # and in that of all requests
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other unawaited drafts; within these, one per step
@@ -171,6 +173,7 @@ class DrafterStats:
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
         self.accepted_late = Ema(0.1, 0.0)
+        self.draft_step_s = Ema(0.1)  # known once the model has drafted ahead
         self.ahead_gain = Ema(SHARED_AHEAD_WEIGHT, INITIAL_GAIN)
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
@@ -337,8 +340,16 @@ class SpeculationController:
         self._slow_interval = MIN_PROBE_INTERVAL
         return 0 if accepted_late or self.stats.accepted_late.get(0.0) >= MIN_LATE_GAIN else probe_interval(costs)
 
-    def observe_ahead(self, verified: int, accepted: int) -> None:
+    def is_waiting_cheap(self, costs: StepCosts, round_trip_s: float) -> bool:
+        """Whether the draft model is so much faster than the target that waiting for it beats drafting ahead."""
+        estimate_s = 2 * round_trip_s + TYPICAL_DRAFT_STEPS * self.stats.draft_step_s.get(math.inf)
+        measured_s = self.stats.wait_s.get(0.0) / 2  # long drafts wait longer, but gain more too
+        return max(estimate_s, measured_s) < MAX_CHEAP_WAIT * costs.plain_step_s
+
+    def observe_ahead(self, verified: int, accepted: int, draft_step_s: float = 0.0) -> None:
         """Learn from a round whose session is drafted ahead."""
+        if draft_step_s:
+            self.stats.draft_step_s.add(draft_step_s)
         self._add_speed(DraftedRound(0.0, verified, accepted))
         self._ahead_gain.add(accepted)
         self.stats.ahead_gain.add(accepted)

@@ -16,7 +16,7 @@ from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.draft_prefill import prefill_state
-from paceline.router.rounds.draft_requests import request_ahead, request_drafts, usable_proposal
+from paceline.router.rounds.draft_requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
 from paceline.router.rounds.draft_slot import Probe
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.records import network_us
@@ -24,7 +24,7 @@ from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.speculation.calibration import RunningCalibration
-from paceline.speculation.controller import DraftedRound, probe_interval
+from paceline.speculation.controller import DraftedRound, SpeculationController, probe_interval
 from paceline.types.draft_tree import DraftTree, Paths
 from paceline.types.messages import (
     HEAD,
@@ -64,6 +64,7 @@ class Drafting:
         """Request drafts if they are due, and decide whether the session and its batch wait for drafts from now on."""
         if (call := session.slot.call).is_silent(now):
             call.time_out()
+            session.slot.stop_drafting_ahead()
             self._placement.timed_out(session, call.unanswered_since, now)
         state, lease, controller = self._state, session.draft, session.controller
         cohorts = state.cohorts[verifier]
@@ -76,17 +77,28 @@ class Drafting:
         controller.configure(has_buffer=can_decode_on and not shares_processor, head=session.head)
         if controller.has_buffer and not session.rounds_on_verifier:
             controller.update_load(len(cohorts) + 1)
-        if can_decode_on and controller.gains_ahead and self._can_draft_ahead(session, lease, verifier):
+        if (
+            can_decode_on
+            and self._prefers_trees(controller, cohorts)
+            and self._can_draft_ahead(session, lease, verifier)
+        ):
             task = self._request_ahead(session, cohorts, now)
         else:
             session.slot.stop_drafting_ahead()
             task = request_drafts(session, cohorts, state.workers, state.policy, now)
+            if session.slot.end_standing_request() and task is None:
+                task = cancel_ahead(session, lease)
             session.slot.set_waiting(session.slot.is_awaited or self._will_wait(session, lease, cohorts))
             holds = _holds_batch(session, lease, cohorts, shares_processor=shares_processor)
             cohorts.set_holding(session.session_id, holds)
         if task is not None:
             state.actions.drafts[lease.worker].append(task)
         return task
+
+    def _prefers_trees(self, controller: SpeculationController, cohorts: Cohorts) -> bool:
+        if self._state.policy.draft_ahead == "auto" and controller.is_waiting_cheap(cohorts.costs, cohorts.lockstep_s):
+            return False
+        return controller.gains_ahead
 
     def _can_draft_ahead(self, session: Session, lease: Lease, verifier: str) -> bool:
         state = self._state
@@ -96,7 +108,9 @@ class Drafting:
             return False
         if session.head is not None or state.cohorts[verifier].costs.compute_bound:
             return False
-        if not self._responds(session, lease):
+        if not state.workers.draft_workers[lease.worker].breaker.closed:
+            return False
+        if not (session.slot.call.on_time or session.slot.ahead_since_round):  # a slow renewal delays nothing
             return False
         return state.workers.may_draft_ahead(state.policy.draft_ahead, verifier, lease.worker)
 
@@ -210,10 +224,13 @@ class Drafting:
             self._score_probe(session, slot.probe, cohorts)
         if session.controller is None or not session.is_auto or not (slot.is_scored or slot.ahead_since_round):
             return
+        if slot.used_tree is not None and slot.used_tree.lease is not session.draft:  # the verdict crossed a recall
+            return
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         if slot.ahead_since_round:
-            session.controller.observe_ahead(verified, accepted)
+            draft_step_us = 0 if slot.used_tree is None else slot.used_tree.tree.draft_step_us
+            session.controller.observe_ahead(verified, accepted, draft_step_us / 1e6)
         else:
             drafted = DraftedRound(
                 wait_s=session.ready_at - session.began_at - slot.prefill_s + cohorts.lockstep_s,
