@@ -46,13 +46,17 @@ def test_one_slot_matches_the_pollaczek_khinchine_formula() -> None:
 
 
 @both_modes
-@pytest.mark.parametrize(("draft_position_ms", "hidden_share"), [(10, 0.8), (30, 0.0)], ids=["idle time", "no time"])
-def test_drafting_ahead_hides_draft_time_if_it_fits_into_a_step(fluid, draft_position_ms, hidden_share) -> None:
+@pytest.mark.parametrize(
+    ("draft_position_ms", "round_s", "tokens_per_round"),
+    [(10, 0.1, 1 + 0.8 * 4), (30, 0.1 + 4 * 0.03, 5)],
+    ids=["idle time", "no time"],
+)
+def test_no_round_waits_while_trees_keep_ahead(fluid, draft_position_ms, round_s, tokens_per_round) -> None:
     profile = FLAT | {"acceptance": [1], "draft_ms": 0, "draft_position_ms": draft_position_ms, "ahead_hit_rate": 0.8}
     arrivals = replace(identical_requests([0.0], 1, 10_001), duration_s=200)
     result = run(arrivals, profile=profile, fixed_k=True, fluid=fluid, verifiers=1)
-    expected_s = 0.1 + (1 - hidden_share) * 4 * draft_position_ms / 1e3
-    assert result.total("itl_sum_s") / result.total("rounds") == pytest.approx(expected_s, rel=0.02)
+    assert result.total("itl_sum_s") / result.total("rounds") == pytest.approx(round_s, rel=0.02)
+    assert result.total("output_tokens") / result.total("rounds") == pytest.approx(tokens_per_round, rel=0.03)
 
 
 def test_scheduling_moves_accepted_tokens_to_the_first_rows_without_adding_any() -> None:

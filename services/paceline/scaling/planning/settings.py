@@ -13,7 +13,7 @@ from paceline.scaling.planning.confidence import scheduled_survival
 from paceline.speculation.cost import CostCurve
 from paceline.types.workers import Side
 
-AHEAD_OUTCOMES = 8  # branches per session that drafting ahead needs for its hit rate
+AHEAD_BRANCHES = 4  # per session and draft step, which drafting ahead needs for its hit rate
 
 
 class Profile(StrictConfig):
@@ -40,8 +40,9 @@ class Profile(StrictConfig):
     """Share of the variance in acceptance that the drafter's confidences explain: about 0.4 for SmolLM2-135M and 1.7B.
     Above 0, verifiers spend their rows on the likeliest draft tokens of a batch."""
     ahead_hit_rate: float = Field(0.0, ge=0, le=1)
-    """Share of rounds whose draft is ready when they begin, while draft workers have the time to draft ahead. `paceline
-    status` reports it. Only the simulator uses it: the autoscaler plans for serial rounds."""
+    """Share of rounds that find drafts in their tree, while draft workers have the time to draft ahead. No round then
+    waits, and the others decode one token. `paceline status` reports it. Only the simulator uses it: the autoscaler
+    plans for serial rounds."""
     k: int = Field(4, ge=0, le=64)
     """Maximum draft tokens per round."""
     step_tokens: int = Field(1024, ge=2)
@@ -135,11 +136,15 @@ class PerfModel:
         return k and self._draft_scale * run_ms
 
     def ahead_hit_rate(self, k: int, sessions_per_draft_worker: float, step_s: float) -> float:
-        """Return the hit rate, which is 0 unless a draft worker can draft for all its sessions' outcomes in a step."""
+        """Return the hit rate, which is 0 unless a draft worker can keep all its sessions' trees ahead."""
         if not (k and self.profile.ahead_hit_rate):
             return 0.0
-        fits = self.draft_s(k + 1, AHEAD_OUTCOMES * max(1.0, sessions_per_draft_worker)) <= step_s
+        fits = self.draft_s(k + 1, AHEAD_BRANCHES * max(1.0, sessions_per_draft_worker)) <= step_s
         return self.profile.ahead_hit_rate if fits else 0.0
+
+    def ahead_tau(self, k: int, hit_rate: float) -> float:
+        """Return the tokens per round if only hits have drafts."""
+        return 1 + hit_rate * (self.tau[k] - 1)
 
     def network_s(self, num_sessions: float, k: int) -> float:
         round_trip_ms = self.profile.network_ms if k else 0.0  # without drafts, verifiers decode on credit

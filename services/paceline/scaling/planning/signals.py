@@ -36,9 +36,9 @@ class Activity:
     steps: float = 0.0
     step_tokens: float = 0.0  # computed in steps, so excluding prefix cache hits
     step_s: float = 0.0
-    draft_runs: float = 0.0  # this and the next exclude drafting ahead, which uses idle time
+    draft_runs: float = 0.0  # this and the next: of drafting ahead, only what drafting on request would take
     draft_s: float = 0.0
-    ahead_hits: float = 0.0  # rounds that needed no draft run
+    ahead_hits: float = 0.0  # rounds that took their drafts from a tree
     ttft_sum_s: float = 0.0  # over started requests
     itl_sum_s: float = 0.0  # over output tokens
     running: float = 0.0  # sessions on verifiers at the end of the interval
@@ -161,8 +161,9 @@ class Forecast:
             context_tokens = self.demand().context_tokens * activity.rounds / activity.steps
             step_s = nominal.step_s(activity.step_tokens / activity.steps, context_tokens)
             self._step_slowdown.add(activity.step_s / activity.steps / step_s)
-        if activity.draft_runs and activity.verified_tokens >= activity.rounds > 0:
-            sessions_per_run = max(0.0, activity.rounds - activity.ahead_hits) / activity.draft_runs
+        # The time of drafting ahead is an estimate, which says nothing about the speed of a run.
+        if activity.draft_runs and not activity.ahead_hits and activity.verified_tokens >= activity.rounds > 0:
+            sessions_per_run = activity.rounds / activity.draft_runs
             run_s = nominal.draft_s(activity.verified_tokens / activity.rounds, sessions_per_run)
             self._draft_slowdown.add(ratio(activity.draft_s / activity.draft_runs, run_s))
 

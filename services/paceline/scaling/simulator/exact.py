@@ -5,7 +5,7 @@
 
 A verifier's sessions are spread over all draft workers, so the pool acts as one batch server whose work is divided.
 The token budget is assigned as by a native verifier: decode tokens, drafts, then prefills. K is chosen per step.
-A batch skips the draft run if all its sessions' drafts were made ahead; otherwise only the misses are drafted.
+While the pool has time to draft ahead, no batch waits, and the rounds that miss in their tree decode one token.
 
 Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), prefill pacing, and
 preemption. The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
@@ -46,7 +46,8 @@ class _Verifier:
     # The current round:
     k: int = 0
     batch_size: int = 0  # a prefix of ``decoding``
-    num_drafting: int = 0  # those of the batch whose draft was not made ahead
+    num_drafting: int = 0  # those of the batch that have drafts
+    waits: bool = False  # for drafts; otherwise it decodes on credit
     prefill_chunk: int = 0
     round_start: float = 0.0
 
@@ -162,10 +163,12 @@ class ExactCluster:
         verifier.batch_size = batch_size = min(len(verifier.remaining), num_tokens)
         verifier.k = min(self._choose_k(verifier), num_tokens // batch_size - 1) if batch_size and self._drafts else 0
         hit_rate = self._hit_rate(verifier, verifier.k)
-        hits = int(self._rng.binomial(batch_size, hit_rate)) if hit_rate else 0
-        self.activity.ahead_hits += hits
-        verifier.num_drafting = batch_size - hits
-        if not (verifier.k and verifier.num_drafting):
+        verifier.num_drafting = int(self._rng.binomial(batch_size, hit_rate)) if hit_rate else batch_size
+        verifier.waits = verifier.k > 0 and not hit_rate
+        if hit_rate:
+            self.activity.ahead_hits += verifier.num_drafting
+            self.activity.draft_s += self._perf.draft_s(verifier.k, batch_size) / len(self._verifiers)
+        if not verifier.waits:
             self._start_step(verifier)
             return
         self._awaiting_drafts.append(verifier)
@@ -188,9 +191,12 @@ class ExactCluster:
         others_s = self._draft_run_s if self._drafting else 0.0
 
         def cycle_s(k: int) -> float:
-            num_tokens = verifier.batch_size * (1 + k) + verifier.prefill_tokens / REPLAN_STEPS
+            hit_rate = self._hit_rate(verifier, k)
+            num_tokens = verifier.batch_size * (1 + k * (hit_rate or 1)) + verifier.prefill_tokens / REPLAN_STEPS
+            if hit_rate:
+                step_s = perf.network_s(verifier.batch_size, 0) + perf.step_s(num_tokens, verifier.context_tokens)
+                return step_s * perf.tau[k] / perf.ahead_tau(k, hit_rate)  # for as many tokens as a serial round
             wait_s = k and others_s / 2 + max(others_s, perf.draft_s(k, verifier.batch_size / self._drafts))
-            wait_s *= 1 - self._hit_rate(verifier, k) ** verifier.batch_size
             return wait_s + perf.network_s(verifier.batch_size, k) + perf.step_s(num_tokens, verifier.context_tokens)
 
         verifier.planned_k = best_k(self._scenario, perf, cycle_s)
@@ -215,7 +221,7 @@ class ExactCluster:
     def _start_step(self, verifier: _Verifier) -> None:
         perf = self._perf
         activity = self.activity
-        num_tokens = verifier.batch_size * (1 + verifier.k)
+        num_tokens = verifier.batch_size + verifier.num_drafting * verifier.k
         pending = sum(remaining for _, remaining in verifier.prefills)
         verifier.prefill_chunk = min(perf.profile.step_tokens - num_tokens, pending)
         verifier.prefill_tokens += verifier.prefill_chunk
@@ -223,21 +229,25 @@ class ExactCluster:
         activity.steps += 1
         activity.step_tokens += num_tokens + verifier.prefill_chunk
         activity.step_s += step_s
-        end_time = self._now + step_s + perf.network_s(verifier.batch_size, min(verifier.k, verifier.planned_k))
+        awaited_k = min(verifier.k, verifier.planned_k) if verifier.waits else 0
+        end_time = self._now + step_s + perf.network_s(verifier.batch_size, awaited_k)
         heapq.heappush(self._events, (end_time, next(self._order), verifier))
 
     def _finish_step(self, verifier: _Verifier) -> None:
         activity = self.activity
         batch_size = verifier.batch_size
         remaining = verifier.remaining
-        committed = self._draw_committed(verifier.k, batch_size)
+        committed = self._draw_committed(verifier.k, verifier.num_drafting)
+        activity.evaluated_tokens += sum(committed) - committed.count(verifier.k + 1)
+        if num_misses := batch_size - verifier.num_drafting:
+            committed += [1] * num_misses
+            self._rng.shuffle(committed)
         remaining[:batch_size] = map(sub, remaining, committed)
         tokens = sum(committed)
         activity.rounds += batch_size
         activity.output_tokens += tokens
-        activity.verified_tokens += batch_size * verifier.k
+        activity.verified_tokens += verifier.num_drafting * verifier.k
         activity.accepted_tokens += tokens - batch_size
-        activity.evaluated_tokens += tokens - committed.count(verifier.k + 1)
         activity.itl_sum_s += len(remaining) * (self._now - verifier.round_start)
         self._advance_prefills(verifier)
         while remaining and (lowest := min(remaining)) <= 0:
@@ -263,7 +273,7 @@ class ExactCluster:
 
     def _draw_committed(self, k: int, rounds: int) -> list[int]:
         """Draw the number of tokens that each round commits."""
-        if not k:
+        if not (k and rounds):
             return [1] * rounds
         outcomes = self._outcomes.setdefault(k, [])
         if len(outcomes) < rounds:

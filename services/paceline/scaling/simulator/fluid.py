@@ -92,15 +92,17 @@ class FluidCluster:
         self._wait_s = wait_s
         self._cycle_s = wait_s + network_s + step_s
         sessions = self._sessions
+        drafting_share = self._hit_rate(k, batch_size, num_active) or 1.0
+        tau = perf.ahead_tau(k, drafting_share)
         self.draft_stall_s += num_active * wait_s
         activity.steps += num_active
-        activity.step_tokens += sessions * (1 + k) + num_active * chunk
+        activity.step_tokens += sessions * (1 + k * drafting_share) + num_active * chunk
         activity.step_s += num_active * step_s
         activity.rounds += sessions
-        activity.output_tokens += sessions * perf.tau[k]
+        activity.output_tokens += sessions * tau
         activity.itl_sum_s += sessions * self._cycle_s
         self._count_drafts(k, num_active, wait_s)
-        self._advance(self._cycle_s, perf.tau[k])
+        self._advance(self._cycle_s, tau)
         full_cycle_s = wait_s + network_s + perf.step_s(budget, self._context_tokens / num_active)
         self._prefill(num_active * chunk, k, full_cycle_s / prefill_budget)
 
@@ -109,23 +111,27 @@ class FluidCluster:
         others_s = self._wait_s if num_active > 1 else 0.0
 
         def cycle_s(k: int) -> float:
-            wait_s = k and max(others_s, self._perf.draft_s(k, batch_size / self._drafts))
-            wait_s *= self._waiting_share(k, batch_size, num_active)
-            return wait_s + sum(self._cycle_times_s(batch_size, num_active, k, self._mean_chunk)[1:])
+            verify_s = sum(self._cycle_times_s(batch_size, num_active, k, self._mean_chunk)[1:])
+            if hit_rate := self._hit_rate(k, batch_size, num_active):  # for as many tokens as a serial round
+                return verify_s * self._perf.tau[k] / self._perf.ahead_tau(k, hit_rate)
+            return verify_s + (k and max(others_s, self._perf.draft_s(k, batch_size / self._drafts)))
 
         return best_k(self._scenario, self._perf, cycle_s) if self._drafts else 0
 
     def _cycle_times_s(self, batch_size: float, num_active: float, k: int, chunk: float) -> tuple[float, float, float]:
         """Return a cycle's draft wait, network time and step time. Prefills are bursty: a step is full or has none."""
         perf = self._perf
-        num_tokens = batch_size * (1 + k)
+        hit_rate = self._hit_rate(k, batch_size, num_active)
+        num_tokens = batch_size * (1 + k * (hit_rate or 1))
         step_s = partial(perf.step_s, context_tokens=self._context_tokens / num_active)
         prefill_budget = max(1, perf.profile.step_tokens - num_tokens)
         full_share = chunk / prefill_budget
         mean_step_s = (1 - full_share) * step_s(num_tokens) + full_share * step_s(num_tokens + prefill_budget)
+        if hit_rate:
+            return 0.0, perf.network_s(batch_size, 0), mean_step_s
         rounds_per_s = self._sessions / self._cycle_s
         wait_s = draft_wait_s(perf, k, rounds_per_s, batch_size, verifiers=max(1.0, num_active), drafts=self._drafts)
-        return wait_s * self._waiting_share(k, batch_size, num_active), perf.network_s(batch_size, k), mean_step_s
+        return wait_s, perf.network_s(batch_size, k), mean_step_s
 
     def _hit_rate(self, k: int, batch_size: float, num_active: float) -> float:
         if not (k and self._drafts and self._perf.profile.ahead_hit_rate):
@@ -133,25 +139,22 @@ class FluidCluster:
         step_s = self._perf.step_s(batch_size * (1 + k), self._context_tokens / num_active)
         return self._perf.ahead_hit_rate(k, self._sessions / self._drafts, step_s)
 
-    def _waiting_share(self, k: int, batch_size: float, num_active: float) -> float:
-        """Return the share of batches that wait for drafts, because not all were made ahead."""
-        return 1 - math.pow(self._hit_rate(k, batch_size, num_active), max(1.0, batch_size))
-
     def _count_drafts(self, k: int, num_active: float, wait_s: float) -> None:
         perf = self._perf
         activity = self.activity
         sessions = self._sessions
+        if hit_rate := self._hit_rate(k, sessions / num_active, num_active):
+            activity.draft_s += perf.draft_s(k, sessions / num_active)
+            sessions *= hit_rate
+            activity.ahead_hits += sessions
         if self._drafts and (positions := k or min(1, perf.profile.k)):  # at K = 0, sessions still probe
             activity.evaluated_tokens += sessions * perf.tau[positions - 1]
             activity.accepted_tokens += sessions * (perf.tau[positions] - 1)
-        hits = sessions * self._hit_rate(k, sessions / num_active, num_active)
-        activity.ahead_hits += hits
         activity.verified_tokens += sessions * k
         if wait_s:
-            num_waiting = num_active * self._waiting_share(k, sessions / num_active, num_active)
-            runs = self._drafts * min(num_waiting, 1.5 * self._cycle_s / wait_s)
+            runs = self._drafts * min(num_active, 1.5 * self._cycle_s / wait_s)
             activity.draft_runs += runs
-            activity.draft_s += runs * perf.draft_s(k, (sessions - hits) / runs)
+            activity.draft_s += runs * perf.draft_s(k, sessions / runs)
 
     def _arrive(self, now: float) -> None:
         before = self._arrived

@@ -77,8 +77,7 @@ async def measure(
 def fit_profile(
     timings: Sequence[RoundTiming], cost_curve: Sequence[tuple[int, float]], accepted_per_round: Sequence[int], k: int
 ) -> Profile:
-    # Errors count relative to the whole round. Relative to itself, a wait that drafting ahead nearly removed
-    # would outweigh all the others.
+    # Errors count relative to the whole round. Relative to itself, a very short wait would outweigh all the others.
     round_ms = [run.round_ms for run in timings]
     draft_terms = [(1, run.k, run.k * run.sessions) for run in timings]
     fixed_ms, position_ms, token_ms = _fit(draft_terms, [run.draft_wait_ms for run in timings], round_ms)
