@@ -176,6 +176,7 @@ bench-pair: install ## Measure the speedup of everyday chat with a 3B model (nee
 	$(BIN)/python -m bench pair --check --report
 
 bench-ahead: install ## Measure drafting ahead, and speculation under load, on the same pair
+	$(BIN)/python -m bench delivery --check --report
 	$(BIN)/python -m bench ahead --check --report
 	$(BIN)/python -m bench load --check --report
 

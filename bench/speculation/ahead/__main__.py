@@ -1,8 +1,8 @@
 """Measures drafting ahead against serial rounds, in which drafting and verification alternate.
 
 One stream decodes each prompt with every setting in alternating order, through a router in this process. Rates exclude
-the first token, and speedups are geometric means over prompts. The hit rate counts the rounds whose draft was requested
-ahead, which are all but the first drafted round of a request. The cases and their bars:
+the first token, and speedups are geometric means over prompts. The hit rate is the share of rounds that found drafts in
+their tree. The cases and their bars:
 
   pinned     the real pair, with verifier and draft worker on one core each. Hit rate: at least 0.7 greedy and 0.6 at
              temperature 0.8. Speedup over the best serial setting: at least 1.1. The draft model's KV cache stays

@@ -12,6 +12,7 @@ from pathlib import Path
 import httpx
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
+from paceline.drafters.branches import MAX_DEPTH, MAX_PRIVATE_TOKENS, MAX_SPARE_LAG
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.local.cluster import LocalWorkers
@@ -148,7 +149,7 @@ async def _check_memory(admin_address: str, router: Router, requests: Sequence[R
             await settled()
         end = await settled()
     max_k = RouterConfig.model_fields["default_draft_tokens"].default
-    per_branch = PAGE * -(-(PAGE + max_k) // PAGE)
+    per_branch = MAX_PRIVATE_TOKENS + MAX_SPARE_LAG + MAX_DEPTH + PAGE
     bound = RESERVE_TOKENS + max_k + DraftConfig().max_ahead_outcomes * per_branch
     print(f"{len(requests)} requests cancelled while drafting ahead")
     bounded = stats.at_most("KV positions held beyond the session's tokens", peak_in_branches, bound)

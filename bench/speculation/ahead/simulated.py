@@ -22,7 +22,7 @@ from bench.speculation.ahead.comparison import (
     serial_settings,
 )
 from bench.speculation.pair import workload
-from bench.speculation.replay.engine import TARGET_CURVE, expected_output, prompt_of
+from bench.speculation.replay.engine import expected_output, prompt_of
 from bench.speculation.replay.processes import Addresses, replay_processes
 from bench.speculation.replay.recording import load_recording, recording_file
 
@@ -55,9 +55,7 @@ async def measure(arguments: Namespace) -> bool:
             **serial_settings(await connect(direct, "never"), NO_NETWORK),
         }
         samples = await decode_all(requests, settings)
-    counters = samples[AHEAD].counters
-    hop_ms = counters["verify_wait_us"] / counters["rounds"] / 1e3 - 1e3 * TARGET_CURVE[0][1]
-    print(f"hit rate {samples[AHEAD].hit_rate or 0:.3f}; the trip through the router adds {hop_ms:.1f} ms to a step")
+    print(f"hit rate {samples[AHEAD].hit_rate or 0:.3f}")
     expected = [expected_output(recording, index, length) for index, length in enumerate(lengths)]
     met = [
         judge_speedup(samples, "serial", 1.3),

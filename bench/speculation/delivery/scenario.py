@@ -1,16 +1,19 @@
-"""A steady load in virtual time, and the rate of drafting inside the engine, which designs are compared with."""
+"""A steady load in virtual time, and the rate of drafting inside the engine."""
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from paceline.config.router import RouterConfig
 from paceline.simulation.step_times import Overheads, StepTimes
+from paceline.types.params import SpeculationParams
 
 from bench.speculation.replay.engine import TARGET_CURVE
 from bench.speculation.replay.recording import Position, Recording
+from bench.speculation.replay.virtual import LoadResult, VirtualLoad
 
 MAX_DRAFT_TOKENS: int = RouterConfig.model_fields["default_draft_tokens"].default
 # A message takes 1 ms in the network. The host time, 0.3 ms and 0.02 ms for each session, is assumed.
@@ -56,6 +59,21 @@ class Scenario:
     def in_engine_tokens_per_s(self) -> float:
         """With the best fixed K, if a round takes K draft steps, one target step and no host time."""
         return max(map(self._in_engine_tokens_per_s, range(1, MAX_DRAFT_TOKENS + 1)))
+
+    def serve(self, *, charges_host: bool) -> LoadResult:
+        """Run the services' own schedulers."""
+        load = VirtualLoad(
+            self.outputs,
+            SpeculationParams(),
+            target_curve=self.target_times.points,
+            draft_curve=self.draft_times.points,
+            overheads=replace(OVERHEADS, tree_time_factor=float(charges_host)),
+        )
+        gc.freeze()  # as a worker does after loading
+        try:
+            return load.run(self.num_requests, self.warm_up_tokens, self.measured_tokens)
+        finally:
+            gc.unfreeze()
 
     def _in_engine_tokens_per_s(self, k: int) -> float:
         num_tokens = 0

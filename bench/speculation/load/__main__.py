@@ -2,7 +2,8 @@
 
   requests   bursts of whole requests with uncached prompts, over HTTP, on a cluster as `paceline up`
              starts it. Each burst runs with both settings, in alternating order. The bars: default settings reach at
-             least 0.97 of plain decoding at every load, and no token differs. Each model has its own report.
+             least 0.98 of plain decoding at every load, and no token differs. Each model has its own report. Times are
+             corrected for the machine's drift, and --controls tests that correction.
 
 Two more cases add fixed draft lengths, and plot per-request speed against total throughput. They need a named draft
 model with the target's tokenizer.
@@ -10,8 +11,8 @@ model with the target's tokenizer.
   real       the real pair as `paceline up` starts it, over HTTP, from 1 to 32 streams. Prompts are cached, and a sample
              is the decode rate while all streams run. Figures are geometric means over samples in alternating order.
   simulated  the router, verifier and draft worker cores in virtual time, from 1 to 256 streams. Their engines replay a
-             recording of the pair at invented GPU-like step times, and a finished request is replaced at once. Every
-             setting may draft ahead. Only that is charged its host time; the scheduler's is measured separately.
+             recording of the pair at invented GPU-like step times, and a finished request is replaced at once. Default
+             settings draft ahead. Only that is charged its host time; the scheduler's is measured separately.
 
 The bars of both: default settings reach at least 0.98 of plain decoding and 0.97 of the best fixed K at every load, the
 calibration error is at most 0.05, scheduling takes at most 1 % of a step, and no token differs. In at least one case,
@@ -67,6 +68,7 @@ def parser() -> ArgumentParser:
         metavar="WORDS",
         help="unrelated text before each prompt of the case `requests` (default: %(default)s)",
     )
+    add("--controls", type=cases.positive, default=0, metavar="N", help="bursts that test the drift correction")
     add("--plots", type=Path, default=Path("out"), metavar="FOLDER", help="where to write plots (default: %(default)s)")
     return options
 

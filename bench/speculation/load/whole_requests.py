@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import statistics
+import tempfile
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from paceline.local.cluster import ClusterSpec
 
 from bench.lib import machine, stats
 from bench.lib.arguments import NO_PREFIX_CACHING
 from bench.lib.stats import alternating
+from bench.lib.usage import usage
 from bench.speculation.load.curves import DEFAULT, PLAIN, mean_ratio, samples_by_load
+from bench.speculation.load.drift import BurstTimes, Step, corrected_s
 from bench.speculation.pair import workload
-from bench.speculation.pair.client import Response
+from bench.speculation.pair.client import Client, Response
 from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.testbed import SIDES, start_cluster
 
-BAR = 0.97
+BAR = 0.98
+PLANTED_DELAY = 0.02
+CONTROL_TOLERANCE = 0.005
 _WARM_UP_TOKENS = 12
+_CONTROL_STREAMS = 4
 
 BurstPair = Mapping[str, Sequence[Response]]  # by side
 
@@ -32,48 +38,111 @@ def report_name(arguments: Namespace) -> str:
     return f"load_{machine.slug(words).replace('-', '_')}"
 
 
+class _Bursts(NamedTuple):
+    """Sends bursts to a cluster with a ``logged_verifier``."""
+
+    client: Client
+    verifier_pid: int
+    log: Path
+    delay_flag: Path
+    max_tokens: int
+
+    async def send(self, batch: Sequence[workload.Prompt], side: str) -> tuple[Sequence[Response], BurstTimes]:
+        self.log.write_text("")
+        before = usage([self.verifier_pid])
+        responses = await asyncio.gather(*(self.client.complete(one, SIDES[side], self.max_tokens) for one in batch))
+        threads = (usage([self.verifier_pid]) - before).threads.values()
+        preempted_s = sum(spent.waited_ms for name, spent in threads if name == "engine") / 1e3
+        steps = [Step(*map(float, line.split())) for line in self.log.read_text().splitlines()]
+        times = BurstTimes(_duration_s(responses), steps, preempted_s)
+        log_progress(f"{len(batch)} streams, {side}: {times.wall_s:.2f} s; {_work([times])}")
+        return responses, times
+
+
 async def measure(arguments: Namespace) -> bool:
-    # Both sides get the same prompts, so the target must not cache them. The draft model sees each only once.
-    settings = (NO_PREFIX_CACHING, *arguments.set)
-    spec = ClusterSpec(
-        model=arguments.model, draft_model=arguments.draft_model, weights=arguments.weights, settings=settings
-    )
+    with tempfile.TemporaryDirectory(prefix="paceline-load-") as folder:
+        files = Path(folder, "steps"), Path(folder, "delay")
+        spec = ClusterSpec(
+            model=arguments.model,
+            draft_model=arguments.draft_model,
+            weights=arguments.weights,
+            # Both sides get the same prompts, so the target must not cache them. The draft model sees each only once.
+            settings=(NO_PREFIX_CACHING, *arguments.set),
+            commands={"verifier": (str(Path(__file__).with_name("logged_verifier.py")), *map(str, files))},
+        )
+        async with start_cluster(spec) as (cluster, client):
+            print(f"{cluster.cpu_allocation}; up to {arguments.max_tokens} output tokens per request")
+            pid = cluster.processes["verifier-0"].pid
+            assert pid is not None
+            return await _compare(_Bursts(client, pid, *files, arguments.max_tokens), arguments)
+
+
+async def _compare(bursts: _Bursts, arguments: Namespace) -> bool:
     prompts = cycle(workload.load(arguments.prompts, arguments.per_kind, thinking=False))
+
+    def new_batch(size: int) -> list[workload.Prompt]:
+        return [workload.with_background(one, arguments.background) for one in islice(prompts, size)]
+
+    for speculation in SIDES.values():
+        await bursts.client.complete(workload.WARM_UP, speculation, _WARM_UP_TOKENS)
     pairs: list[BurstPair] = []
     met = []
-    async with start_cluster(spec) as (cluster, client):
-        print(f"{cluster.cpu_allocation}; up to {arguments.max_tokens} output tokens per request")
-        for speculation in SIDES.values():
-            await client.complete(workload.WARM_UP, speculation, _WARM_UP_TOKENS)
-        for num_streams, num_pairs in samples_by_load(arguments):
-            for _ in range(num_pairs):
-                batch = [workload.with_background(one, arguments.background) for one in islice(prompts, num_streams)]
-                pair = {}
-                for side, speculation in alternating(len(pairs), SIDES.items()):
-                    requests = (client.complete(prompt, speculation, arguments.max_tokens) for prompt in batch)
-                    before = _work((await client.status())["stats"])
-                    pair[side] = await asyncio.gather(*requests)
-                    after = _work((await client.status())["stats"])
-                    work = ", ".join(f"{after[name] - before[name]} {name}" for name in after)
-                    log_progress(f"{num_streams} streams, {side}: {_duration_s(pair[side]):.2f} s, {work}")
-                pairs.append(pair)
-            met.append(judge_speed(pairs[-num_pairs:]))
-        counters = (await client.status())["stats"]["rounds"]
+    for num_streams, num_pairs in samples_by_load(arguments):
+        times: dict[str, list[BurstTimes]] = {side: [] for side in SIDES}
+        for _ in range(num_pairs):
+            batch = new_batch(num_streams)
+            pair = {}
+            for side in alternating(len(pairs), SIDES):
+                pair[side], measured = await bursts.send(batch, side)
+                times[side].append(measured)
+            pairs.append(pair)
+        met.append(judge_speed(pairs[-num_pairs:], times))
+    if arguments.controls:
+        met.append(await _judge_method(bursts, [new_batch(_CONTROL_STREAMS) for _ in range(arguments.controls)]))
+    counters = (await bursts.client.status())["stats"]["rounds"]
     print(f"draft tokens accepted: {counters['accepted_tokens']}; draft deadlines missed: {counters['missed_drafts']}")
     return all([*met, judge_tokens(pairs)])
 
 
-def _work(status: Mapping[str, Any]) -> dict[str, int]:
-    """Return totals that, unlike durations, do not drift with the machine's speed."""
-    rounds, links = status["rounds"], {worker["side"]: worker["link"] for worker in status["workers"]}
-    return {
-        "verdict messages": links["verifier"]["messages_received"],
-        "decode rows": rounds["rounds"] + rounds["verified_tokens"],
-        "draft messages": links["draft"]["messages_sent"],
-    }
+async def _judge_method(bursts: _Bursts, batches: Sequence[Sequence[workload.Prompt]]) -> bool:
+    """Compare plain decoding with itself, and with a planted delay."""
+    delays = {"identical sides": 0.0, PLAIN: 0.0, "planted delay": PLANTED_DELAY}
+    times: dict[str, list[BurstTimes]] = {name: [] for name in delays}
+    for turn, batch in enumerate(batches):
+        for name, delay in alternating(turn, delays.items()):
+            if delay:
+                bursts.delay_flag.write_text(str(delay))
+            times[name].append((await bursts.send(batch, PLAIN))[1])
+            bursts.delay_flag.unlink(missing_ok=True)
+    corrected = _corrected(times)
+    met = []
+    for name in sorted(delays.keys() - {PLAIN}):
+        ratio = mean_ratio(corrected[name], corrected[PLAIN])
+        wall = mean_ratio([burst.wall_s for burst in times[name]], [burst.wall_s for burst in times[PLAIN]])
+        print(f"control, {name}, time relative to plain decoding: {float(ratio):.3f}; by wall time {_shown(wall)}")
+        met.append(stats.at_most(f"control, {name}, error", abs(float(ratio) - 1 - delays[name]), CONTROL_TOLERANCE))
+    return all(met)
 
 
-def judge_speed(pairs: Sequence[BurstPair]) -> bool:
+def _corrected(times: Mapping[str, Sequence[BurstTimes]]) -> dict[str, list[float]]:
+    seconds = iter(corrected_s([burst for bursts in times.values() for burst in bursts]))
+    return {side: list(islice(seconds, len(bursts))) for side, bursts in times.items()}
+
+
+def _shown(ratio: stats.Interval | float) -> str:
+    return f"{ratio:.3g}" if isinstance(ratio, float) else str(ratio)
+
+
+def _work(bursts: Sequence[BurstTimes]) -> str:
+    steps = [step for burst in bursts for step in burst.steps]
+    wall_s = sum(burst.wall_s for burst in bursts)
+    idle = 1 - sum(step.duration_s for step in steps) / wall_s
+    preempted = sum(burst.preempted_s for burst in bursts) / wall_s
+    rows = sum(step.num_rows for step in steps)
+    return f"{len(steps)} steps, {rows:.0f} rows, engine idle {idle:.1%}, preempted {preempted:.1%}"
+
+
+def judge_speed(pairs: Sequence[BurstPair], times: Mapping[str, Sequence[BurstTimes]]) -> bool:
     """Judge bursts of one size by the time from sending the first request to receiving the last token."""
     name = f"{len(pairs[0][PLAIN])} streams"
     durations_s = {side: [_duration_s(pair[side]) for pair in pairs] for side in SIDES}
@@ -84,7 +153,10 @@ def judge_speed(pairs: Sequence[BurstPair]) -> bool:
             f"{name}, {side}: {len(pairs)} bursts of {stats.spread(durations_s[side])} s; first token after "
             f"{stats.spread([response.ttft_s for response in responses])} s; {prompt_len:.0f} tokens per prompt"
         )
-    speedup = mean_ratio(durations_s[PLAIN], durations_s[DEFAULT])
+        print(f"  {_work(times[side])}")
+    print(f"{name}, speed by wall time: {_shown(mean_ratio(durations_s[PLAIN], durations_s[DEFAULT]))}")
+    corrected = _corrected(times)
+    speedup = mean_ratio(corrected[PLAIN], corrected[DEFAULT])
     return stats.at_least(f"{name}, speed relative to plain decoding", speedup, BAR)
 
 

@@ -1,4 +1,4 @@
-"""Records what a draft model predicts at every position of a target's greedy output."""
+"""Records what a draft model predicts at every position of a target's output."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import score_draft_model
@@ -42,27 +42,32 @@ def load_recording(path: Path) -> Recording:
     return [[Position(*position) for position in output] for output in json.loads(path.read_text())]
 
 
-def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt]) -> Path:
-    """Return the file of a recording, which is made on first use in a process that then frees the models."""
+def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt], *, is_sampled: bool = False) -> Path:
+    """Return the file of a recording, which is made on first use in a process that then frees the models.
+
+    ``is_sampled`` uses the target's own sampling settings instead of greedy decoding.
+    """
     key = repr((model, draft_model, MAX_TOKENS, NUM_RANKS, [prompt.text for prompt in prompts]))
+    key += " sampled" if is_sampled else ""
     folder = cache_folder.cache_root() / "models" / f"recording-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
     def build(staging: Path) -> Path:
         log_progress("recording the pair")
         (staging / "recording").mkdir()
         with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-            recording = pool.submit(partial(_record, model, draft_model, prompts)).result()
+            recording = pool.submit(partial(_record, model, draft_model, prompts, is_sampled)).result()
         (staging / "recording" / _FILE).write_text(json.dumps(recording))
         return staging / "recording"
 
     return cache_folder.ensure_built(folder, build, log_progress) / _FILE
 
 
-def _record(model: str, draft_model: str, prompts: Sequence[Prompt]) -> Recording:
+def _record(model: str, draft_model: str, prompts: Sequence[Prompt], is_sampled: bool) -> Recording:
     target = load_engine(EngineSpec(model=model))
     codec = TextCodec(target.tokenizer_files)
     inputs = [tuple(codec.encode(codec.render_chat(prompt.messages), special=False)) for prompt in prompts]
-    exchanges = [Exchange("", prompt, _GREEDY) for prompt in inputs]
+    settings: dict[str, Any] = {"temperature": 1.0, **codec.sampling} if is_sampled else {}
+    exchanges = [Exchange("", prompt, replace(_GREEDY, seed=seed, **settings)) for seed, prompt in enumerate(inputs)]
     outputs = dict(finished for step in generate(target.engine, exchanges) for finished in step.finished)
     draft = load_engine(EngineSpec(model=draft_model, preferred_weights="int8")).engine
     return [_ranks(draft, replace(exchange, output=outputs[index])) for index, exchange in enumerate(exchanges)]

@@ -5,6 +5,7 @@ from argparse import Namespace
 import pytest
 
 from bench.speculation.load.curves import samples_by_load
+from bench.speculation.load.drift import BurstTimes, Step, corrected_s
 from bench.speculation.load.whole_requests import judge_speed, judge_tokens, report_name
 from bench.speculation.pair.client import Response
 
@@ -13,9 +14,25 @@ def against_plain(arrivals=(1, 2), tokens=(5, 6), **fields):
     return [{"plain": [Response(0, [1, 2], [5, 6])], "default": [Response(0, list(arrivals), list(tokens), **fields)]}]
 
 
+def burst(rows=(100, 50, 4, 4, 4), slowdown=1.0, idle=0.0, preempted=0.0):
+    """A step takes 10 ms and 1 ms per row. ``idle`` and ``preempted`` are shares of that time."""
+    steps = [Step(count, 4, 4, slowdown * (1 + preempted) * (10 + count) / 1e3) for count in rows]
+    kernel_s = sum(step.duration_s for step in steps) / (1 + preempted)
+    return BurstTimes(kernel_s * (1 + preempted + idle), steps, kernel_s * preempted)
+
+
 def test_fast_decoding_does_not_excuse_a_slow_prefill():
-    assert judge_speed(against_plain())
-    assert not judge_speed(against_plain(arrivals=(2, 2.1)))
+    assert judge_speed(against_plain(), {"plain": [burst()], "default": [burst((100, 50, 4))]})
+    assert not judge_speed(against_plain(), {"plain": [burst()], "default": [burst((100, 50, 4), idle=0.5)]})
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [({}, 1), ({"idle": 0.02}, 1.02), ({"preempted": 0.02}, 1.02), ({"rows": (100, 50, 4, 4, 4, 8)}, 230 / 212)],
+)
+def test_drift_cancels_and_real_costs_remain(change, expected):
+    plain_s, other_s = corrected_s([burst(), burst(slowdown=1.5, **change)])
+    assert other_s / plain_s == pytest.approx(expected, rel=1e-3)
 
 
 @pytest.mark.parametrize("fault", [{"tokens": (5, 7)}, {"tokens": (5,)}, {"cached_tokens": 16}])
