@@ -111,8 +111,8 @@ class DraftConfig(WorkerConfig):
     max_draft_tokens: int = Field(64, ge=1, le=64)
     """Maximum number of draft tokens per round (K)."""
     max_ahead_outcomes: int = Field(16, ge=0, le=64)
-    """Maximum number of verdicts for which a draft model drafts the next round in advance. The actual number adapts to
-    its idle time. 0 disables drafting ahead."""
+    """Maximum number of branches in a request's tree when a draft model drafts ahead. The actual number adapts to
+    its step time. 0 disables drafting ahead."""
     ngram_min: int = Field(2, ge=1)
     """Shortest suffix the ngram drafter matches."""
     ngram_max: int = Field(5, ge=1)

@@ -161,7 +161,7 @@ class RouterConfig(ServiceConfig):
     """Maximum number of alternative tokens that a draft model adds to a proposal in `auto` mode. 0 disables tree
     drafts."""
     draft_ahead: Literal["auto", "always", "never"] = "auto"
-    """Whether draft models draft the next round during verification. `auto` does so unless a draft worker competes with
+    """Whether draft models keep drafting during verification. `auto` does so unless a draft worker competes with
     the verifier for CPU cores or a GPU."""
     heartbeat_timeout_ms: float = Field(5_000.0, gt=0)
     """A verifier that sends nothing, not even a heartbeat, for this long is suspect: its sessions move as soon as

@@ -142,12 +142,12 @@ DRAFT_TOKENS = _counter(
 )
 LATE_DRAFT_TOKENS = _counter(
     "paceline_late_draft_tokens_total",
-    "Draft tokens that arrived while no round was waiting for them.",
+    "Tokens of proposals that arrived while no round was waiting for them.",
     "rate(paceline_late_draft_tokens_total[5m])",
 )
 LATE_DRAFT_VERDICTS = _counter(
     "paceline_late_draft_verdicts_total",
-    "Tokens of late drafts compared with the output, up to the first that differs. Most poor drafts are never "
+    "Tokens of unawaited proposals compared with the output, up to the first that differs. Most poor drafts are never "
     "verified, so they show only here.",
     'sum by (drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[5m]))'
     " / sum by (drafter) (rate(paceline_late_draft_verdicts_total[5m]))",
@@ -174,7 +174,7 @@ MISSED_DRAFTS = _counter(
 )
 AHEAD_ROUNDS = _counter(
     "paceline_draft_ahead_rounds_total",
-    "Rounds whose draft was requested ahead, by result: hit, miss, or absent if no candidates arrived in time.",
+    "Rounds that were drafted ahead, by result: hit if their tree had drafts, miss, or absent without a recent tree.",
     'sum(rate(paceline_draft_ahead_rounds_total{result="hit"}[5m])) / sum(rate(paceline_draft_ahead_rounds_total[5m]))',
     ("result",),
 )
@@ -372,7 +372,8 @@ CACHE_BYTES = _gauge(
 )
 DRAFT_RUNS = _histogram(
     "paceline_draft_run_seconds",
-    "Duration of drafter runs, excluding drafting ahead. One run serves a batch of sessions.",
+    "Duration of drafter runs. One run serves a batch of sessions. Of drafting ahead, only the time for one row "
+    "per committed token counts.",
     "sum by (drafter) (rate(paceline_draft_run_seconds_sum[5m]))"
     " / sum by (drafter) (rate(paceline_draft_run_seconds_count[5m]))",
     ("drafter",),
@@ -394,14 +395,14 @@ DRAFT_KV_TOKENS = _gauge(
 )
 AHEAD_TIME = _counter(
     "paceline_draft_ahead_seconds_total",
-    "Idle time spent drafting ahead. It is not demand, and the autoscaler ignores it.",
+    "Time spent drafting ahead beyond one row per committed token. It is not demand, and the autoscaler ignores it.",
     "sum by (drafter) (rate(paceline_draft_ahead_seconds_total[5m]))",
     ("drafter",),
     services=("draft",),
 )
 AHEAD_CANDIDATES = _counter(
     "paceline_draft_ahead_candidates_total",
-    "Proposals drafted ahead, one for each predicted verdict.",
+    "Branches that were begun while drafting ahead.",
     "sum by (drafter) (rate(paceline_draft_ahead_candidates_total[5m]))",
     ("drafter",),
     services=("draft",),
