@@ -158,6 +158,7 @@ class AheadDrafting:
 
     def _engine_step(self, chosen: _Chosen) -> float:
         result = isolation.step(self._host.engine, StepPlan(0, tuple([_slice(*item) for item in chosen])))
+        confidences = result.confidences or (None,) * len(chosen)
         for index, (session, branch) in enumerate(chosen):
             if result.errors and (error := result.errors[index]) is not None:
                 session.fail(error)
@@ -166,7 +167,7 @@ class AheadDrafting:
             sequence.sampled = result.samples[index][0]
             if sequence.sampled < 0:  # its options allow no token
                 continue
-            sequence.confidence = result.confidences[index] or 0.0
+            sequence.confidence = confidences[index] or 0.0
             if sequence.num_runners_up:
                 sequence.runners_up = runners_up_of(result.distributions[index][0], sequence.sampled)
             session.extend(branch)

@@ -32,6 +32,7 @@ MAX_BRANCH_SURPRISE = -math.log(0.05)  # of a runner-up, once the text has reach
 BRANCH_PENALTY = 0.5  # added to its surprise in the frontier, since its first step takes several rows
 MAX_SPARE_LAG = PAGE  # tokens; a fork of whole pages would catch up sooner
 MAX_PRIVATE_TOKENS = 4 * PAGE  # a spare with a longer copy of the text is freed
+_CALIBRATION_INTERVAL = 16  # tokens
 _MAX_FRONTIER = 512  # entries, before those that the text has passed are removed
 
 
@@ -73,7 +74,7 @@ class Branches:
         self._frontier: list[tuple[float, int, Branch, _RunnerUp | None]] = []  # a heap; None is the branch's tip
         self._serial = count()
         self._own = run.sequence
-        self.calibrate()
+        self._calibrate()
         self._spares.append(Branch(self._own, 0, 0, array("I"), bytearray(), []))
         self._plant()
 
@@ -86,8 +87,9 @@ class Branches:
         """The tokens that the session's own sequence has yet to compute."""
         return len(self._text) - self._own.start
 
-    def calibrate(self) -> None:
+    def _calibrate(self) -> None:
         """Adopt the current acceptance rates."""
+        self._calibrated_len = len(self._text)
         self._acceptance = self._run.state.length.acceptance_by_level()
         self._surprises = [-math.log(rate) for rate in self._acceptance]
         self._has_likely_runners_up = [-math.log(1 - rate) < MAX_BRANCH_SURPRISE for rate in self._acceptance]
@@ -189,6 +191,8 @@ class Branches:
         return runner_up is None or (runner_up.position >= len(self._text) and len(self._branches) < self._max_branches)
 
     def _learn(self, committed: Sequence[int]) -> None:
+        if len(self._text) >= self._calibrated_len + _CALIBRATION_INTERVAL:
+            self._calibrate()
         trunk = self._branches[0]
         for drafted, level, token in zip(trunk.tokens, trunk.levels, committed, strict=False):
             self._run.state.length.observe(level, accepted=drafted == token)

@@ -54,8 +54,6 @@ class FollowedSession:
         self._may_plant = self._max_draft_tokens > 0
         if not self._may_plant:
             self.drop_tree()
-        elif self.branches is not None:
-            self.branches.calibrate()
 
     def catch_up(self) -> int:
         """Apply the tokens that were committed since the last call, and return their number."""
