@@ -1,5 +1,8 @@
 """With credit, vLLM runs a step ahead of the verifier. Tokens and accepted counts must not notice."""
 
+from array import array
+
+from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
 from paceline.types.messages import TokenSource
 from paceline.types.params import Grammar, GrammarKind
 
@@ -10,11 +13,29 @@ from tests.vllm.kit import K
 CREDIT = 64
 
 
-def accepted_counts(harness, session, drafts):
-    """Send late drafts after the first token, and return each round's accepted count."""
+def send_tree(harness, session, *paths, is_growing=False, max_draft_tokens=K):
+    """The paths continue the tokens so far. A growing tree is a draft model's, and any other a lookup's."""
+    packed = join_paths([array("I", path) for path in paths], [pack_fractions([1.0] * len(path)) for path in paths])
+    position = len(session.opening.tokens) + len(session.tokens)
+    tree = DraftTree(position, (Paths("model", "small", max_draft_tokens, *packed),), draft_step_us=int(is_growing))
+    update = TreeUpdate(session.opening.session_id, 1, position, tree)
+    assert not harness.verifier.receive_trees("r1", [update], harness.now)
+
+
+def offer(harness, session, drafts, *, is_growing=False, **grant):
+    """Start a round with the drafts, or send them as a tree if the session runs on credit."""
+    if session.task is None:
+        harness.submit(session, drafts, **grant)
+    else:
+        harness.submit(session, is_update=True, **grant)
+        send_tree(harness, session, drafts, is_growing=is_growing)
+
+
+def accepted_counts(harness, session, *paths, **tree):
+    """Send a tree after the first token, and return each round's accepted count."""
     harness.submit(session, credit=CREDIT)
     harness.step()
-    harness.submit(session, drafts, credit=CREDIT, is_update=True)
+    send_tree(harness, session, *paths, **tree)
     for _ in session.expected:
         harness.step()
     assert session.tokens == session.expected
@@ -22,7 +43,7 @@ def accepted_counts(harness, session, drafts):
 
 
 def run_on_credit(harness, *sessions):
-    """Grant and recall credit and send late drafts at random. Only an offered token may count as accepted."""
+    """Grant and recall credit and send drafts at random. Only an offered token may count as accepted."""
     rng, offered = harness.rng, set()
     for _ in range(MAX_STEPS):
         for number, session in enumerate(sessions):
@@ -32,7 +53,7 @@ def run_on_credit(harness, *sessions):
                 drafts = [token ^ (rng.random() < 0.1) for token in session.true_drafts(rng.choice([0, 3, 12]))]
                 offered.update((number, *pair) for pair in enumerate(drafts, len(session.tokens)))
                 credit = rng.choice([1, 3, CREDIT, CREDIT, CREDIT])
-                harness.submit(session, drafts, credit=credit, is_update=session.task is not None)
+                offer(harness, session, drafts, credit=credit, is_growing=rng.random() < 0.3)
         if all(session.done for session in sessions):
             break
         harness.step()
@@ -46,7 +67,7 @@ def run_on_credit(harness, *sessions):
 
 
 class AsyncScheduling:
-    def test_late_drafts_are_aligned_with_tokens_that_the_host_has_not_seen(self, harness):
+    def test_drafts_are_aligned_with_tokens_that_the_host_has_not_seen(self, harness):
         """The second step is in flight when the drafts arrive. Each later one is launched a step early."""
         widths = harness.engine.widths
         padded_rows, widths.max_padded_rows = widths.max_padded_rows, 0
@@ -57,6 +78,18 @@ class AsyncScheduling:
             assert accepted_counts(harness, session, drafts) == [0, 0, K, K, 2, 0]
         finally:
             widths.max_padded_rows = padded_rows
+
+    def test_each_rejection_continues_on_a_branch_of_a_growing_tree(self, harness):
+        assert harness.engine.runs_ahead
+        session = harness.open(random_prompt(52), params(max_tokens=K + 8, **SEEDED))
+        right = session.expected[1:]
+        wrong = [[*right[:depth], right[depth] ^ 1, 7, 7, 7] for depth in (3, 5)]
+        assert accepted_counts(harness, session, *wrong, right, is_growing=True) == [0, 0, 2, 1, K]
+
+    def test_a_trees_limit_holds_in_steps_that_are_padded_to_more_rows(self, harness):
+        session = harness.open(random_prompt(53), params(max_tokens=11, **SEEDED))
+        counts = accepted_counts(harness, session, session.expected[1:], max_draft_tokens=2)
+        assert max(counts) == 2, counts
 
     def test_stops_grammars_and_penalties_hold_on_credit(self, harness):
         prompt, letters = random_prompt(51), tuple((token, 50.0) for token in range(97, 123))

@@ -12,6 +12,7 @@ from paceline_client import AsyncClient, Speculation
 from tests.e2e.hosting import PATIENT, hosted_cluster, logs_on_failure
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.kit import K, reference_tokens, save_tiny
+from tests.waiting import until
 
 PROMPT = list(range(40, 60))
 LENGTH = {"max_tokens": 24, "ignore_eos": True}
@@ -45,6 +46,16 @@ async def test_tokens_accepted_counts_and_proposers_are_as_predicted(tmp_path):
             assert [token.proposer_model_id for token in chunk.tokens] == proposers
         assert 3 < sum(chunk.accepted for chunk in chunks) < sum(chunk.verified for chunk in chunks)
 
+    async def uses_trees(client):
+        sampling = {"temperature": 0.9, "seed": 3, **LENGTH}
+        async with client.stream(PROMPT, **sampling, speculation=Speculation("auto", drafter="model")) as stream:
+            tokens = [token async for chunk in stream for token in chunk.tokens]
+        assert [token.id for token in tokens] == reference_tokens(target, PROMPT, SamplingParams(**sampling))
+        return await num_ahead_hits() and any(token.proposer_model_id == "small" for token in tokens)
+
+    async def num_ahead_hits():
+        return (await hosted.status())["stats"]["rounds"]["ahead_hits"]
+
     spec = ClusterSpec(
         model=str(tmp_path / "target"),
         draft_model=str(tmp_path / "draft"),
@@ -53,6 +64,7 @@ async def test_tokens_accepted_counts_and_proposers_are_as_predicted(tmp_path):
         settings=(
             *PATIENT,
             "router.generation_config=false",
+            "router.draft_ahead=always",
             f"verifier.engine.vllm.num_speculative_tokens={K}",
             "draft.engine.name=vllm",
             "draft.engine.model_id=small",
@@ -64,3 +76,5 @@ async def test_tokens_accepted_counts_and_proposers_are_as_predicted(tmp_path):
         async with logs_on_failure(hosted.log_tails), AsyncClient(hosted.address) as client:
             samplings = ({"temperature": 0.0}, {"temperature": 0.9, "top_p": 0.95, "seed": 11})
             await asyncio.gather(*(check(client, sampling) for sampling in samplings))
+            assert not await num_ahead_hits(), "a fixed K never drafts ahead"
+            await until(lambda: uses_trees(client), "accepted drafts from a tree")

@@ -1,6 +1,5 @@
 """A draft model on vLLM drafts what transformers would, in steps that get full CUDA graphs."""
 
-import math
 import random
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,7 +9,7 @@ import torch
 import transformers
 from paceline.config.draft import DraftConfig
 from paceline.draft.engines import load_draft_engine
-from paceline.drafters.interface import AheadRequest, DraftRequest
+from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
@@ -21,6 +20,7 @@ from paceline.types.params import SamplingParams
 from vllm.config import CUDAGraphMode
 
 from tests.unit.draft.draft_kit import session
+from tests.unit.draft.tree_kit import Trees, continuations, paths_of
 from tests.unit.drafters.translation.kit import propose, random_text, tokenizer_files
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.graphs import h100_dispatcher
@@ -129,30 +129,21 @@ class TestDefaultSizes:
         assert result.confidences[0] == pytest.approx(logits.softmax(1).amax(1).tolist(), abs=1e-3)
 
     @pytest.mark.quick
-    def test_a_streamed_draft_grows_chunk_by_chunk_and_is_rolled_back(self, engine, model):
-        drafter = ModelDrafter(engine)
-        with opened(drafter, [(PAGE - 4, GREEDY), (9, SEEDED)]) as states:
-            for _ in range(2):
-                whole = [expected(model, state, 7) for state in states]
-                for count in range(0, 7, 2):
-                    stream = {"max_streamed_tokens": 7, "num_streamed": count}
-                    chunks = drafter.propose([DraftRequest(s.session_id, len(s.tokens), K, **stream) for s in states])
-                    assert [chunk.tokens for chunk in chunks] == [tokens[: count + 2] for tokens in whole]
-                for state, tokens in zip(states, whole, strict=True):
-                    state.tokens += [*tokens[:3], 1, 2, 3]
-
-    def test_drafts_made_ahead_on_forks_equal_transformers(self, engine, model):
-        drafter = ModelDrafter(engine)
-        with opened(drafter, [(PAGE + 9, SEEDED)]) as [state]:
-            request = DraftRequest(state.session_id, len(state.tokens), K)
-            ahead = AheadRequest(request, drafter.propose([request])[0], math.inf, 4)
-            results = drafter.draft_ahead([ahead], lambda: 0.0, lambda: False)
-            while drafter.ahead_pending:
-                results += drafter.draft_ahead([], lambda: 0.0, lambda: False)
-            candidates = results[-1].candidates.by_outcome
-            assert candidates
-            for outcome, candidate in candidates.items():
-                assert candidate.proposal.tokens == expected(model, state, K, outcome)
+    def test_trees_equal_transformers_across_commits_and_page_ends(self, engine, model):
+        trees = Trees(ModelDrafter(engine))
+        num_branches = 0
+        with opened(trees.drafter, [(PAGE - 4, GREEDY), (PAGE + 14, SEEDED)]) as states:
+            for state in states:
+                trees.request(state)
+            for _ in range(4):
+                latest = trees.grow(4)
+                for state in states:
+                    for committed, drafts in continuations(latest[state.session_id]):
+                        assert drafts == expected(model, state, len(drafts), committed)
+                        num_branches += bool(committed)
+                    state.tokens += paths_of(latest[state.session_id])[-1]
+        assert num_branches > 2
+        assert engine.num_used_kv_tokens == 0
 
     @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, BIASED])
     def test_translated_drafts_equal_the_native_engines(self, engine, folder, sampling):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.engine.loader.resolver import LocalModel
+from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate
 from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
@@ -83,10 +84,11 @@ def record(engine, num_requests, credit, draft_share):
             length = rng.randint(1, 16) * (rng.random() < draft_share)
             proposal = Proposal((TOKEN,) * length, confidence=(rng.random(),) * length)
             sent = task(source, verifier.tokens(source.session_id)[source.prompt_len :], round_id=round_id)
-            is_update = credit > 1 and round_id > 1
-            verifier.submit(
-                "r1", replace(sent, proposal=proposal, trimmable=True, credit=credit, is_update=is_update), 0
-            )
+            if credit > 1 and round_id > 1:
+                tree = DraftTree(sent.fence.base_len, (Paths.of(proposal),))
+                verifier.receive_trees("r1", [TreeUpdate(source.session_id, 1, round_id, tree)], 0)
+            else:
+                verifier.submit("r1", replace(sent, proposal=proposal, trimmable=True, credit=credit), 0)
         plan = verifier.plan(0)
         verifier.complete(plan, replace(engine.step(plan), duration_s=0.0), 0)
     assert verifier.drop_router("r1") == num_requests

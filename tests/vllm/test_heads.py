@@ -8,6 +8,7 @@ from paceline.types.params import Grammar, GrammarKind
 from paceline.verifier.assembly import load
 
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
+from tests.vllm.async_suite import offer
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
 from tests.vllm.kit import K, verifier_config
 
@@ -60,8 +61,7 @@ def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0):
             elif session.task is None or sends_drafts:
                 drafts = [token ^ (rng.random() < 0.1) for token in session.true_drafts(12 * sends_drafts)]
                 offered.update((id(session), *pair) for pair in enumerate(drafts, len(session.tokens)))
-                is_update = session.task is not None
-                harness.submit(session, drafts, credit=credit, is_update=is_update, max_head_drafts=limit)
+                offer(harness, session, drafts, credit=credit, max_head_drafts=limit)
         if all(session.done for session, _ in limits):
             break
         harness.step()

@@ -204,6 +204,7 @@ class DraftWorker:
         for session_id, lease_epoch, position, tokens in commits.sessions:
             leased = self._sessions.get(session_id)
             if leased is not None and leased.router_id == router_id and leased.session.lease_epoch == lease_epoch:
+                leased.last_seen_s = now
                 leased.append_unfenced(position, tokens)
                 self._lane(leased.session.drafter).on_commit(session_id, schedule)
 
@@ -349,6 +350,8 @@ class DraftWorker:
             schedule = lane.schedule_of(leased.session.session_id) or TreeSchedule(now + interval_s / 2, interval_s)
             round_id = pending.task.fence.round_id
             lane.request_ahead(AheadRequest(pending.to_request(now), round_id, self._max_ahead_outcomes, schedule))
+        else:
+            lane.ahead_requests.pop(leased.session.session_id, None)
 
     def _num_queued(self) -> int:
         return sum(len(lane.queue) for lane in self._lanes.values())

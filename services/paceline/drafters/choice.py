@@ -12,7 +12,7 @@ drafters separately, and the others then compete without it.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import (
@@ -34,7 +34,7 @@ from paceline.drafters.interface import (
 )
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.guesses import better, max_tokens_of, model_request
-from paceline.types.draft_tree import DraftTree, Paths
+from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
@@ -130,8 +130,8 @@ class ChoiceDrafter:
     ) -> AheadResult:
         assert self._ahead is not None
         result = self._ahead.draft_ahead(requests, clock, interrupted)
-        guesses = self._look_up([replace(request.limits, base_len=tree.position) for request, tree in result.trees])
-        trees = [(request, _with_guess(tree, guesses.get(request.limits.session_id))) for request, tree in result.trees]
+        guesses = self._look_up([_for_two_rounds(request.limits, tree.position) for request, tree in result.trees])
+        trees = [(request, _with_guess(tree, request.limits, guesses)) for request, tree in result.trees]
         return result._replace(trees=trees)
 
     def _look_up(self, requests: Sequence[DraftRequest]) -> dict[str, Guess]:
@@ -146,10 +146,20 @@ class ChoiceDrafter:
         return guesses
 
 
-def _with_guess(tree: DraftTree, guess: Guess | None) -> DraftTree:
+def _for_two_rounds(limits: DraftRequest, base_len: int) -> DraftRequest:
+    """The round in flight uses up the start of a path before the tree arrives."""
+    length = min(2 * limits.lookup_limit + 1, MAX_PATH_TOKENS)
+    by_proposer = tuple((model_id, 2 * limit + 1 if limit else 0) for model_id, limit in limits.proposer_limits)
+    return replace(limits, base_len=base_len, max_lookup_tokens=length, proposer_limits=by_proposer)
+
+
+def _with_guess(tree: DraftTree, limits: DraftRequest, guesses: Mapping[str, Guess]) -> DraftTree:
+    guess = guesses.get(limits.session_id)
     if guess is None or not guess.proposal.tokens:
         return tree
-    return tree._replace(proposers=(*tree.proposers, Paths.of(guess.proposal)))
+    guardrail = dict(limits.proposer_limits).get(guess.proposal.proposer_model_id, MAX_PATH_TOKENS)
+    paths = Paths.of(guess.proposal, min(limits.lookup_limit, guardrail))
+    return tree._replace(proposers=(*tree.proposers, paths))
 
 
 def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:

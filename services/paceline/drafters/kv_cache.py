@@ -44,6 +44,7 @@ class DraftKvCache:
         self._engine = engine
         self._reclaim = reclaim
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first
+        self._without_room: set[str] = set()  # sessions that reclaiming did not help, since pages were last freed
 
     def prepare(
         self,
@@ -70,28 +71,46 @@ class DraftKvCache:
         if max_len > self._engine.info.kv_tokens:
             return None
         while (entry := self._reserve(session, lookup_len, max_len)) is None:
-            if self._reclaim():
-                continue
-            victim = next((other for other in self._entries if other not in protected), None)
-            if victim is None:
+            if not self._make_room(session_id, protected):
                 return None
-            self.release(victim)
         self._entries.move_to_end(session_id)
         entry.session, entry.num_final = session, num_final
         self._commit(entry, base_len - 1)
         return entry.computed
 
+    def extend_text(self, session: DraftSession) -> None:
+        """Adopt a longer copy of a prepared text, so that ``release`` keeps what was computed for it since."""
+        entry = self._entries.get(session.session_id)
+        if entry is not None and entry.continues_as(session, len(session.tokens)):
+            entry.session = session
+
     def release(self, session_id: str) -> None:
         """Free a session's pages, leaving its text in the prefix cache for the next turn of the chat."""
+        self._without_room.discard(session_id)
         entry = self._entries.pop(session_id, None)
         if entry is not None:
             self._commit(entry, len(entry.session.tokens))
             self._engine.free(session_id)
+            self._without_room.clear()
 
     def discard(self, session_id: str) -> None:
         """Free a session's pages after a failed step, without adding them to the prefix cache."""
         self._entries.pop(session_id, None)
         self._engine.free(session_id, keep=False)
+        self._without_room.clear()
+
+    def _make_room(self, session_id: str, protected: Collection[str]) -> bool:
+        """Free some pages, or return False. A session that cannot fit must not cost the others their trees again."""
+        victim = next((other for other in self._entries if other not in protected), None)
+        if victim is None and session_id in self._without_room:
+            return False
+        if self._reclaim():
+            return True
+        if victim is None:
+            self._without_room.add(session_id)
+            return False
+        self.release(victim)
+        return True
 
     def _reserve(self, session: DraftSession, base_len: int, max_len: int) -> _Entry | None:
         session_id = session.session_id

@@ -106,7 +106,9 @@ class ModelDrafter:
 
     def close(self, session_id: str) -> None:
         self._forget_ahead(session_id)
-        self._states.pop(session_id, None)
+        if (state := self._states.pop(session_id, None)) is not None:
+            session = state.session
+            self._cache.extend_text(self._window.cut(session.prompt_len, len(session.tokens)).view(session))
         self._prefill_queue.pop(session_id, None)
         self._prefill_policy.close(session_id)
         self._cache.release(session_id)

@@ -4,136 +4,282 @@ from dataclasses import replace
 
 import pytest
 from paceline.draft.metrics import DraftMetrics
-from paceline.draft.service import DraftService
-from paceline.draft.sessions import LeasedSession, PendingTask
 from paceline.draft.worker import DraftWorker
+from paceline.drafters.choice import ChoiceDrafter
 from paceline.drafters.model import ModelDrafter
+from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.telemetry.exposition import parse_samples
 from paceline.types import wire
+from paceline.types.draft_tree import Commit, Commits, TreeUpdate
 from paceline.types.facts import DraftRun
-from paceline.types.messages import Candidates, Proposal
+from paceline.types.messages import Proposal, ResyncReason
 from paceline.types.params import SamplingParams, VerificationMode
-from paceline.v1.draft_pb2 import DraftDescription
 
-from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, RecordingEngine, opening, task
+from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
+from tests.unit.draft.draft_service_kit import batch, served
+from tests.unit.draft.tree_kit import MAX_RUNS, paths_of
+from tests.waiting import bounded, until
 
 PROMPT = (1, 2, 3)
+OPTIONS = FakeOptions(vocab_size=64, eos=0)
+GREEDY = SamplingParams(temperature=0, max_tokens=100)
+STEP_S = 0.001
+INTERVAL_US = 8000
 
 
 class Worker:
-    def __init__(self, sampling=None, **options):
-        self.engine = RecordingEngine(FakeOptions(vocab_size=64, eos=0))
-        self.core = DraftWorker([ModelDrafter(self.engine)], "model", incarnation=INCARNATION, **options)
-        for name in ("s", "other"):
-            self.core.open(opening(name, PROMPT, sampling=sampling or SamplingParams(max_tokens=100)), 0.0)
+    """Time advances only with the draft model's steps."""
+
+    def __init__(self, sampling=GREEDY, default="auto", model=OPTIONS, kv_tokens=4096, **options):
+        self.engine = RecordingEngine(model, kv_tokens=kv_tokens, step_s=STEP_S)
+        self.engine.curve = ((1, STEP_S), (128, STEP_S))
+        drafters = [ChoiceDrafter(ModelDrafter(self.engine), NgramDrafter()), NgramDrafter()]
+        self.core = DraftWorker(drafters, default, incarnation=INCARNATION, **options)
+        self.needed_s = 0.0
+        for name in ("other", "s"):
+            self.core.open(opening(name, PROMPT, sampling=sampling), 0.0)
         self.run_all()
 
-    def submit(self, appended=(), *, ahead_us=10**6, used_candidate=False, **options):
-        sent = replace(task(PROMPT, appended, **options), ahead_us=ahead_us, used_candidate=used_candidate)
-        return self.core.submit("r", wire.from_draft_task(wire.to_draft_task(sent)), 0.0)
+    def now(self):
+        return STEP_S * len(self.engine.plans)
+
+    def submit(self, appended=(), *, interval_us=INTERVAL_US, **options):
+        sent = replace(task(PROMPT, appended, **options), tree_interval_us=interval_us)
+        return self.core.submit("r", wire.from_draft_task(wire.to_draft_task(sent)), self.now())
+
+    def commit(self, tokens, *, position=3, session_id="s", epoch=1, router="r", **times):
+        commits = Commits([Commit(session_id, epoch, position, tokens)], step_us=INTERVAL_US, **times)
+        self.core.commit(router, commits, self.now())
 
     def run(self, meanwhile=lambda: None):
-        batch = self.core.plan("model", 0.0)
+        planned = self.core.plan("auto", self.now())
         meanwhile()
-        results = self.core.complete(batch, self.core.run(batch, lambda: 0.0), 0.0)
+        outcome = self.core.run(planned, self.now)
+        self.needed_s += outcome.ahead.needed_s
+        results = self.core.complete(planned, outcome, self.now())
         self.core.check_integrity()
+        assert all(router == "r" for router, _ in results)
         return [result for _, result in results]
 
     def run_all(self):
         results = []
-        while self.core.has_work("model"):
+        for _ in range(MAX_RUNS):
+            if not self.core.has_work("auto"):
+                return results
             results += self.run()
-        return results
-
-    def candidates(self):
-        self.submit()
-        proposal, result = self.run_all()
-        assert result.fence == proposal.fence
-        return result.outcome.by_outcome
+        raise AssertionError("the lane never went idle")
 
 
-def test_candidates_survive_the_wire():
-    worker = Worker()
+def following(**options):
+    worker = Worker(**options)
     worker.submit()
-    _, result = worker.run_all()
-    decoded = wire.from_draft_result(wire.to_draft_result(result)).outcome.by_outcome
-    assert decoded.keys() == result.outcome.by_outcome.keys() != set()
-    for outcome, (proposal, _) in result.outcome.by_outcome.items():
-        assert decoded[outcome].proposal.confidence == pytest.approx(proposal.confidence)
-        assert replace(decoded[outcome].proposal, confidence=proposal.confidence) == proposal
+    worker.run_all()
+    return worker
 
 
-def test_a_used_candidate_gets_no_response_but_is_drafted_ahead_from():
-    worker = Worker()
-    outcome, candidate = next(iter(worker.candidates().items()))
-    assert worker.submit(outcome, round_id=2, used_candidate=True) is None
-    (result,) = worker.run_all()
-    assert result.fence.round_id == 2
-    assert all(key[:-1] == candidate.proposal.tokens[: len(key) - 1] for key in result.outcome.by_outcome)
+@pytest.mark.parametrize("drafter", ["auto", "model"])
+def test_a_standing_request_is_answered_at_once_and_then_with_trees(drafter):
+    worker = Worker(default=drafter)
+    reply = worker.submit(round_id=7)
+    assert reply.outcome.tokens == ()
+    assert worker.submit(round_id=7) == reply
+    worker.run_all()
+    worker.commit([4, 5])
+    update = worker.run_all()[-1]
+    assert (update.session_id, update.lease_epoch, update.id, update.tree.position) == ("s", 1, 7, 5)
+    trunk = paths_of(update.tree)[0]
+    worker.submit((4, 5), round_id=8, k=len(trunk), interval_us=0)
+    assert [result.outcome.tokens for result in worker.run_all()] == [trunk]
 
 
-def test_a_candidate_that_the_router_has_not_received_is_returned_at_once_and_again_on_a_retry():
-    worker = Worker()
-    outcome, candidate = next(iter(worker.candidates().items()))
-    for _ in range(2):
-        assert worker.submit(outcome, round_id=2, k=2).outcome == candidate.proposal.prefix(2)
+def test_a_renewal_sets_the_limits_and_the_id_of_later_trees():
+    worker = following()
+    worker.submit((4,), round_id=2, k=2)
+    assert {(update.id, update.tree.proposers[0].max_draft_tokens) for update in worker.run_all()} == {(2, 2)}
 
 
-def test_a_real_request_interrupts_after_one_step_and_goes_first():
-    worker = Worker()
+def test_a_tree_leaves_as_late_as_still_reaches_the_next_step():
+    worker = Worker(model=replace(OPTIONS, spread=100.0))  # so confident that its tree keeps growing
     worker.submit()
-    worker.run()
-    num_steps = len(worker.engine.plans)
-    assert not worker.run(meanwhile=lambda: worker.submit(session_id="other", ahead_us=0))
-    assert len(worker.engine.plans) - num_steps == 2, "predicting the outcomes, and one step of the branches"
-    first, second = worker.run_all()
-    assert (first.fence.session_id, second.fence.session_id) == ("other", "s")
-    assert isinstance(second.outcome, Candidates)
-
-
-@pytest.mark.parametrize("event", ["miss", "release", "reopen"])
-def test_candidates_that_are_overtaken_are_not_sent(event):
-    worker = Worker()
-    worker.submit(k=1)
-    worker.run()
-    events = {
-        "miss": lambda: worker.submit((63, 63, 63), round_id=2, ahead_us=0),
-        "release": lambda: worker.core.release("s", 1),
-        "reopen": lambda: worker.core.open(opening("s", PROMPT, lease_epoch=2), 0.0),
-    }
-    results = worker.run(meanwhile=events[event]) + worker.run_all()
-    assert [result.fence.round_id for result in results] == ([2] if event == "miss" else [])
+    worker.commit([4], ended_us=10**6, draft_round_trip_us=2500)
+    (update,) = worker.run()
+    assert update.echo_us == 10**6 + 5000
+    (update,) = worker.run()
+    assert update.echo_us == 10**6 + 5000 + INTERVAL_US, "one tree per step, even without commits"
 
 
 @pytest.mark.parametrize(
-    ("options", "ahead_us"),
+    ("tokens", "fields", "num_appended"),
     [
-        ({}, 0),
-        ({"max_ahead_outcomes": 0}, 10**6),
-        ({"sampling": SamplingParams(max_tokens=100, verification_mode=VerificationMode.REJECTION)}, 10**6),
+        pytest.param([6], {"position": 5}, 1, id="next"),
+        pytest.param([4, 5, 6], {}, 1, id="overlap"),
+        pytest.param([4, 5], {}, 0, id="duplicate"),
+        pytest.param([4], {}, 0, id="old"),
+        pytest.param([9], {"position": 6}, 0, id="gap"),
+        pytest.param([4, 9, 9], {}, 0, id="conflict"),
+        pytest.param([9] * 99, {"position": 5}, 0, id="beyond max_tokens"),
+        pytest.param([9], {"position": 5, "epoch": 0}, 0, id="old lease"),
+        pytest.param([9], {"position": 5, "epoch": 2}, 0, id="unknown lease"),
+        pytest.param([9], {"position": 5, "router": "another"}, 0, id="another router"),
+        pytest.param([9], {"position": 5, "session_id": "unknown"}, 0, id="unknown session"),
     ],
-    ids=["not asked", "disabled", "rejection mode"],
 )
-def test_only_the_proposal_is_sent(options, ahead_us):
+def test_only_commits_that_continue_the_text_count_and_the_next_task_fills_the_rest(tokens, fields, num_appended):
+    worker = following()
+    worker.commit([4, 5])
+    worker.commit(tokens, **fields)
+    assert worker.run_all()[-1].tree.position == 5 + num_appended
+    assert isinstance(worker.submit((4, 5, 6, 7), round_id=2).outcome, Proposal)
+    assert worker.run_all()[-1].tree.position == 7
+
+
+def test_the_next_task_exposes_a_wrong_commit():
+    worker = following()
+    worker.commit([9])
+    assert worker.submit((4, 5), round_id=2).outcome.reason is ResyncReason.PREFIX_MISMATCH
+
+
+def test_commits_keep_a_session_from_expiring():
+    core = following(session_ttl_s=10.0).core
+    core.commit("r", Commits([Commit("s", 1, 3, [4])]), 9.0)
+    assert core.expire(15.0) == 1
+    assert core.release("s", 1)
+
+
+def test_a_round_that_waits_interrupts_after_one_step_and_goes_first():
+    worker = Worker()
+    worker.submit()
+    num_steps = len(worker.engine.plans)
+    worker.run(meanwhile=lambda: worker.submit(session_id="other", interval_us=0))
+    assert len(worker.engine.plans) - num_steps == 1
+    first, *later = worker.run_all()
+    assert first.fence.session_id == "other"
+    assert {update.session_id for update in later} == {"s"}
+
+
+@pytest.mark.parametrize("event", ["task", "no drafts", "renewal without drafts", "release", "reopen", "disconnect"])
+def test_no_tree_is_sent_after_the_standing_request_has_ended(event):
+    worker = Worker()
+    worker.submit(interval_us=1)
+    events = {
+        "task": lambda: worker.submit(round_id=2, interval_us=0),
+        "no drafts": lambda: worker.submit(round_id=2, k=0, interval_us=0),
+        "renewal without drafts": lambda: worker.submit(round_id=2, k=0),
+        "release": lambda: worker.core.release("s", 1),
+        "reopen": lambda: worker.core.open(opening("s", PROMPT, lease_epoch=2), 0.0),
+        "disconnect": lambda: worker.core.drop_router("r"),
+    }
+    results = worker.run(meanwhile=events[event])
+    worker.commit([4])
+    assert not any(isinstance(result, TreeUpdate) for result in results + worker.run_all())
+    worker.core.drop_router("r")
+    worker.run_all()
+    assert worker.engine.num_used_kv_tokens == 0
+
+
+def test_a_tree_of_the_old_lease_is_not_sent_under_the_new_one():
+    worker = Worker()
+    worker.submit(interval_us=1)
+
+    def reopen():
+        worker.core.open(opening("s", PROMPT, lease_epoch=2), 0.0)
+        worker.submit((4,), epoch=2)
+
+    updates = worker.run(meanwhile=reopen) + worker.run_all()
+    assert {(update.lease_epoch, update.tree.position) for update in updates} == {(2, 4)}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param({"max_ahead_outcomes": 0}, id="disabled"),
+        pytest.param({"default": "ngram"}, id="lookup"),
+        pytest.param({"sampling": SamplingParams(verification_mode=VerificationMode.REJECTION)}, id="rejection mode"),
+    ],
+)
+def test_a_standing_request_that_cannot_be_served_costs_no_work(options):
     worker = Worker(**options)
-    worker.submit(ahead_us=ahead_us)
-    (result,) = worker.run_all()
-    assert len(result.outcome.tokens) == 4
+    assert worker.submit().outcome.tokens == ()
+    worker.commit([4])
+    assert not worker.core.has_work("auto")
 
 
-async def test_a_learned_versions_candidates_are_counted_under_its_drafters_name():
-    worker = Worker().core
-    metrics = DraftMetrics(worker)
-    DraftService(worker, DraftDescription(), observe=metrics.run_ended)
-    pending = PendingTask(LeasedSession(opening(), "auto", 0), task((1, 2, 3)), "r", 0, 4)
-    worker.on_candidate_used(CountingDrafter("auto@learned-1"), pending, Proposal((1, 2)))
-    assert '"auto"} 2' in metrics.text()
+@pytest.mark.parametrize(
+    ("options", "tokens"),
+    [
+        pytest.param({"kv_tokens": 64}, [4], id="full KV cache"),
+        pytest.param({"kv_tokens": 128}, [4] * 70, id="outgrown KV cache"),
+        pytest.param({"sampling": replace(GREEDY, max_tokens=3)}, [4, 5], id="end of the output"),
+        pytest.param({}, [64], id="unknown token"),
+    ],
+)
+def test_the_lane_goes_idle_if_nothing_can_grow(options, tokens):
+    worker = following(**options)
+    num_steps = len(worker.engine.plans)
+    worker.commit(tokens)
+    assert not any(paths_of(update.tree) for update in worker.run_all())
+    assert len(worker.engine.plans) == num_steps
 
 
-def test_drafting_ahead_is_not_counted_as_demand():
-    metrics = DraftMetrics(Worker().core)
-    metrics.run_ended(DraftRun("model", "small", 0, 2 * 10**9, (), ahead=True, candidates=5))
+def test_trees_catch_up_with_a_text_that_is_far_ahead():
+    worker = following()
+    worker.commit(range(10, 60))
+    tree = worker.run_all()[-1].tree
+    assert tree.position == 53
+    assert paths_of(tree)
+
+
+def test_a_broken_engine_fails_the_run_and_trees_resume_once_it_recovers():
+    worker = Worker()
+    worker.submit(interval_us=1)
+    worker.run()
+    worker.engine.broken = True
+    planned = worker.core.plan("auto", worker.now())
+    with pytest.raises(RuntimeError, match="the engine broke"):
+        worker.core.run(planned, worker.now)
+    assert not worker.core.complete(planned, None, worker.now())
+    worker.engine.broken = False
+    worker.commit([4])
+    assert paths_of(worker.run_all()[-1].tree)
+
+
+async def test_the_service_follows_commits_survives_malformed_ones_and_counts_under_the_drafters_name(caplog):
+    drafter = ModelDrafter(RecordingEngine(OPTIONS))
+    drafter.name = "model@learned-1"
+    runs = []
+    async with served(drafter, observe=runs.append) as cluster:
+        await cluster.open(opening("s", PROMPT, sampling=GREEDY))
+        stream = cluster.rounds()
+        message = batch(replace(task(PROMPT), tree_interval_us=INTERVAL_US))
+        message.commits.add(session_ids=["s"])
+        await stream.write(message)
+        await stream.write(wire.to_draft_batch("r", [Commits([Commit("s", 1, 3, [4, 5])], step_us=INTERVAL_US)]))
+
+        async def has_followed():
+            updates = wire.from_trees((await bounded(stream.read())).trees, pytest.fail)
+            return any(update.tree.position == 5 and paths_of(update.tree) for update in updates)
+
+        await until(has_followed, "a tree after the commit")
+    assert "malformed commits" in caplog.text
+    assert {(run.drafter, run.ahead) for run in runs} == {("model", True)}
+    assert any(run.num_nodes for run in runs)
+
+
+def test_demand_is_one_step_for_each_committed_token():
+    worker = following()
+    assert worker.needed_s == 0
+    worker.commit([4, 5, 6])
+    worker.run_all()
+    assert worker.needed_s == pytest.approx(3 * STEP_S)
+
+
+@pytest.mark.parametrize(("needed_s", "demand_s"), [(0.0, 0.0), (0.5, 0.5), (3.0, 2.0)])
+def test_only_the_needed_part_of_drafting_ahead_is_counted_as_demand(needed_s, demand_s):
+    metrics = DraftMetrics(DraftWorker([ModelDrafter(RecordingEngine())], "model", incarnation=INCARNATION))
+    metrics.run_ended(DraftRun("model", "small", 0, 2 * 10**9, (), ahead=True, num_branches=5, needed_s=needed_s))
     samples = {name: value for name, _, value in parse_samples(metrics.text())}
-    assert (samples["paceline_draft_run_seconds_sum"], samples["paceline_draft_run_seconds_count"]) == (0, 0)
-    assert (samples["paceline_draft_ahead_seconds_total"], samples["paceline_draft_ahead_candidates_total"]) == (2, 5)
+    assert samples["paceline_draft_run_seconds_sum"] == demand_s
+    assert samples["paceline_draft_run_seconds_count"] == bool(demand_s)
+    assert samples["paceline_draft_ahead_seconds_total"] == 2 - demand_s
+    assert samples["paceline_draft_ahead_candidates_total"] == 5

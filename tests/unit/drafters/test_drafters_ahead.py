@@ -1,229 +1,419 @@
-"""Drafting ahead with a draft model: the same drafts as on demand, within its time, and no leaked KV pages."""
+"""A draft model's trees hold the drafts that it would make on request, and leak no KV pages."""
 
 import math
+import random
+from copy import deepcopy
 from dataclasses import replace
 
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
-from paceline.drafters.extended_text import ExtendedText
-from paceline.drafters.interface import AheadRequest, DraftRequest
+from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.engine.fake.engine import FakeOptions
+from paceline.engine.fake.engine import FakeEngine, FakeOptions
+from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
+from paceline.engine.grammar import Grammars
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.sampler import Row, sample
-from paceline.speculation.outcomes import outcomes
-from paceline.speculation.pricing import FREE, Prices
+from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.step_budget import StepBudget
-from paceline.types.messages import Proposal, SparseDistribution
-from paceline.types.params import SamplingParams
+from paceline.types.params import Grammar, GrammarKind, SamplingParams
 
+from tests.congruence.engine_tiny import configs, tiny_engine
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
+from tests.unit.draft.tree_kit import Trees, continuations, paths_of, random_commit
 
 OPTIONS = FakeOptions(vocab_size=64, order=20, eos=0)  # the context spans pages, so a wrong fork changes the drafts
+NUM_ORDINARY = 63  # the last token is EOS
 GREEDY = SamplingParams(temperature=0, max_tokens=4096)
-CHEAP = Prices(token_s=1.0, rows_s=(1e-6,))
-K = 3
+PENALISED = replace(SAMPLED, frequency_penalty=1.5, repetition_penalty=1.3)
+SAMPLINGS = {"greedy": GREEDY, "sampled": SAMPLED, "penalised": PENALISED}
 
 
-class Bench:
-    """A drafter whose steps take virtual time: one second, and ``row_s`` for each further row."""
+class Bench(Trees):
+    """A drafter, and a second one that drafts the same texts on request."""
 
-    def __init__(self, *, row_s=0.0, kv_tokens=65536, lookups=(), window_tokens=0):
-        self.engine = RecordingEngine(OPTIONS, kv_tokens=kv_tokens)
-        self.engine.curve = ((1, 1.0), (2, 1.0 + row_s), (101, 1.0 + 100 * row_s))
-        self.row_s = row_s
-        model = ModelDrafter(self.engine, window_tokens=window_tokens)
-        self.drafter = create_auto_drafter(model, *lookups) if lookups else model
+    def __init__(self, options=OPTIONS, *, engine=None, reference=None, kv_tokens=4096, lookups=(), **settings):
+        self.engine = engine or RecordingEngine(options, kv_tokens=kv_tokens)
+        model = ModelDrafter(self.engine, **settings)
+        super().__init__(create_auto_drafter(model, *lookups) if lookups else model)
+        reference = reference or FakeEngine(options, sleep=None)
+        self.reference = ModelDrafter(reference, step_tokens=1024, grammars=settings.get("grammars"))
+        self.rng = random.Random(0)
+        self.num_checked_branches = 0
 
-    def now(self):
-        return sum(1.0 + self.row_s * (plan.rows - 1) for plan in self.engine.plans)
+    def text(self, length):
+        return self.rng.choices(range(NUM_ORDINARY), k=length)
 
-    def open(self, name="s", tokens=range(14), sampling=GREEDY):
-        state = replace(session(name, list(tokens), sampling=sampling), drafter=self.drafter.name)
+    def open(self, name="s", tokens=range(14), sampling=GREEDY, **fields):
+        state = replace(session(name, list(tokens), sampling=sampling, **fields), drafter=self.drafter.name)
         self.drafter.open(state)
+        self.request(state)
         return state
 
-    def request(self, state, *, k=K, prices=FREE, time_s=math.inf, max_outcomes=6):
-        current = DraftRequest(state.session_id, len(state.tokens), k, prices=prices)
-        (proposal,) = self.drafter.propose([current])
-        return AheadRequest(current, proposal, self.now() + time_s, max_outcomes)
+    def on_request(self, state, count, after=()):
+        tokens = [*state.tokens, *after]
+        self.reference.open(replace(state, tokens=tokens))
+        return self.reference.propose([DraftRequest(state.session_id, len(tokens), count)])[0].tokens
 
-    def ahead(self, *requests, interrupted=False):
-        results = self.drafter.draft_ahead(requests, self.now, lambda: interrupted)
-        while self.drafter.ahead_pending and not interrupted:
-            results += self.drafter.draft_ahead((), self.now, lambda: False)
+    def check_proposal(self, state):
+        self.requests.pop(state.session_id, None)
+        (proposal,) = self.drafter.propose([DraftRequest(state.session_id, len(state.tokens), 3)])
+        assert proposal.tokens == self.on_request(state, 3)[: len(proposal.tokens)]
+        return proposal.tokens
+
+    def check_tree(self, state):
+        """Return the paths of the session's latest tree."""
+        tree = self.latest[state.session_id]
+        assert tree.position == len(state.tokens)
+        for committed, drafts in continuations(tree):
+            assert tree.proposers[0].after(committed).tokens == drafts == self.on_request(state, len(drafts), committed)
+            self.num_checked_branches += bool(committed)
         self.engine.check_integrity()
-        return {result.session_id: result.candidates.by_outcome for result in results}
+        return paths_of(tree)
+
+    def run_rounds(self, states, num_rounds):
+        for _ in range(num_rounds):
+            self.grow(self.rng.randint(1, 5))
+            for state in states:
+                self.check_tree(state)
+                state.tokens += random_commit(self.rng, self.latest[state.session_id], NUM_ORDINARY)
+
+    def follow(self, state, num_tokens):
+        """Commit the start of a random path again and again, and yield the paths of each tree."""
+        end = len(state.tokens) + num_tokens
+        while len(state.tokens) < end:
+            paths = paths_of(self.grow()[state.session_id])
+            yield paths
+            state.tokens += self.rng.choice(paths or [(1,)])[: min(3, end - len(state.tokens))]
 
 
-def on_demand(state, outcome):
-    drafter = ModelDrafter(RecordingEngine(OPTIONS))
-    drafter.open(replace(state, tokens=[*state.tokens, *outcome]))
-    return drafter.propose([DraftRequest(state.session_id, len(state.tokens) + len(outcome), K)])[0].tokens
+@pytest.mark.parametrize(("sampling", "window_tokens"), [("greedy", 0), ("sampled", 64), ("penalised", 64)])
+def test_every_path_is_what_the_model_drafts_on_request(sampling, window_tokens):
+    bench = Bench(window_tokens=window_tokens)
+    states = [bench.open(str(size), bench.text(size), SAMPLINGS[sampling], choice=size % 3) for size in (1, 64, 95)]
+    states[1].tokens += bench.text(55)
+    bench.run_rounds(states, 10)
+    assert bench.num_checked_branches > 10
+    assert len(states[1].tokens) > 128, "its window has moved"
+    for state in states:
+        bench.close(state)
+    assert bench.engine.num_used_kv_tokens == 0
+
+
+def test_the_native_engines_stepper_grows_the_same_paths():
+    config = deepcopy(configs()["llama"])
+    config.initializer_range = 0.6  # so that a few tokens are likely enough for branches
+    engine, reference = (tiny_engine(config) for _ in range(2))
+    assert engine.draft_stepper(8) is not None
+    bench = Bench(engine=engine, reference=reference)
+    states = [bench.open("greedy"), bench.open("sampled", bench.text(30), SAMPLED)]
+    bench.run_rounds(states, 12)
+    assert bench.num_checked_branches > 5
+    states.append(bench.open("penalised", sampling=PENALISED))
+    bench.run_rounds(states, 3)
+    for state in states:
+        bench.close(state)
+    assert engine.num_used_kv_tokens == 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_order_of_events_in_a_small_kv_cache_keeps_drafts_right_and_frees_all_pages(seed):
+    rng = random.Random(seed)
+    bench = Bench(
+        kv_tokens=rng.choice([128, 256, 400]), step_tokens=rng.choice([8, 24, 128]), window_tokens=rng.choice([0, 64])
+    )
+    bench.rng = rng
+    shared = bench.text(70)
+    states = {}
+    for _ in range(20):
+        name = rng.choice("abc")
+        event = rng.choice(["close", "reopen", "propose", "withdraw", "idle", "renew", "renew", "renew"])
+        if (state := states.get(name)) is None:
+            sampling = rng.choice([*SAMPLINGS.values()])
+            states[name] = bench.open(name, shared[: rng.randint(1, 70)], sampling, defer_prefill=rng.random() < 0.5)
+        elif event == "close":
+            bench.close(states.pop(name))
+        elif event == "reopen":
+            states[name] = bench.open(name, state.tokens[: rng.randint(1, 150)], state.sampling)
+        elif event == "propose":
+            bench.check_proposal(state)
+        elif event == "withdraw":
+            bench.requests.pop(name, None)
+        elif event == "idle":
+            bench.grow()
+        else:
+            bench.request(state)
+        bench.run_rounds([states[name] for name in bench.requests], 2)
+    for state in states.values():
+        bench.close(state)
+    assert bench.engine.num_used_kv_tokens == 0
+
+
+def test_paths_follow_a_grammar_to_its_end():
+    grammars = Grammars(fake_tokenizer_files()["tokenizer.json"], eos=(IM_END,), vocab_size=VOCAB_SIZE)
+    bench = Bench(replace(OPTIONS, vocab_size=VOCAB_SIZE), grammars=grammars)
+    grammar = Grammar(GrammarKind.REGEX, "[a-f]{4}-xyz-[0-9]{6}")
+    state = bench.open(sampling=replace(SAMPLED, ignore_eos=False, grammar=grammar))
+    for token in b"fade-xyz-123456":
+        bench.grow()
+        assert bench.check_tree(state)
+        state.tokens.append(token)
+    assert paths_of(bench.grow()["s"]) == [(IM_END,)]
+    state.tokens.append(IM_END)
+    bench.grow()
+
+
+@pytest.mark.parametrize("ignore_eos", [False, True])
+def test_paths_end_at_eos_unless_it_is_ignored(ignore_eos):
+    bench = Bench(replace(OPTIONS, eos=0.3))
+    for name in "abcdef":
+        bench.open(name, bench.text(9), replace(GREEDY, ignore_eos=ignore_eos))
+    paths = [path for tree in bench.grow().values() for path in paths_of(tree)]
+    assert any(OPTIONS.eos_token_id in path for path in paths)
+    assert any(OPTIONS.eos_token_id in path[:-1] for path in paths) == ignore_eos
+
+
+@pytest.mark.parametrize("prompt_len", [14, 200])
+def test_nothing_is_drafted_beyond_the_output_limit(prompt_len):
+    bench = Bench(window_tokens=64)
+    state = bench.open(tokens=bench.text(prompt_len), sampling=replace(GREEDY, max_tokens=9))
+    ends = {len(state.tokens) + len(path) for paths in bench.follow(state, 9) for path in paths}
+    assert max(ends) == prompt_len + 8, "the last token needs no draft"
+    assert not paths_of(bench.grow()["s"])
+
+
+def test_trees_continue_beyond_the_models_context_length():
+    engine = FakeEngine(OPTIONS, context_length=70, kv_tokens=1024, sleep=None)
+    bench = Bench(engine=engine)
+    state = bench.open(tokens=bench.text(60), sampling=SAMPLED)
+    for _ in bench.follow(state, 50):
+        assert bench.check_tree(state)
+        assert len(engine.held("s")) <= 70
+
+
+def test_sessions_and_branches_share_steps_within_the_row_limit():
+    bench = Bench(step_tokens=24)
+    states = [bench.open(name, bench.text(17)) for name in "abcd"]
+    bench.run_rounds(states, 8)
+    assert max(len(plan.slices) for plan in bench.engine.plans) > len(states)
+    assert max(plan.rows for plan in bench.engine.plans) <= 24
+
+
+@pytest.mark.parametrize("max_branches", [1, 3])
+def test_a_tree_has_at_most_the_branches_that_were_asked_for(max_branches):
+    bench = Bench()
+    state = bench.open()
+    bench.request(state, max_branches=max_branches)
+    assert max(map(len, bench.follow(state, 30))) == max_branches
+
+
+@pytest.mark.parametrize("num_sessions", [1, 4])
+def test_branches_stop_while_steps_are_slow_and_return_afterwards(num_sessions):
+    bench = Bench()
+    states = [bench.open(str(index)) for index in range(num_sessions)]
+    for tick_s, has_branches in ((1.0, False), (0.1, True)):
+        bench.tick_s = tick_s
+        for _ in range(12):
+            for state in states:
+                state.tokens += bench.text(2)
+            trees = bench.grow(5)
+        assert any(len(paths_of(tree)) > 1 for tree in trees.values()) == has_branches
+
+
+def test_a_branch_that_the_text_takes_keeps_its_drafts():
+    bench = Bench()
+    state = bench.open()
+    _, *branches = continuations(bench.grow()["s"])
+    committed, drafts = max(branches, key=lambda branch: len(branch[1]))
+    state.tokens += committed
+    assert len(drafts) > 1
+    assert paths_of(bench.grow(1)["s"])[0][: len(drafts)] == drafts
+
+
+@pytest.mark.parametrize("defer_prefill", [False, True])
+def test_a_long_prompt_is_prefilled_in_chunks_while_other_trees_grow(defer_prefill):
+    bench = Bench(step_tokens=32)
+    short = bench.open("short")
+    long = bench.open("long", bench.text(300), defer_prefill=defer_prefill)
+    for _ in range(4):
+        long.tokens.append(5)
+        bench.step()
+    assert bench.check_tree(short)
+    assert not bench.check_tree(long)
+    bench.grow()
+    assert bench.check_tree(long)
+    assert max(plan.rows for plan in bench.engine.plans) <= 32
+
+
+def test_a_token_that_the_model_lacks_ends_only_its_own_sessions_trees():
+    bench = Bench()
+    state, other = bench.open(), bench.open("other")
+    bench.grow(2)
+    state.tokens.append(OPTIONS.vocab_size)
+    bench.grow()
+    assert not bench.check_tree(state)
+    assert bench.check_tree(other)
+
+
+@pytest.mark.parametrize(("prompt_len", "window_tokens"), [(14, 0), (520, 512)])
+def test_the_prefix_cache_keeps_the_output_for_the_next_turn(prompt_len, window_tokens):
+    bench = Bench(window_tokens=window_tokens)
+    first = bench.open("first", bench.text(prompt_len))
+    assert all(bench.follow(first, 80))
+    bench.close(first)
+    before = bench.engine.rows
+    second = bench.open("second", [*first.tokens, 1])
+    assert bench.check_proposal(second)
+    assert bench.engine.rows - before < 2 * PAGE
+
+
+@pytest.mark.parametrize("event", ["propose", "close", "reopen", "withdraw"])
+def test_the_sessions_next_event_frees_its_branches(event):
+    bench = Bench()
+    state = bench.open()
+    bench.drafter.prefill()
+    held = bench.engine.num_used_kv_tokens
+    bench.grow()
+    assert bench.engine.num_used_kv_tokens > held
+    if event == "propose":
+        assert bench.check_proposal(state)
+    elif event == "close":
+        bench.close(state)
+    elif event == "reopen":
+        bench.open()
+    else:
+        bench.requests.clear()
+        bench.step()
+    assert bench.engine.num_used_kv_tokens == (0 if event == "close" else held)
+
+
+def test_branches_give_their_pages_to_a_round_that_waits():
+    bench = Bench(kv_tokens=128)
+    state = bench.open()
+    bench.grow()
+    assert bench.engine.num_used_kv_tokens > 64
+    assert bench.check_proposal(bench.open("other", range(20, 40)))
+    assert bench.engine.held("s"), "no session was evicted"
+    state.tokens.append(1)
+    bench.grow()
+    assert bench.check_tree(state)
+
+
+def test_branches_give_their_pages_to_a_growing_text():
+    bench = Bench(kv_tokens=128)
+    state = bench.open(tokens=bench.text(40))
+    assert all(bench.follow(state, 70))
+
+
+def test_a_session_without_room_gets_trees_once_another_has_ended():
+    bench = Bench(kv_tokens=96)
+    first, second = bench.open("first"), bench.open("second", range(20, 40))
+    for paths in bench.follow(first, 12):
+        assert paths
+        assert not bench.check_tree(second)
+        bench.request(second)
+    bench.close(first)
+    bench.grow()
+    assert bench.check_tree(second)
+
+
+def test_a_broken_engine_leaves_no_pages_and_may_recover():
+    bench = Bench()
+    state = bench.open()
+    bench.grow()
+    state.tokens += [1, 2]
+    bench.engine.broken = True
+    with pytest.raises(RuntimeError, match="the engine broke"):
+        bench.step()
+    assert bench.engine.num_used_kv_tokens == 0
+    bench.engine.broken = False
+    bench.grow()
+    assert bench.check_tree(state)
+
+
+class PoisonedEngine(RecordingEngine):
+    poisoned_choice = None
+
+    def step(self, plan):
+        if any(piece.choice == self.poisoned_choice for piece in plan.slices):
+            raise FloatingPointError("the logits are not finite")
+        return super().step(plan)
+
+
+def test_a_session_that_fails_a_step_loses_only_its_own_tree():
+    bench = Bench(engine=PoisonedEngine(OPTIONS))
+    healthy, poisoned = bench.open(), bench.open("poisoned", choice=1)
+    bench.grow(2)
+    bench.engine.poisoned_choice = 1
+    bench.run_rounds([healthy, poisoned], 3)
+    bench.grow()
+    assert bench.check_tree(healthy)
+    assert not bench.check_tree(poisoned)
+    bench.close(healthy)
+    assert bench.engine.num_used_kv_tokens == 0
+
+
+def test_a_renewal_applies_a_guardrail_to_the_model():
+    bench = Bench()
+    state = bench.open()
+    for limit in (4, 2, 0, 3):
+        bench.request(state, proposer_limits=(("small", limit),))
+        state.tokens += bench.text(2)
+        before = bench.engine.rows
+        assert sum(paths.max_draft_tokens for paths in bench.grow()["s"].proposers) == limit
+        assert (bench.engine.rows > before) == (limit > 0)
+
+
+def copying(lookup):
+    """Return a session that has written 0 to 29, of a text that the lookup knows up to 59."""
+    lookups = [NgramDrafter(), ContinuationDrafter(CompletionHistory()), PredictionDrafter()]
+    bench = Bench(lookups=[drafter for drafter in lookups if drafter.name == lookup])
+    earlier = bench.open("earlier", range(5))
+    earlier.tokens += range(5, 60)
+    bench.close(earlier)
+    prompt = [*range(60), *range(5)] if lookup == "ngram" else range(5)
+    state = bench.open(tokens=prompt, prediction=tuple(range(5, 60)))
+    state.tokens += range(5, 30)
+    return bench, state
+
+
+def lookup_drafts(tree, text):
+    buffer = DraftBuffer(max_drafts=64, vocab_size=64)
+    buffer.replace(1, tree._replace(proposers=tuple(paths for paths in tree.proposers if paths.drafter != "model")))
+    return buffer.chain(text).drafts
+
+
+@pytest.mark.parametrize("lookup", ["ngram", "continuation", "prediction"])
+def test_a_lookup_is_a_path_that_reaches_beyond_the_round_in_flight(lookup):
+    bench, state = copying(lookup)
+    tree = bench.grow()["s"]
+    assert [paths.drafter for paths in tree.proposers] == ["model", lookup]
+    assert lookup_drafts(tree, state.tokens) == (30, 31, 32, 33)
+    assert lookup_drafts(tree, [*state.tokens, *range(30, 35)]) == (35, 36, 37, 38)
 
 
 @pytest.mark.parametrize(
-    "sampling", [GREEDY, SAMPLED, replace(SAMPLED, frequency_penalty=1.5)], ids=["greedy", "sampled", "penalty"]
+    ("limits", "length"),
+    [({}, 12), ({"prediction": 2}, 2), ({"prediction": 0}, 0), ({"small": 0}, 12)],
 )
-def test_candidates_are_the_drafts_that_would_be_made_on_demand(sampling):
-    bench = Bench()
-    states = [bench.open(str(length), range(length), sampling) for length in (3, 14, 16, 31)]
-    requests = [bench.request(state) for state in states]
-    held, num_steps = bench.engine.num_used_kv_tokens, len(bench.engine.plans)
-    results = bench.ahead(*requests)
-    assert len(bench.engine.plans) - num_steps == 1 + K, "all sessions and branches share their steps"
-    assert bench.engine.num_used_kv_tokens == held
-    for state, request in zip(states, requests, strict=True):
-        assert 2 <= len(results[state.session_id]) <= request.max_outcomes
-        for outcome, candidate in results[state.session_id].items():
-            assert outcome[:-1] == request.proposal.tokens[: len(outcome) - 1]
-            assert candidate.proposal.tokens == on_demand(state, outcome)
+def test_a_lookup_may_exceed_k_but_not_its_guardrail(limits, length):
+    bench, state = copying("prediction")
+    bench.request(state, max_lookup_tokens=12, proposer_limits=tuple(limits.items()))
+    tree = bench.grow()["s"]
+    assert lookup_drafts(tree, state.tokens) == tuple(range(30, 30 + length))
+    assert len(lookup_drafts(tree, [*state.tokens, *range(30, 31 + length)])) == length
+    assert bool(paths_of(tree)) == ("small" not in limits)
 
 
-def test_candidates_within_a_window_are_those_of_the_whole_text():
-    bench = Bench(window_tokens=64)
-    state = bench.open(tokens=[*range(55)] * 2, sampling=SAMPLED)
-    candidates = bench.ahead(bench.request(state))["s"]
-    assert len(bench.engine.held("s")) < 64
-    for outcome, candidate in candidates.items():
-        assert candidate.proposal.tokens == on_demand(state, outcome)
-
-
-def test_a_chain_of_hits_keeps_the_kv_cache_right():
-    bench = Bench()
-    state = bench.open()
-    request = bench.request(state)
-    for _ in range(8):
-        outcome, candidate = max(bench.ahead(request)["s"].items(), key=lambda item: len(item[0]))
-        assert candidate.proposal.tokens == on_demand(state, outcome)
-        state.tokens += outcome
-        current = replace(request.round, base_len=len(state.tokens))
-        request = replace(request, round=current, proposal=candidate.proposal, was_candidate=True)
-
-
-def test_a_candidate_from_a_prediction_may_exceed_k():
-    bench, prediction = Bench(lookups=[PredictionDrafter()]), tuple(range(1, 64))
-    state = replace(session("s", [1], sampling=GREEDY), drafter="auto", prediction=prediction)
-    state.tokens += prediction[:20]
-    bench.drafter.open(state)
-    request = bench.request(state, prices=CHEAP, max_outcomes=16)
-    request = replace(request, round=replace(request.round, max_lookup_tokens=30), proposal=Proposal(()))
-    assert bench.ahead(request)["s"][prediction[20:21]].proposal.tokens == prediction[21:51]
-
-
-def test_the_number_of_branches_follows_the_idle_time():
-    counts = []
-    for time_s in (100, 4.6, 3):
-        bench = Bench(row_s=0.04)
-        request = bench.request(bench.open(tokens=range(1, 15)), time_s=time_s, max_outcomes=16)
-        started = bench.now()
-        counts.append(len(bench.ahead(request).get("s", ())))
-        assert bench.now() <= (request.deadline_s if counts[-1] else started)
-    assert counts[0] > counts[1] > counts[2] == 0
-
-
-def test_unlikely_outcomes_get_no_branch_where_rows_are_expensive():
-    cheap, dear = (Bench(row_s=row_s) for row_s in (0.0, 0.5))
-    counts = [len(bench.ahead(bench.request(bench.open(), max_outcomes=16))["s"]) for bench in (cheap, dear)]
-    assert counts[0] > counts[1]
-
-
-def test_an_unfinished_branch_is_continued_on_demand():
-    finished, bench = Bench(), Bench()
-    outcome = next(iter(finished.ahead(finished.request(finished.open()))["s"]))
-    state = bench.open()
-    bench.ahead(bench.request(state), interrupted=True)
-    expected, num_steps = on_demand(state, outcome), len(bench.engine.plans)
-    state.tokens += outcome
-    assert bench.request(state).proposal.tokens == expected
-    assert len(bench.engine.plans) - num_steps == K - 1
-
-
-@pytest.mark.parametrize("action", ["propose", "close", "reopen"])
-def test_interrupted_work_is_cancelled_by_the_sessions_next_event(action):
-    bench = Bench()
-    state = bench.open()
-    request = bench.request(state)
-    held = bench.engine.num_used_kv_tokens
-    assert not bench.ahead(request, interrupted=True)
-    assert bench.drafter.ahead_pending
-    assert bench.engine.num_used_kv_tokens > held
-    if action == "propose":
-        expected = on_demand(state, (63,))
-        state.tokens.append(63)
-        assert bench.request(state).proposal.tokens == expected
-    else:
-        bench.drafter.close("s") if action == "close" else bench.drafter.open(state)
-    assert not bench.drafter.ahead_pending
-    assert bench.engine.num_used_kv_tokens == (0 if action == "close" else held)
-
-
-def test_interrupted_work_resumes_after_another_sessions_draft():
-    bench = Bench()
-    state, other = bench.open(), bench.open("other")
-    bench.ahead(bench.request(state), interrupted=True)
-    bench.request(other)
-    candidates = bench.ahead()["s"]
-    assert all(candidate.proposal.tokens == on_demand(state, outcome) for outcome, candidate in candidates.items())
-
-
-def test_branches_give_their_pages_to_real_requests():
-    bench = Bench(kv_tokens=128)
-    state, other = bench.open(), bench.open("other", range(20, 40))
-    bench.ahead(bench.request(state), interrupted=True)
-    assert bench.engine.num_used_kv_tokens > 64
-    assert bench.request(other).proposal.tokens == on_demand(other, ())
-    assert not bench.drafter.ahead_pending
-    assert bench.engine.held("s"), "no session was evicted"
-
-
-def test_a_broken_step_leaves_no_branches():
-    bench = Bench()
-    request = bench.request(bench.open())
-    held = bench.engine.num_used_kv_tokens
-    bench.ahead(request, interrupted=True)
-    bench.engine.broken = True
-    with pytest.raises(RuntimeError):
-        bench.ahead()
-    assert (bench.drafter.ahead_pending, bench.engine.num_used_kv_tokens) == (False, held)
-
-
-def test_nothing_is_drafted_beyond_the_output_limit():
-    bench = Bench()
-    candidates = bench.ahead(bench.request(bench.open(sampling=replace(GREEDY, max_tokens=4)), max_outcomes=16))["s"]
-    assert {len(outcome) + len(candidate.proposal.tokens) for outcome, candidate in candidates.items()} == {3}
-
-
-@pytest.mark.parametrize("lookup", ["ngram", "continuation"])
-def test_lookups_compete_for_each_candidate(lookup):
-    """Otherwise a chain of hits would keep the model drafting text that could be copied."""
-    bench = Bench(lookups=[NgramDrafter() if lookup == "ngram" else ContinuationDrafter(CompletionHistory())])
-    text = list(range(60))
-    earlier = bench.open("earlier", text[:5])
-    earlier.tokens += text[5:]
-    bench.drafter.close("earlier")
-    state = bench.open(tokens=[*text, *text[:30]] if lookup == "ngram" else text[:5])
-    state.tokens += [] if lookup == "ngram" else text[5:30]
-    while bench.drafter.prefill_pending:
-        bench.drafter.prefill()
-    request = bench.request(state, prices=CHEAP, max_outcomes=64)
-    assert request.proposal.tokens == (30, 31, 32)
-    candidates = bench.ahead(request)["s"]
-    assert candidates[30, 31, 32, 33].proposal.tokens == (34, 35, 36)
-    assert candidates[30, 31, 32, 33].proposal.drafter == lookup
-
-
-def test_outcome_probabilities_follow_the_calibrated_confidences():
-    proposal = Proposal((1, 2), confidence=(0.8, 0.5))
-    predictions = [((1, 7, 8), (0.6, 0.3, 0.1)), ((2, 9), (0.9, 0.05)), ((3, 4), (0.75, 0.25))]
-    found = {tokens: p for p, tokens in outcomes(proposal, [SparseDistribution(*pair) for pair in predictions])}
-    assert found == pytest.approx({(7,): 0.15, (8,): 0.05, (1, 9): 0.2, (1, 2, 3): 0.3, (1, 2, 4): 0.1})
+def test_a_session_that_names_the_model_gets_no_lookups():
+    bench, state = copying("ngram")
+    bench.drafter.open(replace(state, drafter="model"))
+    assert [paths.drafter for paths in bench.grow()["s"].proposers] == ["model"]
 
 
 @pytest.mark.parametrize("options", [{"temperature": 0}, {"temperature": 0.8}, {"top_k": 5}, {"top_p": 0.7}])
@@ -239,10 +429,3 @@ def test_rows_pay_for_a_step_together():
     assert budget.min_value_s([0.4, 0.4]) == math.inf
     assert budget.min_value_s([0.4] * 4 + [0.05]) == 0.4
     assert budget.min_value_s([math.inf, 0.2, 0.05, 0.0]) == 0.2
-
-
-@given(st.integers(0, 5), st.integers(0, 9), st.integers(0, 9))
-def test_extended_text_reads_like_the_concatenation(length, start, stop):
-    tokens, extension = [10, 11, 12, 13, 14], (7, 8)
-    text, expected = ExtendedText(tokens, length, extension), [*tokens[:length], *extension]
-    assert (list(text), text[start:stop]) == (expected, expected[start:stop])

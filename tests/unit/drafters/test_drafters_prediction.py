@@ -63,16 +63,6 @@ def test_the_match_is_the_longest_suffix_that_occurs(prediction, output):
             assert bytes(output[length - longer : length]) not in bytes(prediction)
 
 
-@given(TEXTS, TEXTS, TEXTS)
-def test_peeking_gives_the_next_draft_and_changes_nothing(prediction, output, outcome):
-    drafter, state = opened(prediction, output)
-    before = propose(drafter, state)
-    peeked = drafter.peek("s", len(state.tokens), outcome, 6).proposal
-    assert propose(drafter, state) == before
-    state.tokens += outcome
-    assert propose(drafter, state) == peeked
-
-
 def test_rejection_mode_gets_one_hot_distributions():
     sampling = SamplingParams(temperature=1.0, verification_mode=VerificationMode.REJECTION)
     distributions = propose(*opened(FILE, (), sampling=sampling)).distributions

@@ -20,8 +20,8 @@ OPTIONS = FakeOptions(vocab_size=64, order=20, eos=0)  # it looks back less far 
 TEXT = [position // 10 for position in range(600)]
 
 
-def drafts(drafter, state, **options):
-    return drafter.propose([DraftRequest(state.session_id, len(state.tokens), 8, **options)])[0].tokens
+def drafts(drafter, state):
+    return drafter.propose([DraftRequest(state.session_id, len(state.tokens), 8)])[0].tokens
 
 
 def opened(state, window_tokens):
@@ -79,13 +79,6 @@ def test_the_next_turn_is_mostly_cached():
     drafter.open(second)
     assert drafts(drafter, second)
     assert engine.rows - before < 64 < before
-
-
-def test_a_stream_continues_beyond_the_context_length():
-    state = session(tokens=[1] * (RecordingEngine(OPTIONS).info.context_length + 5), sampling=SAMPLED)
-    drafter, _ = opened(state, 64)
-    first = drafts(drafter, state, max_streamed_tokens=8)
-    assert len(drafts(drafter, state, max_streamed_tokens=8, num_streamed=len(first))) > len(first) > 0
 
 
 @pytest.mark.parametrize(("setting", "is_cut"), [(None, True), (0, False), (4096, False)])

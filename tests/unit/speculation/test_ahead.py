@@ -5,10 +5,8 @@ import random
 import pytest
 from paceline.runtime.resources import available_cpus, local_resources
 from paceline.speculation.calibration import MIN_TOKENS, RunningCalibration
-from paceline.speculation.processors import ExpectedCandidates, may_draft_ahead
+from paceline.speculation.processors import may_draft_ahead
 from paceline.types import wire
-from paceline.types.facts import AheadOutcome
-from paceline.types.messages import Candidate, Candidates, Fence, Proposal
 from paceline.types.workers import ComputeResources
 
 
@@ -46,15 +44,6 @@ def test_two_workers_on_all_of_this_machines_cores_compete_after_a_round_trip():
     resources = wire.from_resources(wire.to_resources(local_resources(threads=len(available_cpus()))))
     assert not may_draft_ahead("auto", resources, resources, [resources, resources])
     assert local_resources(gpus=["GPU-12ab"]).gpus == local_resources(gpus=["12ab"]).gpus
-
-
-def test_candidates_of_an_earlier_task_are_never_used():
-    first, second = (Fence("s", "i", 1, round_id, 2, b"") for round_id in (1, 2))
-    expected = ExpectedCandidates()
-    expected.expect(second)
-    assert not expected.receive(first, Candidates({(5,): Candidate(Proposal((6,)))}))
-    assert expected.take([1, 2, 5]) == (AheadOutcome.ABSENT, None)
-    assert expected.take([1, 2, 5]) == (None, None)
 
 
 @pytest.mark.parametrize(("claimed", "error"), [(0.6, 0.0), (0.9, 0.375), (1.0, 0.52)])

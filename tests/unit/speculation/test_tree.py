@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.speculation.pricing import FREE, Prices
 from paceline.speculation.tree import expected_gain, rank, trim
-from paceline.types.messages import Candidate, Candidates, Leaf, Proposal
+from paceline.types.messages import Leaf, Proposal
 
 TREE = Proposal((1, 2, 3), confidence=(0.6, 0.9, 0.2), leaves=(Leaf(2, 30, 0.1), Leaf(0, 10, 0.3), Leaf(1, 20, 0.05)))
 probabilities = st.floats(0, 1)
@@ -37,11 +37,3 @@ def test_a_likely_leaf_displaces_the_end_of_the_chain():
     assert trim(TREE, three_free_rows, 8) == Proposal((1, 2), confidence=(0.6, 0.9), leaves=(Leaf(0, 10, 0.3),))
     assert expected_gain(TREE, three_free_rows) == pytest.approx(0.6 + 0.54 + 0.3)
     assert [leaf.token for leaf in trim(TREE, FREE, 2).leaves] == [10, 30]
-
-
-def test_a_candidate_continues_past_the_token_after_an_accepted_leaf():
-    candidates = Candidates({(7,): Candidate(TREE, 300), (8,): Candidate(TREE.prefix(1))})
-    rest = Proposal((2, 3), confidence=(0.9, 0.2), leaves=(Leaf(1, 30, 0.1), Leaf(0, 20, 0.05)))
-    assert candidates.find((7,)) == Candidate(TREE, 300)
-    assert candidates.find((7, 1)) == Candidate(rest, 200)
-    assert [candidates.find(outcome) for outcome in ((7, 2), (8, 1), (9,), ())] == [None] * 4

@@ -64,7 +64,10 @@ class Steps:
         """Commit tokens to every request, and return the drafts."""
         for tokens in self.tokens.values():
             tokens.extend(committed)
-        return await bounded(asyncio.to_thread(self.client.propose, list(self.tokens), K, self._read))
+        return await bounded(asyncio.to_thread(self.propose))
+
+    def propose(self):
+        return self.client.propose(list(self.tokens), K, self._read)
 
     async def until_drafted(self):
         """Step until every request gets the draft that a CountingDrafter makes after all of its tokens."""

@@ -5,20 +5,25 @@ import threading
 from contextlib import aclosing
 
 import pytest
+from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.runtime.trust import Trust
 from paceline.types import wire
 from paceline.types.messages import Proposal
+from paceline.types.params import SamplingParams
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.v1 import common_pb2 as common
 from paceline.vllm_adapter.plugin import discovery
+from paceline.vllm_adapter.plugin.worker import RENEW_AHEAD_ROUNDS
 
 from tests.pki import Authority
+from tests.unit.draft import draft_kit
 from tests.unit.draft.draft_kit import CountingDrafter, RecordingEngine
 from tests.unit.draft.draft_service_kit import GatedDrafter
-from tests.unit.vllm_plugin.plugin_kit import PROMPT, TARGET, reserve, serving, stepping
-from tests.waiting import PATIENCE_S, until
+from tests.unit.draft.tree_kit import continuations
+from tests.unit.vllm_plugin.plugin_kit import PROMPT, TARGET, K, reserve, serving, stepping
+from tests.waiting import PATIENCE_S, until, until_blocking
 
 SHORT_DEADLINE_MS = 30
 
@@ -295,39 +300,94 @@ async def test_a_name_with_several_addresses_is_a_pool_that_outlasts_dns(port, o
 
 
 class AheadOnlyDrafter(ModelDrafter):
-    """Drafts ahead whatever the deadline, and records its results. On demand it proposes nothing."""
+    """Records its latest tree. On request it proposes nothing."""
 
-    def __init__(self):
-        super().__init__(RecordingEngine(FakeOptions(vocab_size=64, eos=0)))
-        self.results = []
-        self.used_candidates = []
+    def __init__(self, engine=None):
+        super().__init__(engine or RecordingEngine(FakeOptions(vocab_size=64, eos=0)))
+        self.tree = None
 
     def propose(self, requests):
-        super().propose(requests)
         return [Proposal(())] * len(requests)
 
     def draft_ahead(self, requests, clock, interrupted):
-        self.used_candidates += [request.proposal.tokens for request in requests if request.was_candidate]
-        results = super().draft_ahead(requests, lambda: 0.0, interrupted)
-        self.results += results
-        return results
+        result = super().draft_ahead(requests, clock, interrupted)
+        for _, tree in result.trees:
+            self.tree = tree
+        return result
 
 
-async def test_steps_use_drafts_that_were_made_ahead(port):
-    drafter = AheadOnlyDrafter()
-    service_runs = []  # a run is observed once its results have been sent
-    async with serving(port, drafter, observe=service_runs.append), stepping(port, draft_ahead="always") as steps:
+async def until_drafted_ahead(steps):
+    """Step in place until the drafts begin what the model would write."""
+    text = steps.tokens["a"]
+    reference = ModelDrafter(RecordingEngine(FakeOptions(vocab_size=64, eos=0)), step_tokens=len(text))
+    reference.open(draft_kit.session("a", text, sampling=SamplingParams(temperature=0)))
+    (expected,) = reference.propose([DraftRequest("a", len(text), K)])
+
+    async def drafted():
+        drafts = (await steps.step(())).get("a", ())
+        assert drafts == expected.tokens[: len(drafts)]
+        return drafts
+
+    await until(drafted, "drafts from a tree")
+
+
+async def test_steps_take_their_drafts_from_trees_across_renewals_and_leases(port, caplog):
+    async with serving(port, AheadOnlyDrafter()) as (worker, _), stepping(port, draft_ahead="always") as steps:
+        steps.add()
+        for _ in range(3):
+            await until_drafted_ahead(steps)
+            for token in range(RENEW_AHEAD_ROUNDS):
+                await steps.step((token % 60,))
+        assert "lost a session" not in caplog.text
+        assert worker.expire(float("inf")) == 1
+        await steps.step(range(20))
+        await until_drafted_ahead(steps)
+
+
+async def test_a_rejection_finds_its_drafts_while_the_draft_model_is_stuck(port):
+    engine = GatedEngine()
+    engine.gate.set()
+    drafter = AheadOnlyDrafter(engine)
+    async with serving(port, drafter), stepping(port, draft_ahead="always") as steps:
         steps.add()
 
-        async def has_candidates():
-            await steps.step()
-            return drafter.results
+        async def has_branch():
+            await steps.step(())
+            return drafter.tree and len(list(continuations(drafter.tree))) > 1
 
-        await until(has_candidates, "candidates")
-        for _ in range(3):
-            await until(lambda: drafter.results[-1].base_len == len(steps.tokens["a"]))
-            await until(lambda: len(service_runs) and service_runs[-1].candidates)
-            service_runs.clear()
-            outcome, candidate = next(iter(drafter.results[-1].candidates.by_outcome.items()))
-            assert await steps.step(outcome) == {"a": candidate.proposal.tokens}
-            await until(lambda: drafter.used_candidates[-1:] == [candidate.proposal.tokens])  # noqa: B023
+        await until(has_branch, "a branch")
+        engine.gate.clear()
+        _, (committed, drafts), *_ = continuations(drafter.tree)
+        await steps.step(committed)
+        await until(lambda: steps.step(()))
+        assert (await steps.step(()))["a"][0] == drafts[0]
+        engine.gate.set()
+
+
+async def test_a_frozen_worker_is_noticed_although_steps_do_not_wait_for_trees(port, caplog):
+    options = {"draft_ahead": "always", "deadline_ms": SHORT_DEADLINE_MS}
+    async with serving(port, AheadOnlyDrafter()), stepping(port, **options) as steps:
+        steps.add()
+        await until_drafted_ahead(steps)
+
+        def is_skipped():
+            before = steps.num_reads
+            for _ in range(RENEW_AHEAD_ROUNDS):
+                steps.propose()
+            return steps.num_reads < before + RENEW_AHEAD_ROUNDS
+
+        until_blocking(is_skipped, "the breaker to open")  # blocks the worker's event loop
+        assert "missed the deadline" in caplog.text
+        await steps.step(range(20))
+        await until_drafted_ahead(steps)
+
+
+async def test_without_drafting_ahead_every_step_waits_for_its_drafts(port):
+    runs = []
+    drafter = ModelDrafter(RecordingEngine())
+    async with serving(port, drafter, observe=runs.append), stepping(port, draft_ahead="never") as steps:
+        steps.add()
+        await until(steps.step)
+        for token in range(5):
+            assert await steps.step((token, 9))
+    assert not any(run.ahead for run in runs)

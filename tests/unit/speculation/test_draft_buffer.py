@@ -1,0 +1,99 @@
+"""Packed paths and a session's buffer of drafts, against plain lists."""
+
+from array import array
+from itertools import accumulate
+from operator import mul
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, join_paths
+
+TEXT = [7, 8, 9]
+# Next to each other or to a separator, their bytes form a separator at an unaligned offset.
+AWKWARD = st.sampled_from([0, 0xFF, 0xFFFF, 0xFFFFFF, 0xFF000000, 0xFFFF0000, 0xFFFFFF00])
+
+
+def path_lists(tokens):
+    """Each path is a list of (token, packed confidence)."""
+    return st.lists(st.lists(st.tuples(tokens, st.integers(0, 255)), max_size=6), max_size=5)
+
+
+def pack(paths, limit=8):
+    tokens = [array("I", [token for token, _ in path]) for path in paths]
+    confidences = [bytes(value for _, value in path) for path in paths]
+    return Paths("model", "small", limit, *join_paths(tokens, confidences))
+
+
+def rest_of(paths, committed):
+    depth = len(committed)
+    rest = next((path[depth:] for path in paths if [token for token, _ in path[:depth]] == committed), [])
+    return tuple(token for token, _ in rest), tuple(value / 255 for _, value in rest)
+
+
+def certain(*proposers, **fields):
+    return DraftTree(len(TEXT), tuple(pack([[(token, 255) for token in path]]) for path in proposers), **fields)
+
+
+def holding(tree):
+    buffer = DraftBuffer(max_drafts=4, vocab_size=100)
+    buffer.replace(5, tree)
+    return buffer
+
+
+@given(path_lists(AWKWARD), st.lists(AWKWARD, max_size=2))
+@example([[(0xFF, 1), (0, 2), (0, 3)], [(0, 4), (0xFFFF0000, 5), (0xFFFF, 6)]], [0])
+def test_the_first_path_that_begins_with_the_committed_tokens_continues_them(paths, other):
+    prefixes = [[token for token, _ in path[:depth]] for path in paths for depth in range(len(path) + 1)]
+    for committed in (other, *prefixes, *(prefix + other for prefix in prefixes)):
+        found = pack(paths).after(committed)
+        assert (found.tokens, found.confidence) == rest_of(paths, committed)
+
+
+@given(
+    st.lists(st.tuples(path_lists(st.integers(0, 1)), st.integers(0, 6)), min_size=1, max_size=3),
+    st.lists(st.integers(0, 100), max_size=3),
+    st.lists(st.integers(0, 1), max_size=1),
+    st.lists(st.integers(0, 1), max_size=1),
+)
+def test_the_chain_has_the_highest_expected_gain_within_its_limits(proposers, costs, committed, sampled):
+    gains = {(0, ()): 0.0}
+    row_costs = costs + (costs[-1:] or [0]) * 4
+    for index, (paths, limit) in enumerate(proposers):
+        tokens, confidences = rest_of(paths, committed + sampled)
+        for length in range(1, min(len(tokens), limit, 4) + 1):
+            gains[index, tokens[:length]] = sum(accumulate(confidences[:length], mul)) - sum(row_costs[:length]) / 255
+    tree = DraftTree(len(TEXT), tuple(pack(*proposer) for proposer in proposers), bytes(costs))
+    chain = holding(tree).chain(TEXT + committed, sampled)
+    assert gains[chain.proposer, chain.drafts] == pytest.approx(max(gains.values()))
+
+
+def test_an_older_tree_is_ignored_and_an_empty_one_withdraws_the_drafts():
+    buffer = holding(certain([1, 2]))
+    buffer.replace(4, certain([3]))
+    assert (buffer.chain(TEXT).tree_id, buffer.chain(TEXT).drafts) == (5, (1, 2))
+    buffer.replace(5, certain([4]))
+    assert buffer.chain(TEXT).drafts == (4,)
+    buffer.replace(6, certain())
+    assert buffer.chain(TEXT).drafts == ()
+
+
+def test_a_reserved_chain_outlasts_its_tree_for_one_round():
+    buffer = holding(certain([1, 2]))
+    reserved = buffer.reserve(TEXT, [1])
+    buffer.replace(6, certain([1, 3, 4]))
+    assert buffer.chain([*TEXT, 1]) == reserved
+    assert reserved.drafts == (2,)
+    assert buffer.chain([*TEXT, 1, 3]).drafts == (4,)
+
+
+def test_a_path_with_a_token_outside_the_vocabulary_is_passed_over():
+    assert holding(certain([1, 2, 100], [99])).chain(TEXT).drafts == (99,)
+
+
+def test_a_tree_applies_from_its_position_until_the_text_has_passed_it():
+    buffer = holding(certain([1, 2], draft_step_us=1000))
+    assert buffer.chain(TEXT[:-1]).drafts == ()
+    assert [buffer.is_growing(len(TEXT) + depth) for depth in (-1, 0, MAX_PATH_TOKENS)] == [False, True, False]
+    assert not holding(certain([1, 2])).is_growing(len(TEXT))
