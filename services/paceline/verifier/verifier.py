@@ -205,10 +205,10 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
                 continue
             session.buffer.replace(update.id, update.tree)
             pending = session.round
-            if pending is None or pending.started_s is not None or self._may_commit(session):
+            if pending is not None and (pending.started_s is not None or self._may_commit(session)):
                 continue
-            session.buffer.reserve(session.ledger.tokens)
-            if failure := self._set_round(session, pending.task, pending.credit, pending.arrived_s):
+            session.buffer.reserve(session.ledger.tokens)  # replaces the choice for a follow-up step that it left
+            if pending and (failure := self._set_round(session, pending.task, pending.credit, pending.arrived_s)):
                 failures.append(failure)
         return failures
 
@@ -310,7 +310,9 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             chain = session.buffer.chain(session.ledger.tokens)
             drafts = session.usable_chain(chain) if chain.length else ()
         forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
-        pending = PendingRound(task, drafts or forced, now, credit, GRAMMAR if forced else "", chain)
+        pending = PendingRound(
+            task, drafts or forced, now, credit, GRAMMAR if forced else "", chain if drafts else NO_CHAIN
+        )
         if self.info.head is not None:
             pending.max_head_drafts = min(credit.max_head_drafts, max_drafts, session.output.remaining - 1)
         pending.may_merge = (

@@ -35,6 +35,11 @@ def request_ahead(
     return replace(task, tree_interval_us=max(1, int(cohorts.step_s(len(cohorts)) * 1e6)))
 
 
+def cancel_ahead(session: Session, lease: Lease) -> DraftTask:
+    """Return a task without drafts. Any task ends a standing request, and so frees the branches of its tree."""
+    return _task(session, lease, (0, 0), FREE)
+
+
 def request_drafts(
     session: Session, cohorts: Cohorts, workers: Workers, policy: RoundPolicy, now: float
 ) -> DraftTask | None:

@@ -51,6 +51,7 @@ class DraftSlot:
         self.ahead_since_round = 0  # when drafting ahead began under the current limits; 0 while it is off
         self.renew_ahead_at = 0.0
         self.probe: Probe | None = None
+        self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
         self._scores: tuple[LateDraftScore, ...] = ()
         self._trees: deque[SentTree] = deque()  # that the verifier may still use, oldest first
         self._last_tree_id = 0
@@ -114,6 +115,7 @@ class DraftSlot:
     def draft_ahead(self, round_id: int, renew_at: float) -> None:
         self.ahead_since_round = self.ahead_since_round or round_id
         self.renew_ahead_at = renew_at
+        self._has_standing_request = True
         self.next_request_round = 0
         self.probe = None
 
@@ -122,6 +124,12 @@ class DraftSlot:
             self.call.abandon()  # its empty reply is no proposal
         self.ahead_since_round = 0
         self.renew_ahead_at = 0.0
+
+    def end_standing_request(self) -> bool:
+        """Return whether the draft worker still has one."""
+        had_request = self._has_standing_request
+        self._has_standing_request = False
+        return had_request
 
     def has_tree(self, text_len: int) -> bool:
         return bool(self._trees) and not self._trees[-1].tree.is_passed(text_len)
@@ -168,5 +176,6 @@ class DraftSlot:
 
     def end_lease(self) -> None:
         self.withdraw()
+        self._has_standing_request = False
         self.call = PendingDraft()
         self.is_scored = False

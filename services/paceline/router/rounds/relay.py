@@ -43,6 +43,8 @@ class Relay:
 
     def send(self, session: Session, draft: Lease, tree: DraftTree, echo_us: int = 0) -> None:
         verifier = session.verifier
+        if session.draining_lease is not None and self._is_up(session.draining_lease):
+            verifier = session.draining_lease  # it keeps the session if the migration fails
         if verifier is None or not verifier.incarnation or not session.model.has_draft_buffers:
             return
         tree_id = session.slot.keep_tree(tree, draft, len(session.tokens))
@@ -55,3 +57,7 @@ class Relay:
         session.slot.withdraw()
         if session.draft is not None and session.slot.has_tree(len(session.tokens)):
             self.send(session, session.draft, DraftTree(len(session.tokens)))
+
+    def _is_up(self, verifier: Lease) -> bool:
+        worker = self._state.workers.verifiers.get(verifier.worker)
+        return worker is not None and worker.up
