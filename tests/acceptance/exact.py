@@ -3,7 +3,7 @@
 (a) Greedy speculative decoding in float32 must equal plain `generate` of transformers. A difference counts as a tie if
     the reference's two largest logits are within 1e-3 of each other. At most two ties are allowed.
 (b) In bfloat16 and deterministic mode, every combination of drafter, K and concurrency must equal plain decoding of one
-    request at a time, both greedy and sampled. The draft model drafts ahead.
+    request at a time, both greedy and sampled. In auto mode, the draft model sends trees.
 
 Every drafter must have some of its tokens accepted, because the comparison would otherwise not involve it.
 """
@@ -38,6 +38,7 @@ SAMPLINGS = {
 DRAFT_LENGTHS = {"ngram": (1, 4, 8), "model": (1, 4, 8), "dspark": (5,)}
 SPECULATIONS = {"off": OFF} | {f"{name} K {k}": fixed(name, k) for name, ks in DRAFT_LENGTHS.items() for k in ks}
 SPECULATIONS["auto"] = SpeculationParams(continuations=False)
+SPECULATIONS["model auto"] = SpeculationParams(drafter="model")
 SETTINGS = [(name, concurrency) for concurrency in (1, 8) for name in SPECULATIONS]
 """The first setting is the baseline for the others."""
 

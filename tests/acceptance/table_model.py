@@ -6,9 +6,8 @@ committed tokens must follow. ``bench distribution`` compares the two.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -17,8 +16,10 @@ from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.sampling.logits_processors import GrammarState, make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits
+from paceline.speculation.tree_timing import TreeSchedule
 from paceline.text.codec import TextCodec
-from paceline.types.messages import Candidate, Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
+from paceline.types.draft_tree import TreeUpdate
+from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
@@ -107,7 +108,7 @@ def _restrict_to_top_two(proposal: Proposal) -> Proposal:
 
 
 AHEAD_EVERY = 8  # one session in this many drafts ahead, which is slow
-AHEAD_OUTCOMES = 4
+AHEAD_BRANCHES = 4
 # A step's first rows are free and later ones dear.
 COST_CURVE = ((1, 1.0), (2 * BATCH_SIZE, 1.0), (STEP_TOKENS, 1.0 + 0.2 * (STEP_TOKENS / BATCH_SIZE - 2)))
 
@@ -145,8 +146,8 @@ class _Batch:
         self._sources: dict[str, list[TokenSource]] = {}
         self._running: dict[str, DraftSession] = {}
         self._finished: list[Response] = []
-        self._candidates: dict[str, Mapping[tuple[int, ...], Candidate]] = {}
-        self._hits: dict[str, Proposal] = {}
+        self._ahead: dict[str, AheadRequest] = {}
+        self._num_tree_rounds = 0
         for index in indices:
             seed, choice = divmod(index, CHOICES_PER_SEED)
             if choice == 0 or index == indices.start:
@@ -156,21 +157,29 @@ class _Batch:
             session = self._running[opening.session_id] = DraftSession.opened(opening, drafter.name)
             drafter.open(session)
             self._sources[opening.session_id] = []
+            if index % AHEAD_EVERY == 0 and not params.rejects:
+                limits = DraftRequest(opening.session_id, len(PROMPT), K)
+                self._ahead[opening.session_id] = AheadRequest(limits, 1, AHEAD_BRANCHES, TreeSchedule(1.0, 1.0))
 
     def run(self) -> list[Response]:
+        drafts_ahead = bool(self._ahead)
         round_id = 0
         while self._running:
             round_id += 1
             self._run_round(round_id)
+        assert self._num_tree_rounds or len(self._finished) < BATCH_SIZE or not drafts_ahead, "no tree was used"
         return self._finished
 
     def _run_round(self, round_id: int) -> None:
         requests = [
             DraftRequest(session_id, len(session.tokens), num_drafts)
             for session_id, session in self._running.items()
-            if (num_drafts := min(K, MAX_TOKENS - (len(session.tokens) - len(PROMPT)) - 1)) > 0
+            if session_id not in self._ahead
+            and (num_drafts := min(K, MAX_TOKENS - (len(session.tokens) - len(PROMPT)) - 1)) > 0
         ]
-        proposals = self._propose(requests)
+        proposals = dict(zip((one.session_id for one in requests), self._drafter.propose(requests), strict=True))
+        if round_id % 2:  # the round in between must find its drafts on a branch
+            self._send_trees(round_id)
         for session_id, session in self._running.items():
             fence = Fence(session_id, "bench", 1, round_id, len(session.tokens), session.digest.value)
             task = VerifyTask(fence, proposals.get(session_id, Proposal(())), trimmable=True)
@@ -183,25 +192,17 @@ class _Batch:
             assert isinstance(served.result.outcome, Verdict), served.result
             self._commit(served.result.fence.session_id, served.result.outcome)
 
-    def _propose(self, requests: Sequence[DraftRequest]) -> dict[str, Proposal]:
-        """Use the candidates that hit and draft the rest. Then draft ahead for some sessions, as a worker would."""
-        hits, self._hits = self._hits, {}
-        missed = [request for request in requests if request.session_id not in hits]
-        proposals = hits | dict(zip((one.session_id for one in missed), self._drafter.propose(missed), strict=True))
-        ahead = [
-            AheadRequest(request, proposals[request.session_id], math.inf, AHEAD_OUTCOMES, request.session_id in hits)
-            for request in requests[::AHEAD_EVERY]
-            if not self._running[request.session_id].sampling.rejects
-        ]
-        results = self._drafter.draft_ahead(ahead, lambda: 0.0, lambda: False)
-        while self._drafter.ahead_pending:
-            results += self._drafter.draft_ahead((), lambda: 0.0, lambda: False)
-        self._candidates = {result.session_id: result.candidates.by_outcome for result in results}
-        return proposals
+    def _send_trees(self, tree_id: int) -> None:
+        """The clock stands still, so the trees are complete when the drafter returns."""
+        while self._ahead and self._drafter.prefill_pending:
+            self._drafter.prefill()
+        result = self._drafter.draft_ahead(list(self._ahead.values()), lambda: 0.0, lambda: False)
+        updates = [TreeUpdate(request.limits.session_id, 1, tree_id, tree) for request, tree in result.trees]
+        failures = self._verifier.receive_trees("r", updates, 0.0)
+        assert not failures, failures
 
     def _commit(self, session_id: str, verdict: Verdict) -> None:
-        if (candidate := self._candidates.get(session_id, {}).get(verdict.tokens)) is not None:
-            self._hits[session_id] = candidate.proposal
+        self._num_tree_rounds += bool(verdict.tree_id)
         session = self._running[session_id]
         session.tokens.extend(verdict.tokens)
         session.digest.extend(verdict.tokens)
@@ -210,6 +211,7 @@ class _Batch:
             self._finished.append(Response(tuple(session.tokens[len(PROMPT) :]), tuple(self._sources.pop(session_id))))
             self._verifier.release(session_id, 1)
             self._drafter.close(session_id)
+            self._ahead.pop(session_id, None)
             del self._running[session_id]
 
 

@@ -44,7 +44,7 @@ def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 @asynccontextmanager
-async def fleet(folder: Path, *, router: Path, workers: Path) -> AsyncIterator[AsyncClient]:
+async def fleet(folder: Path, *, router: Path, verifier: Path, draft: Path) -> AsyncIterator[AsyncClient]:
     """Start the services from these checkouts. Fails if a worker was lost, since failover hides protocol errors."""
 
     def process(service: str, checkout: Path, **settings: object) -> ProcessSpec:
@@ -58,18 +58,21 @@ async def fleet(folder: Path, *, router: Path, workers: Path) -> AsyncIterator[A
 
     supervisor = Supervisor(folder)
     try:
-        verifier, draft = await supervisor.start(
-            process("verifier", workers, port=0, engine={"model": TARGET}),
-            process("draft", workers, port=0, engine={"model": DRAFT}, default_drafter="model"),
+        target, drafter = await supervisor.start(
+            process("verifier", verifier, port=0, engine={"model": TARGET}),
+            process("draft", draft, port=0, engine={"model": DRAFT}, default_drafter="model"),
         )
-        addresses = {"verifiers": [verifier.address], "drafts": [draft.address], "http_port": 0, "grpc_port": 0}
-        (ready,) = await supervisor.start(process("router", router, **addresses, **PATIENT_ROUTER))
+        addresses = {"verifiers": [target.address], "drafts": [drafter.address], "http_port": 0, "grpc_port": 0}
+        (ready,) = await supervisor.start(
+            process("router", router, draft_ahead="always", **addresses, **PATIENT_ROUTER)
+        )
         async with logs_on_failure(lambda: log_tails(folder)), AsyncClient(ready.address) as client:
             await until(has_draft_worker, "the draft worker to be up")
             yield client
             async with httpx.AsyncClient(base_url=f"http://{ready.http}", timeout=PATIENCE_S) as http:
                 counters = (await http.get("/internal/status")).json()["stats"]["rounds"]
             assert (counters["verifiers_lost"], counters["drafts_lost"]) == (0, 0)
+            assert (counters["verifier_resyncs"], counters["draft_resyncs"]) == (0, 0)
     finally:
         await supervisor.stop()
 
@@ -88,18 +91,18 @@ async def generate_all(client: AsyncClient, speculation: Speculation) -> list[Ge
     return await bounded(asyncio.gather(*map(generate, range(NUM_REQUESTS))))
 
 
-@pytest.mark.parametrize("released", ["router", "workers"])
+@pytest.mark.parametrize("released", ["router", "verifier", "draft", "verifier draft"])
 async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Path, tmp_path: Path) -> None:
     async with small_cluster(TARGET, DRAFT) as (_, client):
         expected = [(response.text, response.token_ids) for response in await generate_all(client, PLAIN)]
     assert all(text and len(token_ids) == MAX_TOKENS for text, token_ids in expected)
-    checkouts = {"router": ROOT, "workers": ROOT, released: release}
+    checkouts = {name: release if name in released.split() else ROOT for name in ("router", "verifier", "draft")}
     async with fleet(tmp_path, **checkouts) as client:
         for speculation in (PLAIN, FIXED, AUTO):
             responses = await generate_all(client, speculation)
             assert [(response.text, response.token_ids) for response in responses] == expected, speculation
             if speculation is FIXED:
                 assert all(response.speculation.accepted_tokens for response in responses)
-        for options in REFUSED_OPTIONS[release.name]:
+        for options in () if released == "draft" else REFUSED_OPTIONS[release.name]:
             with pytest.raises(InvalidRequestError, match=r"older release|newer than the server"):
                 await client.generate("a", **options)

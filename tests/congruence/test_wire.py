@@ -14,13 +14,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.types import wire
 from paceline.types.capabilities import NATIVE, VLLM, Capabilities
+from paceline.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, TreeUpdate
 from paceline.types.errors import InvalidRequest
 from paceline.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.types.messages import (
     DIGEST_BYTES,
     NO_TRACE,
-    Candidate,
-    Candidates,
     DraftResult,
     DraftTask,
     Fence,
@@ -57,7 +56,16 @@ tokens = st.lists(u32, max_size=8).map(tuple)
 # A trace state means nothing without a parent, so it is not sent alone.
 traces = st.just(NO_TRACE) | st.builds(Trace, st.text(min_size=1, max_size=12), names)
 timings = st.builds(Timing, u64, u64, u64)
-steps = st.builds(StepReport, u64, u32, u32, u64, cost_curve=st.lists(st.tuples(u32, st.floats(0, 10))).map(tuple))
+steps = st.builds(
+    StepReport,
+    u64,
+    u32,
+    u32,
+    u64,
+    ended_us=u64,
+    draft_round_trip_us=u32,
+    cost_curve=st.lists(st.tuples(u32, st.floats(0, 10))).map(tuple),
+)
 resyncs = st.builds(Resync, st.sampled_from(ResyncReason), u32)
 finishes = st.builds(Finish, st.sampled_from(FinishReason), st.none() | u32, st.none() | names)
 fences = st.builds(
@@ -153,6 +161,8 @@ def verdicts(draw: st.DrawFn) -> Verdict:
         draw(st.booleans()),
         draw(names),
         verified_leaves=draw(u32),
+        tree_id=draw(u64),
+        tree_proposer=draw(u32),
     )
 
 
@@ -171,13 +181,12 @@ draft_tasks = st.builds(
     traces,
     rows,
     proposer_limits,
-    u64,
-    st.booleans(),
+    u32,
     u32,
     load=loads,
+    tree_interval_us=u32,
 )
-candidates = st.builds(Candidates, st.dictionaries(tokens, st.builds(Candidate, proposals(), u32), max_size=3))
-draft_results = st.builds(DraftResult, fences, proposals() | candidates | resyncs, timings, u64, st.booleans())
+draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings, u64, st.booleans())
 # Confidences are sent to the verifier only if it may trim the proposal.
 sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=(), leaves=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
@@ -260,7 +269,42 @@ def test_every_converter_pair_is_tested() -> None:
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
     nested = {"trace", "grammar", "distributions", "logprobs", "leaves"}  # tested as parts of the others
-    assert pairs - nested - {"plain_results"} == {str(pair.id) for pair in PAIRS}
+    assert pairs - nested - {"plain_results", "trees", "commits"} == {str(pair.id) for pair in PAIRS}
+
+
+@st.composite
+def paths(draw: st.DrawFn) -> Paths:
+    confidences = draw(st.binary(max_size=6))
+    size = TOKEN_BYTES * len(confidences)
+    return Paths(draw(names), draw(names), draw(u32), draw(st.binary(min_size=size, max_size=size)), confidences)
+
+
+trees = st.builds(DraftTree, u32, st.lists(paths(), max_size=2).map(tuple), st.binary(max_size=4), u32)
+session_commits = st.builds(Commit, names, u64, u32, tokens.map(list))
+
+
+@given(st.lists(st.builds(TreeUpdate, names, u64, u64, trees, u64), max_size=3), verify_tasks)
+def test_trees_share_a_batch_with_tasks(updates, task):
+    batch = verifier.VerifyBatch.FromString(wire.to_verify_batch("r", [*updates, task]).SerializeToString())
+    assert wire.from_trees(batch.trees, pytest.fail) == updates
+    assert list(map(wire.from_verify_task, batch.tasks)) == [task]
+
+
+@given(st.lists(st.builds(Commits, st.lists(session_commits, max_size=3), u64, u32, u32), max_size=2), draft_tasks)
+def test_commits_share_a_batch_with_tasks(commits, task):
+    batch = draft.DraftBatch.FromString(wire.to_draft_batch("r", [*commits, task]).SerializeToString())
+    assert list(map(wire.from_commits, batch.commits)) == commits
+    assert list(map(wire.from_draft_task, batch.tasks)) == [task]
+
+
+@pytest.mark.parametrize("num_bytes", [0, 7, 12])
+def test_a_malformed_tree_is_left_out_with_a_warning(num_bytes):
+    good = Paths.of(Proposal((1,), confidence=(0.5,)))
+    bad = good._replace(tokens=bytes(num_bytes))
+    updates = [TreeUpdate("a", 1, 1, DraftTree(3, (good, bad))), TreeUpdate("b", 1, 1, DraftTree(3, (good,)))]
+    warnings = []
+    assert wire.from_trees(wire.to_verify_batch("r", updates).trees, lambda *text: warnings.append(text)) == updates[1:]
+    assert len(warnings) == 1
 
 
 @given(st.lists(continuing, max_size=4))
@@ -332,6 +376,9 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
         (wire.from_verify_result, verdict(tokens=[1], sources=[0]), "verdict.sources"),
         (wire.from_verify_result, verdict(tokens=[1, 2], sources=[2, 1]), "verdict.sources"),
         (wire.from_verify_result, verdict(verify_len=1, accepted=2), "verdict.accepted"),
+        (wire.from_commits, draft.Commits(session_ids=["s"]), "commits"),
+        (wire.from_commits, draft.Commits(tokens=[1]), "commits.tokens"),
+        (wire.from_draft_result, draft.DraftResult(fence=FENCE, candidates={}), "outcome"),
         (wire.from_draft_task, draft.DraftTask(), "fence.session_id"),
         (wire.from_verify_task, verifier.VerifyTask(), "fence.session_id"),
         (wire.from_verify_task, tree_task(position=1), "leaves.position"),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from array import array
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,13 +14,14 @@ from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.rounds.workers import Workers
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.capabilities import VLLM, Capabilities
+from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (
     GRAMMAR,
     HEAD,
-    Candidate,
-    Candidates,
     DraftResult,
     DraftTask,
     Finish,
@@ -34,7 +36,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
 from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
 
@@ -57,16 +59,20 @@ class Router:
     Times are seconds and tokens are small integers. Commands, with optional arguments in brackets:
 
         verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
-                 [step=SECONDS]                 its step time; with ``drafter NAME ahead``, rounds ask to draft ahead
+                 [step=SECONDS]                 its step time
+                 [buffers=no]                   it is of a version without draft buffers
                  [credit=N]                     the most rounds that it runs for one task
                  [head=MODEL]                   its own drafter
+        drafter NAME [ahead] [host=NAME]        it can draft ahead; it shares the GPU of this verifier
+        guardrail K                             a guardrail limits all drafters
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
                   [relaxed=0.5] [progress=SECONDS]              with k=0, the request sets no K
+                  [verification=rejection]
         opened ID [draft]                       the verifier, or the draft worker, opened the session
         refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
-        candidates ID OUTCOME:TOKENS…           candidates for the last draft request, as in 4,9:7,8
+        tree ID PATHS…                          a tree at the end of the text, as in 4,5,6 4,9
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
                  [on] [lost]                    the verifier decodes on; the verdict does not arrive
         heartbeat NAME IDs…                     the sessions with a round on that verifier
@@ -85,6 +91,7 @@ class Router:
         self.openings: dict[tuple[str, Side], Open] = {}
         self.draft_requests: dict[str, tuple[str, DraftTask]] = {}
         self.tasks: dict[str, tuple[str, VerifyTask]] = {}
+        self.trees: dict[tuple[str, int], TreeUpdate] = {}  # the latest, by session and lease epoch
         self.last: tuple[str, VerifyResult] | None = None
 
     def play(self, command: str) -> list[str]:
@@ -110,9 +117,16 @@ class Router:
                     new = ",".join(map(str, draft_request.appended)) or "nothing"
                     session_id = draft_request.fence.session_id
                     lines.append(f"ask {address} for {draft_request.max_draft_tokens} of {session_id}, new: {new}")
-                    if draft_request.ahead_us:
-                        used = "; a candidate was used" * draft_request.used_candidate
-                        lines[-1] += f"; draft ahead for {draft_request.ahead_us / 1e6:g} s{used}"
+                    if draft_request.tree_interval_us:
+                        lines[-1] += f"; a tree every {draft_request.tree_interval_us / 1e6:g} s"
+            for address, steps in actions.commits.items():
+                commits = (commit for step in steps for commit in step.sessions)
+                lines += [
+                    f"tell {address}: {one.session_id} has {_text(one.tokens)} at {one.position}" for one in commits
+                ]
+            for address, updates in actions.trees.items():
+                self.trees.update(((update.session_id, update.lease_epoch), update) for update in updates)
+                lines += [f"buffer on {address}: {_tree(update)}" for update in updates]
             for address, tasks in actions.verifies.items():
                 self.tasks.update((task.fence.session_id, (address, task)) for task in tasks)
                 lines.append(f"verify on {address}: " + ", ".join(map(_task, tasks)))
@@ -138,17 +152,18 @@ class Router:
             max_draft_tokens=int(options.get("k", 0)),
             capabilities=VLLM_CAPABILITIES if options.get("engine") == VLLM else Capabilities(),
             cost_curve=((1, float(options["step"])),) if "step" in options else (),
-            resources=ComputeResources(name),
+            resources=_resources(name),
+            has_draft_buffers=options.get("buffers") != "no",
             max_credit=int(options.get("credit", 1)),
             head=HeadInfo(options["head"], "h") if "head" in options else None,
         )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
 
-    def do_drafter(self, name: str, *features: str) -> None:
+    def do_drafter(self, name: str, *features: str, host: str = "") -> None:
         self.connections += 1
         drafter = DrafterInfo("ngram", drafts_ahead="ahead" in features)
-        info = DraftInfo(f"{name}#1", (drafter,), "ngram", resources=ComputeResources(name))
+        info = DraftInfo(f"{name}#1", (drafter,), "ngram", resources=_resources(host or name))
         self.rounds.draft_worker_up(name, info, f"r.{self.connections}", self.now)
 
     def do_draining(self, name: str) -> None:
@@ -166,6 +181,9 @@ class Router:
     def do_step(self, name: str) -> None:
         self.rounds.on_verdicts(name, [], StepReport(1, 1, 256), self.now)
 
+    def do_guardrail(self, max_k: str) -> None:
+        self.rounds.steer(Steering((Restriction(Scope(), int(max_k)),)), self.now)
+
     # Clients.
 
     def do_submit(self, session_id: str, **options: str) -> None:
@@ -175,6 +193,7 @@ class Router:
             SamplingParams(
                 max_tokens=int(options.get("max_tokens", 100)),
                 relaxed_acceptance=float(options["relaxed"]) if "relaxed" in options else None,
+                verification_mode=VerificationMode[options.get("verification", "agreement").upper()],
             ),
             SpeculationParams(SpeculationMode[options.get("mode", "fixed").upper()], int(options.get("k", 3)) or None),
             committed=_tokens(options.get("committed", "")),
@@ -209,11 +228,13 @@ class Router:
             outcome = Proposal(tuple(int(word) for word in response if word != "none"), "ngram", "copies")
         self.rounds.on_drafts(address, [DraftResult(draft_request.fence, outcome)], self.now)
 
-    def do_candidates(self, session_id: str, *candidates: str) -> None:
-        address, draft_request = self.draft_requests[session_id]
-        pairs = (map(_tokens, candidate.split(":")) for candidate in candidates)
-        by_outcome = {outcome: Candidate(Proposal(tokens, "ngram", "copies"), 1000) for outcome, tokens in pairs}
-        self.rounds.on_drafts(address, [DraftResult(draft_request.fence, Candidates(by_outcome))], self.now)
+    def do_tree(self, session_id: str, *texts: str) -> None:
+        _, request = self.draft_requests[session_id]
+        tokens = [array("I", _tokens(text)) for text in texts]
+        packed = join_paths(tokens, [pack_fractions([0.8] * len(path)) for path in tokens])
+        paths = Paths("model", "small", request.max_draft_tokens, *packed)
+        tree = DraftTree(len(self.rounds.sessions[session_id].tokens), (paths,), draft_step_us=1000)
+        self.rounds.relay_trees([TreeUpdate(session_id, request.fence.lease_epoch, request.fence.round_id, tree)])
 
     def do_hits(self) -> list[str]:
         counters = self.rounds.counters
@@ -229,14 +250,27 @@ class Router:
         else:
             self.last = (
                 address,
-                VerifyResult(task.fence, verdict := _verdict(task, response), continues="on" in response),
+                VerifyResult(task.fence, verdict := self._verify(task, response), continues="on" in response),
             )
             if "on" in response:
                 text = [*self.rounds.sessions[session_id].tokens, *verdict.tokens]
                 fence = replace(task.fence, round_id=task.fence.round_id + 1, base_len=len(text))
                 self.tasks[session_id] = address, VerifyTask(replace(fence, prefix_digest=PrefixDigest(text).value))
         if "lost" not in response:
+            self.rounds.relay_commits([self.last[1]], StepReport())
             self.rounds.on_verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
+
+    def _verify(self, task: VerifyTask, words: tuple[str, ...]) -> Verdict:
+        """A round without drafts of its own takes them from the latest tree."""
+        session = self.rounds.sessions.get(task.fence.session_id)
+        update = self.trees.get((task.fence.session_id, task.fence.lease_epoch))
+        if task.proposal.tokens or session is None or update is None or {GRAMMAR, HEAD} & set(words):
+            return _verdict(task, words)
+        buffer = DraftBuffer(max_drafts=MAX_DRAFT_TOKENS, vocab_size=session.model.vocab_size)
+        buffer.replace(update.id, update.tree)
+        chain = buffer.chain(session.tokens)
+        verdict = _verdict(replace(task, proposal=Proposal(chain.drafts)), words)
+        return replace(verdict, tree_id=chain.tree_id, tree_proposer=chain.proposer)
 
     # Time.
 
@@ -255,6 +289,19 @@ class Router:
 
 def _tokens(text: str) -> tuple[int, ...]:
     return tuple(int(word) for word in text.split(",") if word)
+
+
+def _text(tokens: Sequence[int]) -> str:
+    return ",".join(map(str, tokens))
+
+
+def _resources(host: str) -> ComputeResources:
+    return ComputeResources(host, gpus=frozenset({host}))
+
+
+def _tree(update: TreeUpdate) -> str:
+    first_paths = " and ".join(_text(paths.after(()).tokens) for paths in update.tree.proposers)
+    return f"{update.session_id} tree {update.id} at {update.tree.position} with {first_paths or 'no drafts'}"
 
 
 def _verdict(task: VerifyTask, words: tuple[str, ...]) -> Verdict:

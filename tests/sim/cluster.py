@@ -10,9 +10,12 @@ from paceline.router.rounds.actions import Open
 from paceline.router.rounds.membership import MembershipChange
 from paceline.router.rounds.session import Phase, SessionSpec
 from paceline.simulation.router import VirtualRouter
+from paceline.speculation.steering import Restriction, Scope, Steering
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import PacelineError
+from paceline.types.facts import RoundFact
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
-from paceline.types.params import SamplingParams
+from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode
 from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import Member, Release, Side
 from paceline.verifier.streams import Heartbeats
@@ -34,7 +37,9 @@ class Cluster(VirtualRouter):
     def __init__(self, seed: int, scenario: Scenario, observers=()) -> None:
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
-        super().__init__(self.world, scenario.policy, observers)
+        self.facts: list[RoundFact] = []
+        super().__init__(self.world, scenario.policy, (*observers, self.facts.append))
+        self._guardrail_k = MAX_DRAFT_TOKENS
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
         self.links: dict[tuple[Side, str], Connection] = {}
@@ -51,6 +56,7 @@ class Cluster(VirtualRouter):
                 projectors=projectors,
                 kv_tokens=scenario.kv_tokens,
                 max_credit=scenario.max_credits[index % len(scenario.max_credits)],
+                has_draft_buffers=index >= scenario.unbuffered_verifiers,
             )
             self._add(Side.VERIFIER, target)
         self.feature_drafters: list[CheckedDrafter] = []  # of every draft worker, across restarts
@@ -171,11 +177,21 @@ class Cluster(VirtualRouter):
 
     # Router actions ---------------------------------------------------------------------------------------------
 
-    def _request_drafts(self, address: str, tasks: Sequence[DraftTask]) -> None:
+    def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None:
         self.links[Side.DRAFT, address].to_worker(list(tasks))
 
-    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask]) -> None:
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
+        for task in tasks:
+            if isinstance(task, TreeUpdate):
+                self._check_tree(task)
         self.links[Side.VERIFIER, address].to_worker(list(tasks))
+
+    def _check_tree(self, update: TreeUpdate) -> None:
+        assert self.outcomes[update.session_id].spec.speculation.mode is SpeculationMode.AUTO, update
+        for paths in update.tree.proposers:
+            longest_round = min(paths.max_draft_tokens, len(paths.after(()).tokens))
+            assert longest_round <= self._guardrail_k, f"{update} exceeds a guardrail's K of {self._guardrail_k}"
+            self.world.occurred.update(tree_under_guardrail=self._guardrail_k < MAX_DRAFT_TOKENS)
 
     def _release(self, release: Release) -> None:
         link = self.links[release.side, release.address]
@@ -199,7 +215,7 @@ class Cluster(VirtualRouter):
 
     def _send_verdicts(self, address: str, router_id: str, results: list[VerifyResult], step: StepReport) -> None:
         def arrive() -> None:
-            self.rounds.on_verdicts(address, results, step, self.world.now)
+            self._on_verdicts(address, results, step)
             self._flush()
 
         self.links[Side.VERIFIER, address].to_router(router_id, arrive)
@@ -219,9 +235,9 @@ class Cluster(VirtualRouter):
         self.rounds.heartbeat(address, session_ids, self.world.now)
         self._flush()
 
-    def _send_drafts(self, address: str, router_id: str, results: list[DraftResult]) -> None:
+    def _send_drafts(self, address: str, router_id: str, results: list[DraftResult | TreeUpdate]) -> None:
         def arrive() -> None:
-            self.rounds.on_drafts(address, results, self.world.now)
+            self._on_drafts(address, results)
             self._flush()
 
         self.links[Side.DRAFT, address].to_router(router_id, arrive)
@@ -366,6 +382,9 @@ class Cluster(VirtualRouter):
             self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self.register, listed))
         if self.scenario.registry_updates:
             self.world.after(self.scenario.fault_window_s, self.register)
+        for _ in range(self.scenario.guardrail_changes):
+            max_k = rng.choice((0, 1, 2, MAX_DRAFT_TOKENS))
+            self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self._restrict, max_k))
         for _ in range(self.scenario.drains):
             side, address = rng.choice(list(self.links))
             self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self._drain, side, address))
@@ -378,6 +397,12 @@ class Cluster(VirtualRouter):
                 self.world.after(
                     rng.uniform(0, self.scenario.fault_window_s), self._random_fault(side, rng.choice(addresses))
                 )
+
+    def _restrict(self, max_k: int) -> None:
+        self.world.log(f"a guardrail limits K to {max_k}")
+        self._guardrail_k = max_k
+        self.rounds.steer(Steering((Restriction(Scope(), max_k),)), self.world.now)
+        self._flush()
 
     def _lose_sessions(self, worker: SimVerifier | SimDraft) -> None:
         self.world.log(f"{worker.address} forgets its sessions")

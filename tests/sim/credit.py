@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from paceline.engine.interface import SliceResult
+from paceline.types.draft_tree import DraftTree, TreeUpdate
 from paceline.types.messages import Resync, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PendingRound, VerifierSession
 
+from tests.sim.provenance import Verified
 from tests.sim.world import World
 
 
@@ -17,6 +20,11 @@ class CheckedVerifier(NativeVerifier):
         super().__init__(*args, **options)
         self._world, self._max_credit = world, max_credit
         self._granted: dict[tuple[str, int], range] = {}  # round ids, by session and lease epoch
+        self._trees: dict[tuple[str, int], DraftTree] = {}  # by session and id
+
+    def receive_trees(self, router_id: str, updates: Sequence[TreeUpdate], now: float) -> list[VerifyResult]:
+        self._trees.update(((update.session_id, update.id), update.tree) for update in updates)
+        return super().receive_trees(router_id, updates, now)
 
     def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
         assert task.credit <= self._max_credit, task
@@ -41,7 +49,6 @@ class CheckedVerifier(NativeVerifier):
             self._world.occurred.update(
                 round_on_credit=result.continues,
                 spent_credit=len(granted) == self._max_credit > 1 and fence.round_id == granted[-1],
-                accepted_late_draft=fence.round_id > granted.start and result.outcome.accepted > 0,
                 older_verifier=self._max_credit == 1,
             )
 
@@ -49,5 +56,17 @@ class CheckedVerifier(NativeVerifier):
         self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
     ) -> Verdict | Resync | None:
         outcome = super()._commit(session, pending, num_drafts, result, now)
-        self._world.proposals[id(outcome)] = outcome, pending.task.proposal
+        if isinstance(outcome, Verdict):
+            self._record(session, pending, outcome)
         return outcome
+
+    def _record(self, session: VerifierSession, pending: PendingRound, verdict: Verdict) -> None:
+        proposal = pending.task.proposal
+        tree = None
+        if verdict.tree_id:
+            proposal = pending.chain.path
+            tree = self._trees[session.session_id, verdict.tree_id]
+            if verdict.accepted:
+                committed = tuple(session.ledger.tokens[tree.position : pending.fence.base_len])
+                self._world.provenance.count_use(tree, pending.chain, committed)
+        self._world.provenance.add_verdict(Verified(verdict, proposal, self.incarnation, tree))

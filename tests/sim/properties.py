@@ -25,6 +25,8 @@ def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
         _check_proposers(cluster, outcome, prefix)
         if not (outcome.cancelled or poisoned):
             _check_completed(outcome, prefix)
+    for fact in cluster.facts:
+        cluster.world.provenance.check_workers(fact)
     assert not cluster.rounds.sessions, "sessions are left in the router"
     assert all(len(cohorts) == 0 for cohorts in cluster.rounds.cohorts.values()), "sessions are left in cohorts"
     assert not any(cohorts.in_lockstep or cohorts.num_on_credit for cohorts in cluster.rounds.cohorts.values())
@@ -43,15 +45,22 @@ def check_after_settling(cluster: Cluster) -> None:
     loses_sessions = scenario.session_losses or scenario.step_failure_rate or scenario.verifier_faults
     if not (loses_sessions or network.drop or network.reorder):
         assert cluster.rounds.counters.verifier_resyncs == 0, "a session was reopened without a fault"
+        if not (scenario.draft_faults or scenario.drains or network.duplicate):
+            assert cluster.rounds.counters.draft_resyncs == 0, "a draft worker lost the text without a fault"
 
 
 def _check_proposers(cluster: Cluster, outcome: Outcome, prefix: str) -> None:
     """Check that the router attributes each round to the drafts that the verifier really used."""
+    policy = cluster.scenario.policy
+    max_k = outcome.spec.speculation.max_draft_tokens or max(policy.default_draft_tokens, policy.max_lookup_tokens)
     for commit in outcome.commits:
         if commit.verdict.verify_len:
-            _, used = cluster.world.proposals[id(commit.verdict)]
+            used = cluster.world.provenance.proposal_of(commit.verdict)
+            accepted = commit.verdict.tokens[: commit.verdict.accepted]
+            assert used.tokens[: len(accepted)] == accepted, prefix + f"{commit} is not from {used}"
+            assert commit.verdict.verify_len <= max_k, prefix + f"{commit} exceeds K"
             assert commit.drafted >= commit.verdict.verify_len, prefix + f"{commit}"
-            used = used.prefix(commit.drafted)  # of a late draft, only the verified part counts for this round
+            used = used.prefix(commit.drafted)  # of a path, only the verified part counts for this round
             reported = commit.drafter, commit.proposer_model_id, commit.drafted, commit.confidence
             expected = used.drafter, used.proposer_model_id, len(used.tokens), used.confidence
             assert reported == expected, prefix + f"round {commit.round_id} verified {used}, not {reported}"

@@ -45,6 +45,8 @@ class Scenario:
     registry_updates: int = 0  # number of registry updates to a random subset; the final one lists all workers
     verifier_max_sessions: int = 64
     max_credits: tuple[int, ...] = (MAX_CREDIT,)  # by verifier, repeating; 1 is a version without credit
+    unbuffered_verifiers: int = 0  # number of verifiers of a version without draft buffers
+    guardrail_changes: int = 0  # number of times a guardrail sets another K
     cost: StepCost = DEFAULT_STEP_COST
     kv_tokens: int = 65536  # KV cache capacity of each verifier
     step_failure_rate: float = 0.0  # fraction of verify steps that fail and lose their sessions
@@ -135,6 +137,25 @@ _LATE_DRAFTS = Scenario(
     draft_run_s=(0.004, 0.009),
     policy=replace(Scenario().policy, default_draft_tokens=8, draft_ahead="never"),
 )
+# Drafts are much faster than a step, so most rounds find a tree.
+TREES = Scenario(
+    sessions=4,
+    output=(40, 100),
+    speculation=(SpeculationParams(), SpeculationParams(drafter="model"), SpeculationParams(max_draft_tokens=2)),
+    cost=StepCost(0.012, 0.0001),
+    draft_run_s=(0.003, 0.006),
+    fault_window_s=0.5,
+    outage_max_s=0.2,
+)
+FAULTY_TREES = replace(
+    TREES,
+    network=NetworkConditions(reorder=0.2, drop=0.02, duplicate=0.1),
+    verifier_faults=2,
+    draft_faults=2,
+    drains=2,
+    session_losses=2,
+    cancel_rate=0.1,
+)
 SCENARIOS: Sequence[Scenario] = (
     Scenario(),
     Scenario(verifiers=1, draft_faults=4, slow_draft_rate=0.1),
@@ -178,6 +199,9 @@ SCENARIOS: Sequence[Scenario] = (
     Scenario(verifiers=3, sessions=10, startup_s=30, idle_s=60, drains=2, verifier_faults=2, draft_faults=1),
     _LATE_DRAFTS,
     replace(_LATE_DRAFTS, verifier_faults=2, draft_faults=2, drains=2, session_losses=2, step_failure_rate=0.01),
+    replace(TREES, guardrail_changes=6),
+    replace(TREES, kv_tokens=384, sessions=8, drains=2, step_failure_rate=0.01, slow_draft_rate=0.02),
+    FAULTY_TREES,
 )
 
 
@@ -191,4 +215,6 @@ def scenario_for_seed(seed: int) -> Scenario:
         max_credits=tuple(rng.choice((1, 2, 5, *[MAX_CREDIT] * 4)) for _ in range(scenario.verifiers)),
         slow_client_rate=rng.choice((0.0, 0.4)),
         speculation=rng.choice((scenario.speculation, without_fixed_k)),  # a fixed K mostly means lockstep
+        unbuffered_verifiers=rng.choice((0, 0, 0, 1)),
+        guardrail_changes=scenario.guardrail_changes or rng.choice((0, 0, 4)),
     )

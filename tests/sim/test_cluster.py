@@ -15,10 +15,10 @@ from paceline.types.workers import Side
 from tests.sim.cluster import DRAIN_TIMEOUT_S, HEARTBEAT_S, Cluster
 from tests.sim.network import NetworkConditions
 from tests.sim.properties import check, check_after_settling
-from tests.sim.scenario import Outcome, Scenario, scenario_for_seed
+from tests.sim.scenario import FAULTY_TREES, TREES, Outcome, Scenario, scenario_for_seed
 from tests.sim.workers import SimDraft, StepCost, decode_without_speculation
 
-# The simulated drafter takes its whole run time for each step ahead, so tests of timing use serial rounds.
+# For the tests of when a round waits for drafts.
 SERIAL = replace(Scenario().policy, draft_ahead="never")
 
 
@@ -263,6 +263,16 @@ def test_sessions_on_a_verifier_without_features_use_another_drafter() -> None:
     assert {"checked", "ngram"} <= drafters
     for seed in range(3):  # sessions fail over between verifiers with and without features
         run(seed, replace(mixed, verifier_faults=4, outage_max_s=0.3, fault_window_s=0.4))
+
+
+@pytest.mark.parametrize(("scenario", "min_share"), [(TREES, 0.25), (FAULTY_TREES, 0.1)], ids=["healthy", "faulty"])
+def test_many_rounds_accept_drafts_from_the_trees_of_a_draft_model(scenario: Scenario, min_share: float) -> None:
+    totals = Counter[str]()
+    for seed in range(3):
+        cluster, _ = run(seed, replace(scenario, speculation=(AUTO,)))
+        totals.update(cluster.world.occurred, rounds=cluster.rounds.counters.rounds)
+    assert totals["accepted_from_model_tree"] > min_share * totals["rounds"]
+    assert totals["accepted_from_branch"] > 0.1 * totals["accepted_from_model_tree"]
 
 
 def test_drafting_ahead_and_trimming_survive_faults_and_leak_no_kv_pages() -> None:

@@ -90,7 +90,8 @@ def test_a_busy_cluster_applies_the_gap(gap_s, chunks) -> None:
 
 
 def test_a_verifier_that_lost_a_round_is_told_to_release_its_session() -> None:
-    cluster = Cluster(419, scenario_for_seed(419))  # a heartbeat overtakes a verdict, and the session moves
+    network = NetworkConditions(delay_max_s=0.12, reorder=1.0)  # heartbeats overtake verdicts, and sessions move
+    cluster = Cluster(2, replace(PLAIN, verifiers=2, output=(30, 31), max_credits=(1,), network=network))
     check(cluster, cluster.run())
     assert cluster.rounds.counters.verifier_resyncs
     check_after_settling(cluster)
@@ -99,7 +100,8 @@ def test_a_verifier_that_lost_a_round_is_told_to_release_its_session() -> None:
 def test_the_random_scenarios_exercise_the_whole_protocol() -> None:
     missing = {
         *("round_on_credit", "renewal", "recall", "spent_credit", "follow_up", "outdated_follow_up", "discarded_row"),
-        *("accepted_late_draft", "paused_session", "older_verifier", "older_router"),
+        *("accepted_from_reply", "accepted_from_model_tree", "accepted_from_branch", "accepted_from_lookup_in_tree"),
+        *("tree_under_guardrail", "paused_session", "older_verifier", "older_router"),
     }
     for seed in range(4 * len(SCENARIOS)):
         cluster = Cluster(seed, scenario_for_seed(seed))

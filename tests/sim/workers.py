@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import MappingProxyType
@@ -25,6 +26,7 @@ from paceline.sampling.sampler import Row
 from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
+from paceline.types.draft_tree import Commits, TreeUpdate
 from paceline.types.errors import Overloaded
 from paceline.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
@@ -39,6 +41,7 @@ from tests.sim.world import World
 TARGET_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
 DRAFT_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
 CONTEXT_LENGTH = 512
+CLOCK_READS_PER_BATCH = 12  # drafting ahead reads the clock twice per step, so a batch lasts about four steps
 OUTDATED_FOLLOW_UP_RATE = 0.3  # the engine's thread may start a follow-up before the event loop has replanned it
 
 
@@ -96,11 +99,20 @@ class SimEngine(FakeEngine):
             self._sample_cache.update(zip((keys[index] for index in new), sampled, strict=True))
         tokens_by_row = iter([self._sample_cache[key] for key in keys])
         samples = tuple(tuple(next(tokens_by_row) for _ in range(step_slice.samples)) for step_slice in plan.slices)
+        confidences = _confidences(plan, logits)
         if not any(step_slice.alternatives for step_slice in plan.slices):
-            return StepResult(samples, 0.0)
+            return StepResult(samples, 0.0, confidences=confidences)
         likeliest = iter(likeliest_tokens(logits, rows, max(step_slice.alternatives for step_slice in plan.slices)))
         alternatives = tuple(tuple(next(likeliest) for _ in range(step_slice.samples)) for step_slice in plan.slices)
-        return StepResult(samples, 0.0, distributions=alternatives)
+        return StepResult(samples, 0.0, distributions=alternatives, confidences=confidences)
+
+
+def _confidences(plan: StepPlan, logits: Tensor) -> tuple[float | None, ...]:
+    if not any(piece.confidence for piece in plan.slices):
+        return ()
+    highest = logits.softmax(-1).amax(-1).tolist()
+    ends = itertools.accumulate(piece.samples for piece in plan.slices)
+    return tuple(highest[end - 1] if piece.confidence else None for piece, end in zip(plan.slices, ends, strict=True))
 
 
 def fake_target_engine(projectors: Sequence[Projector] = (), kv_tokens: int = 65536) -> SimEngine:
@@ -161,6 +173,7 @@ class SimVerifier(SimProcess):
         projectors: Sequence[Projector] = (),
         kv_tokens: int = 65536,
         max_credit: int = MAX_CREDIT,
+        has_draft_buffers: bool = True,
     ) -> None:
         """``max_sessions`` is the real limit. The verifier advertises 64, as if other routers used the rest."""
         self._send, self._cost = send, cost
@@ -168,6 +181,7 @@ class SimVerifier(SimProcess):
         self.pump: Callable[[], None] = lambda: None  # sends pending context features
         self._step_failure_rate = step_failure_rate
         self._max_credit = max_credit
+        self._has_draft_buffers = has_draft_buffers and max_credit > 1
         self.step_times: list[tuple[float, float]] = []  # start and end
         super().__init__(world, address)
 
@@ -205,11 +219,13 @@ class SimVerifier(SimProcess):
             max_draft_tokens=32,
             cost_curve=self._cost.curve,
             max_credit=self._max_credit,
+            has_draft_buffers=self._has_draft_buffers,
             projectors=tuple(info.features),
             resources=ComputeResources(self.address),
         )
 
-    def receive(self, router_id: str, tasks: Sequence[VerifyTask]) -> None:
+    def receive(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
+        assert self._has_draft_buffers or not any(isinstance(task, TreeUpdate) for task in tasks), tasks
         self.loop.receive(router_id, tasks)
         self.pump()
 
@@ -315,8 +331,8 @@ class SimDraft(SimProcess):
             resources=ComputeResources(self.address),
         )
 
-    def receive(self, router_id: str, tasks: Sequence[DraftTask]) -> None:
-        self.received_tasks += tasks
+    def receive(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> None:
+        self.received_tasks += [task for task in tasks if isinstance(task, DraftTask)]
         self.loop.receive(router_id, tasks)
         self.send_feature_replies()
 
@@ -324,9 +340,15 @@ class SimDraft(SimProcess):
         stepwise = batch
         if batch.ahead is not None and self.world.rng.random() < 0.3:  # events then occur while branches are alive
             stepwise = replace(batch, ahead=replace(batch.ahead, interrupted=lambda: True))
-        outcome = self.worker.run(stepwise, lambda: self.world.now)
+        duration_s = self._batch_duration_s()
+        clock = itertools.count(self.now, duration_s / CLOCK_READS_PER_BATCH if batch.ahead else 0.0)
+        outcome = self.worker.run(stepwise, clock.__next__)
         assert outcome.ahead_error is None, repr(outcome.ahead_error)
-        self.at(self.now + self._batch_duration_s(), functools.partial(self._complete, batch, outcome))
+        for _, tree in outcome.ahead.trees:
+            self.world.provenance.add_tree(tree, self.worker.incarnation)
+        self.at(
+            outcome.ended_s if batch.ahead else self.now + duration_s, functools.partial(self._complete, batch, outcome)
+        )
 
     def _complete(self, batch: DrafterBatch, outcome: BatchOutcome) -> None:
         self.loop.finish(batch, outcome)

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 
 from paceline.simulation.events import EventQueue
-from paceline.types.messages import Proposal, Resync, Verdict
+
+from tests.sim.provenance import Provenance
 
 
 class World(EventQueue):
@@ -21,8 +22,8 @@ class World(EventQueue):
         self.rng = random.Random(seed)
         self.transcript: list[str] = []
         self.poison: dict[str, int] = {}  # by session id, the length beyond which the session makes its steps fail
-        self.occurred = Counter[str]()  # events of the credit protocol
-        self.proposals: dict[int, tuple[Verdict | Resync, Proposal]] = {}  # what was verified, by the verdict's id()
+        self.occurred = Counter[str]()  # events of the protocol
+        self.provenance = Provenance(self.occurred)
 
     def log(self, line: str) -> None:
         """Append a line to the transcript."""

@@ -49,7 +49,7 @@ CLUSTER = ClusterSpec(
     routers=2,
     threads=1,
     restart=KILLABLE,
-    settings=("router.drain_timeout_s=5",),
+    settings=("router.drain_timeout_s=5", "router.draft_ahead=always"),
     model="fake:step_ms=20,eos=0",
     draft_model="fake:quality=0.8,step_ms=2,eos=0",
 )
@@ -99,7 +99,7 @@ async def measure(arguments: argparse.Namespace, hosted: HostedCluster) -> bool:
             print_fault_table(probes, spans)
     met = check_response_bars(probes, arguments.requests, len(faults), all_injected=not injecting.cancelled())
     hits = sum(status["stats"]["rounds"]["ahead_hits"] for status in (await hosted.statuses()).values())
-    return stats.bars({f"drafts made ahead were used, since the routers last started: {hits}": hits > 0}) and met
+    return stats.bars({f"rounds took drafts from trees, since the routers last started: {hits}": hits > 0}) and met
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""A verifier decodes on credit, uses late drafts, and overlaps steps, all without changing the output."""
+"""A verifier decodes on credit, uses buffered drafts, and overlaps steps, all without changing the output."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from tests.unit.verifier.verifier_kit import (
     ScriptedEngine,
     make_verifier,
     opening,
+    paths,
     plain,
     run_step,
     task,
+    tree,
     verdict_of,
 )
 
@@ -81,13 +83,20 @@ def test_an_update_neither_restarts_a_session_nor_applies_to_its_next_task():
 
 
 @pytest.mark.parametrize(("second", "verified"), [(OUTPUT[1], 3), ((OUTPUT[1] + 1) % 11, 0)])
-def test_a_late_draft_joins_the_next_step_if_it_still_fits(second, verified):
+def test_a_path_joins_the_next_step_if_it_still_fits(second, verified):
     verifier, engine = started(9)
     run_step(verifier, engine)
     run_step(verifier, engine)
-    verifier.submit("r1", update(9, (OUTPUT[0], second, *OUTPUT[2:5])), 0)
+    verifier.receive_trees("r1", [tree(SOURCE, paths((OUTPUT[0], second, *OUTPUT[2:5])))], 0)
     verdict = verdict_of(run_step(verifier, engine))
     assert (verdict.verify_len, verdict.tokens) == (verified, OUTPUT[2 : 3 + verified])
+
+
+def test_an_older_routers_update_renews_the_credit_but_its_drafts_are_ignored():
+    verifier, engine = started(2)
+    run_step(verifier, engine)
+    assert verifier.submit("r1", update(5, OUTPUT[:8]), 0) is None
+    assert [result.outcome.verify_len for result in run_until_idle(verifier, engine)] == [0] * 4
 
 
 def test_rounds_on_credit_are_traced_under_the_routers_round_spans():
@@ -122,17 +131,52 @@ def test_a_busy_verifier_merges_plain_rounds_after_the_first(busy, source, lengt
     assert verifier.submit("r1", task(source, OUTPUT[:9], round_id=10), 0) is None
 
 
-def test_held_rounds_end_where_a_late_draft_fits():
+def test_held_rounds_end_where_a_path_fits():
     verifier, engine = started(9, max_merged_rounds=4)
     open_idle_sessions(verifier)
     run_step(verifier, engine)
     assert not run_step(verifier, engine)
-    verifier.submit("r1", replace(update(9, OUTPUT[:6]), max_merged_rounds=4), 0)
+    verifier.receive_trees("r1", [tree(SOURCE, paths(OUTPUT[:6]))], 0)
     assert [verdict_of(run_step(verifier, engine)).tokens for _ in range(2)] == [OUTPUT[1:3], OUTPUT[3:7]]
 
 
 def next_round(verdicts):
     return 1 + sum(verdict.num_rounds for verdict in verdicts)
+
+
+class RandomTrees:
+    """Sends trees with wrong and right paths, and checks that verdicts can be attributed from these copies."""
+
+    def __init__(self, rng, verifier, sources, received):
+        self._rng = rng
+        self._verifier = verifier
+        self._sources = sources
+        self._received = received
+        self._sent = {}
+        self._last_used = Counter()
+
+    def maybe_send(self):
+        rng = self._rng
+        name = rng.choice(list(self._sources))
+        after = sum(len(verdict.tokens) for verdict in self._received[name])
+        right = plain(self._sources[name])[0][after:][: rng.choice([0, 4, 12])]
+        wrong = (*right[: rng.randrange(4)], 0, 0)
+        if rng.random() < 0.3:
+            proposer = paths(wrong, right, max_k=rng.choice([1, 3, 12]))
+            sent = tree(self._sources[name], proposer, tree_id=len(self._sent) + 1, after=after)
+            self._sent[sent.id] = after, proposer
+            assert not self._verifier.receive_trees("r1", [sent], 0)
+
+    def check(self, name, verdict):
+        if not verdict.tree_id:
+            return
+        assert verdict.tree_id >= self._last_used[name]
+        self._last_used[name] = verdict.tree_id
+        after, proposer = self._sent[verdict.tree_id]
+        path = proposer.after([token for earlier in self._received[name] for token in earlier.tokens][after:]).tokens
+        accepted = verdict.tokens[: verdict.accepted]
+        assert path[: len(accepted)] == accepted
+        assert verdict.verify_len <= min(len(path), proposer.max_draft_tokens)
 
 
 def run_overlapped(rng, counts):
@@ -144,7 +188,7 @@ def run_overlapped(rng, counts):
     }
     received = {name: [] for name in sources}
     running, stopped = set(), list(sources)
-
+    trees = RandomTrees(rng, verifier, sources, received)
     open_idle_sessions(verifier)
 
     def send(name, **changes):
@@ -160,9 +204,12 @@ def run_overlapped(rng, counts):
             running.add(name := stopped.pop())
             verifier.open(sources[name], 0)  # idempotent
             send(name)
+        trees.maybe_send()
         plan = plan or verifier.plan(0)
         follow_up, result = verifier.follow_up(), engine.step(plan)
+        trees.maybe_send()
         following = follow_up and follow_up.plan(result)
+        trees.maybe_send()
         for name in sorted(running):
             if rng.random() < 0.2:
                 send(name, is_update=True)
@@ -175,6 +222,7 @@ def run_overlapped(rng, counts):
         for result in filter(None, (output.result for output in outputs)):
             name = result.fence.session_id
             assert result.fence.round_id == next_round(received[name])
+            trees.check(name, result.outcome)
             counts["merged"] += result.outcome.num_rounds > 1
             verdicts = received[name] = [*received[name], result.outcome]
             if result.outcome.finish:

@@ -49,7 +49,7 @@ async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> 
         results, step = await read(stream)
         assert [result.fence.session_id for result in results] == [source.session_id for source in sources]
         assert [tokens_of(result) for result in results] == [plain(source)[0][:3] for source in sources]
-        assert step == StepReport(1, 16, 64, round(STEP_S * 1e6))
+        assert replace(step, ended_us=0, draft_round_trip_us=0) == StepReport(1, 16, 64, round(STEP_S * 1e6))
         assert len(target.engine.plans) == 1
     (span,) = steps
     assert (span.step, span.model_id, span.error, len(span.parts)) == (step, "scripted", "", 16)

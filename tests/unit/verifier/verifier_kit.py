@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -16,6 +17,7 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.sampling.sampler import Row, sample
 from paceline.text.output_processor import Detokenizer
+from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
 from paceline.types.messages import (
     Fence,
     PrefixDigest,
@@ -240,6 +242,17 @@ def task(
     tokens = (*source.tokens, *committed)
     fence = Fence(source.session_id, incarnation, source.lease_epoch, round_id, len(tokens), PrefixDigest(tokens).value)
     return VerifyTask(fence, Proposal(tuple(drafts), "scripted"), Trace(f"00-{round_id}"))
+
+
+def paths(*tokens: Sequence[int], max_k: int = MAX_PATH_TOKENS, confidence: float = 1.0) -> Paths:
+    confidences = [pack_fractions([confidence] * len(path)) for path in tokens]
+    return Paths("model", "small", max_k, *join_paths([array("I", path) for path in tokens], confidences))
+
+
+def tree(source: SessionOpen, *proposers: Paths, tree_id: int = 1, after: int = 0, **fields: Any) -> TreeUpdate:
+    """A tree that continues the first ``after`` tokens of a session's output."""
+    drafts = DraftTree(source.prompt_len + after, proposers, **fields)
+    return TreeUpdate(source.session_id, source.lease_epoch, tree_id, drafts)
 
 
 def run_step(verifier: NativeVerifier, engine: ScriptedEngine, now: float = 0.0) -> list[VerifyResult]:

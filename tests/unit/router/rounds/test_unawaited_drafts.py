@@ -1,0 +1,214 @@
+"""Drafts that no round waits for: who gets them, and what happens when their workers or their limits change."""
+
+from dataclasses import replace
+
+import pytest
+from paceline.router.rounds.draft_slot import MAX_TREES
+from paceline.speculation.controller import SpeculationController
+from paceline.types.draft_tree import MAX_PATH_TOKENS
+from paceline.types.messages import StepReport
+
+from tests.scripts.test_rounds import Router
+from tests.unit.router.rounds.test_draft_recovery import play
+
+VERIFIER = "credit=128 step=0.008"
+REPLY = "drafts s 5 6 7 8"
+TREE = "tree s 5,6,7,8"
+FAILOVER = (f"verifier w {VERIFIER}", "lost v", "opened s")
+
+both_kinds = pytest.mark.parametrize("draft", [REPLY, TREE], ids=["reply", "tree"])
+
+
+@pytest.fixture
+def draft():
+    return TREE
+
+
+@pytest.fixture
+def facts():
+    return []
+
+
+@pytest.fixture
+def router(facts, draft):
+    """Session ``s`` decodes on credit beside another one, and has asked worker ``a`` for drafts."""
+    router = Router(facts.append)
+    ahead = "ahead" if draft == TREE else ""
+    play(router, f"verifier v {VERIFIER}", f"drafter a {ahead}", f"drafter b {ahead}")
+    play(router, "submit plain mode=off", "opened plain", "verdict plain 4 on")
+    play(router, "submit s mode=auto k=0 max_tokens=190", "opened s draft", "opened s", "verdict s 4 on")
+    address, request = router.draft_requests["s"]
+    assert address == "a"
+    assert bool(request.tree_interval_us) == bool(ahead)
+    return router
+
+
+def decode(router, seconds):
+    for _ in range(round(seconds / 0.05)):
+        play(router, "wait 0.05", "verdict s 9 on")
+
+
+def is_drafted_ahead(router):
+    return any(line.startswith("tell") for line in router.play("verdict s 9 on"))
+
+
+@pytest.mark.parametrize(
+    ("verifier", "drafter", "options", "expected"),
+    [
+        ("", "ahead", "mode=auto", True),
+        ("", "ahead", "mode=auto relaxed=0.5", True),
+        ("", "ahead", "mode=fixed", False),
+        ("", "ahead", "mode=auto verification=rejection", False),
+        ("", "", "mode=auto", False),
+        ("", "ahead host=v", "mode=auto", False),
+        ("buffers=no", "ahead", "mode=auto", False),
+        ("credit=1", "ahead", "mode=auto", False),
+    ],
+)
+def test_a_round_waits_for_a_reply_unless_it_can_be_drafted_ahead(verifier, drafter, options, expected):
+    router = Router()
+    play(router, f"verifier v {VERIFIER} {verifier}", f"drafter a {drafter}", f"submit s {options}")
+    play(router, "opened s", "opened s draft", "verdict s 4")
+    assert bool(router.draft_requests["s"][1].tree_interval_us) == expected
+    assert router.play("phases") == ["s is verifying" if expected else "s is drafting"]
+
+
+@both_kinds
+def test_rounds_after_a_failover_are_recorded_with_the_new_verifier(router, facts, draft):
+    play(router, draft, *FAILOVER, "verdict s 5 on")
+    assert facts[-1].pairing.verifier_incarnation == "w#1"
+    assert facts[-1].pairing.draft_incarnation == "a#1"
+
+
+def test_a_failover_to_an_older_verifier_ends_drafting_ahead(router):
+    play(router, f"verifier w {VERIFIER} buffers=no", "lost v", "opened s")
+    assert router.play(TREE) == []
+    play(router, "verdict s 5")
+    assert not router.draft_requests["s"][1].tree_interval_us
+
+
+@both_kinds
+@pytest.mark.parametrize("withdrawal", ["draining a", "lost a", "guardrail 0"])
+def test_a_withdrawn_draft_is_recalled_and_not_scored(router, facts, draft, withdrawal):
+    assert router.play(draft) == ["buffer on v: s tree 1 at 4 with 5,6,7,8"]
+    assert "buffer on v: s tree 2 at 4 with no drafts" in router.play(withdrawal)
+    assert router.play(draft) == []
+    play(router, "verdict s 5 on", "verdict s 6 on", "verdict s 9 on")
+    assert not any(fact.late_scores or fact.committed.drafted for fact in facts)
+    assert router.rounds.sessions["s"].controller.stats.accepted.get(0.0) == 0
+
+
+@both_kinds
+def test_a_verdict_that_crosses_the_recall_counts_for_the_old_drafter_alone(router, facts, draft):
+    play(router, draft)
+    before_recall = dict(router.trees)
+    play(router, "draining a", "opened s draft", "verdict s 5 on")
+    router.trees.update(before_recall)
+    play(router, "verdict s 6 7 9 on", "verdict s 9 on")
+    assert facts[-2].committed.verdict.accepted == 2
+    assert facts[-2].committed.proposer_model_id == ("small" if draft == TREE else "copies")
+    assert [fact.pairing.draft_incarnation for fact in facts[-2:]] == ["a#1", "b#1"]
+    assert [fact.draft_worker for fact in facts[-2:]] == ["a", "b"]
+    assert router.rounds.sessions["s"].controller.stats.accepted.get(0.0) == 0
+
+
+def test_a_recall_during_a_failed_migration_reaches_the_verifier_that_keeps_the_session(router, facts):
+    play(router, "cancel plain")
+    play(router, "tree s 5,6,7,8,9,1,2", f"verifier w {VERIFIER}", "draining v", "verdict s 5 6 7 8 9")
+    play(router, "guardrail 0", "refused s full", "verdict s 1")
+    assert facts[-1].verifier == "v"
+    assert facts[-1].committed.drafted == 0
+
+
+@pytest.mark.parametrize("draft", [REPLY])
+def test_a_reply_that_was_requested_before_a_guardrail_obeys_it(router, draft):
+    play(router, "guardrail 2")
+    assert router.play(draft) == ["buffer on v: s tree 1 at 4 with 5,6"]
+
+
+def test_a_tree_from_before_a_guardrail_is_dropped_even_after_the_next_request(router):
+    old_request = dict(router.draft_requests)
+    play(router, "guardrail 2", "verdict s 9 on")
+    assert router.draft_requests["s"][1].max_draft_tokens == 2
+    assert router.play(TREE)
+    router.draft_requests.update(old_request)
+    assert router.play(TREE) == []
+
+
+@both_kinds
+def test_a_request_has_the_operators_k(router):
+    assert router.draft_requests["s"][1].max_draft_tokens == router.rounds.policy.default_draft_tokens
+
+
+@both_kinds
+def test_a_session_leaves_a_frozen_draft_worker_but_not_a_slow_one(router):
+    decode(router, 0.8)
+    play(router, "drafts s none")
+    decode(router, 0.8)
+    assert router.rounds.sessions["s"].draft.worker == "a"
+    decode(router, 1.5)
+    assert router.rounds.sessions["s"].draft.worker == "b"
+
+
+@both_kinds
+def test_a_session_leaves_a_draft_worker_that_cannot_open_another(router):
+    play(router, "submit second", "submit third", "refused third gone draft")
+    assert router.rounds.sessions["s"].draft.worker == "b"
+
+
+def test_a_slow_reply_to_a_renewal_does_not_end_drafting_ahead(router):
+    play(router, "wait 0.2", "drafts s none", TREE, "wait 0.4", "verdict s 5 6 9 on")
+    assert is_drafted_ahead(router)
+
+
+def test_drafting_ahead_ends_if_its_trees_gain_nothing(router):
+    others = SpeculationController(router.rounds.sessions["s"].controller.stats)
+    for _ in range(1000):
+        others.observe_ahead(verified=4, accepted=0)
+    assert is_drafted_ahead(router)
+    for _ in range(100):
+        play(router, "drafts s none", TREE, "wait 0.05", "verdict s 9 on")
+    assert not is_drafted_ahead(router)
+    assert not router.draft_requests["s"][1].tree_interval_us
+
+
+def test_a_disabled_draft_model_is_told_to_stop_drafting_ahead(router):
+    play(router, "drafts s none", "guardrail 0", "verdict s 9 on")
+    request = router.draft_requests["s"][1]
+    assert (request.tree_interval_us, request.max_draft_tokens) == (0, 0)
+    assert router.play("verdict s 9 on") == ["s: 9 at 2, target_only"]
+
+
+@pytest.mark.parametrize("claim", [{"tree_id": 7}, {"tree_id": 0}, {"tree_proposer": 1}, {"verify_len": 5}], ids=str)
+def test_a_verdict_on_drafts_that_were_never_sent_commits_nothing(router, claim):
+    play(router, TREE, "verdict s 5 6 9 lost")
+    address, result = router.last
+    result = replace(result, outcome=replace(result.outcome, **claim))
+    router.rounds.on_verdicts(address, [result], StepReport(), router.now)
+    assert router.drain_actions() == ["open s on v, epoch 3, 4 tokens", "release s on v, epoch 1"]
+
+
+def test_the_tokens_of_a_replaced_verifier_do_not_reach_the_draft_worker(router):
+    play(router, "verdict s 5 lost", *FAILOVER)
+    assert router.play("verdict s again") == []
+
+
+def test_the_tree_of_an_ended_session_is_dropped(router):
+    play(router, TREE, "cancel s")
+    router.rounds.relay_trees(list(router.trees.values()))
+    assert router.drain_actions() == []
+
+
+def test_trees_are_bounded_until_the_text_passes_them(router):
+    assert sum(len(router.play(TREE)) for _ in range(MAX_TREES + 5)) == MAX_TREES
+    router.trees.clear()
+    play(router, *["verdict s 9 on"] * MAX_PATH_TOKENS)
+    assert router.play(TREE)
+
+
+def test_a_request_holds_its_batch_only_after_its_prefill():
+    router = Router()
+    play(router, "verifier v credit=8 step=0.008", "drafter a", "submit s", "opened s draft", "opened s")
+    assert not router.rounds.cohorts["v"].in_lockstep
+    play(router, "drafts s 4 5 6", "verdict s 4 5 6 7")
+    assert router.rounds.cohorts["v"].in_lockstep
