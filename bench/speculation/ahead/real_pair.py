@@ -96,22 +96,13 @@ def _request(prompt: workload.Prompt, max_tokens: int, temperature: float = 0.0)
     return Request(messages=(("user", prompt.text),), sampling=sampling, speculation=AUTO)
 
 
-async def trees(arguments: Namespace) -> bool:
-    async with _routers(_spec(arguments), arguments, max_draft_leaves=0) as (_, default, chains):
-        samples = await decode_all(_requests(arguments), {"tree": Setting(default), "chain": Setting(chains)})
-    print(f"measured speedup of trees over chains: {stats.ratio(samples['tree'].rates, samples['chain'].rates)}")
-    return judge_identical(samples["chain"].outputs, {"tree": samples["tree"]})
-
-
 @asynccontextmanager
-async def _routers(
-    spec: ClusterSpec, arguments: Namespace, **options: object
-) -> AsyncIterator[tuple[LocalWorkers, Router, Router]]:
-    """Yield the workers, a router with default settings, and one with ``options`` that never drafts ahead."""
+async def _routers(spec: ClusterSpec, arguments: Namespace) -> AsyncIterator[tuple[LocalWorkers, Router, Router]]:
+    """Yield the workers, a router with default settings, and one that never drafts ahead."""
     log_progress("starting the workers")
     workers = LocalWorkers(spec)
     await asyncio.to_thread(workers.prepare, log_progress)
-    async with workers, connected(workers) as default, connected(workers, draft_ahead="never", **options) as serial:
+    async with workers, connected(workers) as default, connected(workers, draft_ahead="never") as serial:
         print(f"{' + '.join(Path(model).name for model in workers.models)}; {arguments.max_tokens} tokens per request")
         for router in (default, serial):
             await decode(_request(workload.WARM_UP, arguments.max_tokens), Setting(router), Samples())

@@ -9,7 +9,8 @@ So does anything else that slows the kernels themselves, such as another process
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
@@ -33,6 +34,11 @@ class BurstTimes(NamedTuple):
     @property
     def kernel_s(self) -> float:
         return sum(step.duration_s for step in self.steps) - self.preempted_s
+
+
+def corrected_by_side(times: Mapping[str, Sequence[BurstTimes]]) -> dict[str, list[float]]:
+    seconds = iter(corrected_s([burst for bursts in times.values() for burst in bursts]))
+    return {side: list(islice(seconds, len(bursts))) for side, bursts in times.items()}
 
 
 def corrected_s(bursts: Sequence[BurstTimes]) -> list[float]:

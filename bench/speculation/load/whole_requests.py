@@ -11,14 +11,14 @@ from itertools import cycle, islice, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.local.cluster import ClusterSpec
+from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from bench.lib import machine, stats
 from bench.lib.arguments import NO_PREFIX_CACHING
 from bench.lib.stats import alternating
-from bench.lib.usage import usage
 from bench.speculation.load.curves import DEFAULT, PLAIN, mean_ratio, samples_by_load
-from bench.speculation.load.drift import BurstTimes, Step, corrected_s
+from bench.speculation.load.drift import BurstTimes, corrected_by_side
+from bench.speculation.load.step_log import StepLog, describe_work
 from bench.speculation.pair import workload
 from bench.speculation.pair.client import Client, Response
 from bench.speculation.pair.pairs import log_progress
@@ -39,42 +39,34 @@ def report_name(arguments: Namespace) -> str:
 
 
 class _Bursts(NamedTuple):
-    """Sends bursts to a cluster with a ``logged_verifier``."""
-
+    cluster: LocalCluster
     client: Client
-    verifier_pid: int
-    log: Path
-    delay_flag: Path
+    log: StepLog
     max_tokens: int
 
-    async def send(self, batch: Sequence[workload.Prompt], side: str) -> tuple[Sequence[Response], BurstTimes]:
-        self.log.write_text("")
-        before = usage([self.verifier_pid])
-        responses = await asyncio.gather(*(self.client.complete(one, SIDES[side], self.max_tokens) for one in batch))
-        threads = (usage([self.verifier_pid]) - before).threads.values()
-        preempted_s = sum(spent.waited_ms for name, spent in threads if name == "engine") / 1e3
-        steps = [Step(*map(float, line.split())) for line in self.log.read_text().splitlines()]
-        times = BurstTimes(_duration_s(responses), steps, preempted_s)
-        log_progress(f"{len(batch)} streams, {side}: {times.wall_s:.2f} s; {_work([times])}")
+    async def send(
+        self, batch: Sequence[workload.Prompt], side: str, planted_delay: float = 0.0
+    ) -> tuple[Sequence[Response], BurstTimes]:
+        requests = asyncio.gather(*(self.client.complete(one, SIDES[side], self.max_tokens) for one in batch))
+        responses, times = await self.log.time(self.cluster, requests, planted_delay)
+        log_progress(f"{len(batch)} streams, {side}: {times.wall_s:.2f} s; {describe_work([times])}")
         return responses, times
 
 
 async def measure(arguments: Namespace) -> bool:
     with tempfile.TemporaryDirectory(prefix="paceline-load-") as folder:
-        files = Path(folder, "steps"), Path(folder, "delay")
+        log = StepLog(Path(folder))
         spec = ClusterSpec(
             model=arguments.model,
             draft_model=arguments.draft_model,
             weights=arguments.weights,
             # Both sides get the same prompts, so the target must not cache them. The draft model sees each only once.
             settings=(NO_PREFIX_CACHING, *arguments.set),
-            commands={"verifier": (str(Path(__file__).with_name("logged_verifier.py")), *map(str, files))},
+            commands=log.commands,
         )
         async with start_cluster(spec) as (cluster, client):
             print(f"{cluster.cpu_allocation}; up to {arguments.max_tokens} output tokens per request")
-            pid = cluster.processes["verifier-0"].pid
-            assert pid is not None
-            return await _compare(_Bursts(client, pid, *files, arguments.max_tokens), arguments)
+            return await _compare(_Bursts(cluster, client, log, arguments.max_tokens), arguments)
 
 
 async def _compare(bursts: _Bursts, arguments: Namespace) -> bool:
@@ -110,11 +102,8 @@ async def _judge_method(bursts: _Bursts, batches: Sequence[Sequence[workload.Pro
     times: dict[str, list[BurstTimes]] = {name: [] for name in delays}
     for turn, batch in enumerate(batches):
         for name, delay in alternating(turn, delays.items()):
-            if delay:
-                bursts.delay_flag.write_text(str(delay))
-            times[name].append((await bursts.send(batch, PLAIN))[1])
-            bursts.delay_flag.unlink(missing_ok=True)
-    corrected = _corrected(times)
+            times[name].append((await bursts.send(batch, PLAIN, delay))[1])
+    corrected = corrected_by_side(times)
     met = []
     for name in sorted(delays.keys() - {PLAIN}):
         ratio = mean_ratio(corrected[name], corrected[PLAIN])
@@ -124,22 +113,8 @@ async def _judge_method(bursts: _Bursts, batches: Sequence[Sequence[workload.Pro
     return all(met)
 
 
-def _corrected(times: Mapping[str, Sequence[BurstTimes]]) -> dict[str, list[float]]:
-    seconds = iter(corrected_s([burst for bursts in times.values() for burst in bursts]))
-    return {side: list(islice(seconds, len(bursts))) for side, bursts in times.items()}
-
-
 def _shown(ratio: stats.Interval | float) -> str:
     return f"{ratio:.3g}" if isinstance(ratio, float) else str(ratio)
-
-
-def _work(bursts: Sequence[BurstTimes]) -> str:
-    steps = [step for burst in bursts for step in burst.steps]
-    wall_s = sum(burst.wall_s for burst in bursts)
-    idle = 1 - sum(step.duration_s for step in steps) / wall_s
-    preempted = sum(burst.preempted_s for burst in bursts) / wall_s
-    rows = sum(step.num_rows for step in steps)
-    return f"{len(steps)} steps, {rows:.0f} rows, engine idle {idle:.1%}, preempted {preempted:.1%}"
 
 
 def judge_speed(pairs: Sequence[BurstPair], times: Mapping[str, Sequence[BurstTimes]]) -> bool:
@@ -153,9 +128,9 @@ def judge_speed(pairs: Sequence[BurstPair], times: Mapping[str, Sequence[BurstTi
             f"{name}, {side}: {len(pairs)} bursts of {stats.spread(durations_s[side])} s; first token after "
             f"{stats.spread([response.ttft_s for response in responses])} s; {prompt_len:.0f} tokens per prompt"
         )
-        print(f"  {_work(times[side])}")
+        print(f"  {describe_work(times[side])}")
     print(f"{name}, speed by wall time: {_shown(mean_ratio(durations_s[PLAIN], durations_s[DEFAULT]))}")
-    corrected = _corrected(times)
+    corrected = corrected_by_side(times)
     speedup = mean_ratio(corrected[PLAIN], corrected[DEFAULT])
     return stats.at_least(f"{name}, speed relative to plain decoding", speedup, BAR)
 

@@ -144,7 +144,7 @@ class PerfModel:
 
     def ahead_tau(self, k: int, hit_rate: float) -> float:
         """Return the tokens per round if only hits have drafts."""
-        return 1 + hit_rate * (self.tau[k] - 1)
+        return 1 + hit_rate * float(self.tau[k] - 1)
 
     def network_s(self, num_sessions: float, k: int) -> float:
         round_trip_ms = self.profile.network_ms if k else 0.0  # without drafts, verifiers decode on credit

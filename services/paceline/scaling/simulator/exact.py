@@ -195,7 +195,7 @@ class ExactCluster:
             num_tokens = verifier.batch_size * (1 + k * (hit_rate or 1)) + verifier.prefill_tokens / REPLAN_STEPS
             if hit_rate:
                 step_s = perf.network_s(verifier.batch_size, 0) + perf.step_s(num_tokens, verifier.context_tokens)
-                return step_s * perf.tau[k] / perf.ahead_tau(k, hit_rate)  # for as many tokens as a serial round
+                return step_s * float(perf.tau[k]) / perf.ahead_tau(k, hit_rate)  # for as many tokens as a serial round
             wait_s = k and others_s / 2 + max(others_s, perf.draft_s(k, verifier.batch_size / self._drafts))
             return wait_s + perf.network_s(verifier.batch_size, k) + perf.step_s(num_tokens, verifier.context_tokens)
 

@@ -113,7 +113,7 @@ class FluidCluster:
         def cycle_s(k: int) -> float:
             verify_s = sum(self._cycle_times_s(batch_size, num_active, k, self._mean_chunk)[1:])
             if hit_rate := self._hit_rate(k, batch_size, num_active):  # for as many tokens as a serial round
-                return verify_s * self._perf.tau[k] / self._perf.ahead_tau(k, hit_rate)
+                return verify_s * float(self._perf.tau[k]) / self._perf.ahead_tau(k, hit_rate)
             return verify_s + (k and max(others_s, self._perf.draft_s(k, batch_size / self._drafts)))
 
         return best_k(self._scenario, self._perf, cycle_s) if self._drafts else 0
