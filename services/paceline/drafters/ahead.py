@@ -178,7 +178,8 @@ class AheadDrafting:
             return
         step_s = min(step_s, MAX_SLOWDOWN * self._step_s.get(step_s))
         self._step_s.add(step_s)
-        if was_full or step_s > goal_s:
+        has_only_chains = round(self._width) == 1  # which never fill a step
+        if was_full or has_only_chains or step_s > goal_s:
             self._width = max(1.0, self._width * (goal_s / step_s) ** WIDTH_GAIN)
 
 
