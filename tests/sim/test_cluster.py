@@ -286,6 +286,7 @@ def test_drafting_ahead_and_trimming_survive_faults_and_leak_no_kv_pages() -> No
         speculation=(SpeculationParams(), SpeculationParams(), SpeculationParams(SpeculationMode.FIXED, 3)),
         verifier_faults=2,
         cancel_rate=0.3,
+        policy=replace(SERIAL, draft_ahead="always"),  # its steps are so long that ``auto`` would mostly wait
     )
     totals = Counter[str]()
     for seed in range(3):
