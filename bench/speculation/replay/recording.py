@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paceline.advisor.measurement.generation import generate
-from paceline.advisor.measurement.scoring import score_draft_model
+from paceline.advisor.measurement.scoring import score_draft_model, score_translated_model
+from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.engine.interface import Engine
 from paceline.engine.loader import cache_folder
-from paceline.simulation.recording import Exchange
-from paceline.text.codec import TextCodec
+from paceline.simulation.recording import Exchange, Prediction
+from paceline.text.codec import TextCodec, vocabularies_differ
 from paceline.types.params import SamplingParams
 
 from bench.speculation.pair.pairs import log_progress
@@ -69,12 +69,15 @@ def _record(model: str, draft_model: str, prompts: Sequence[Prompt], is_sampled:
     settings: dict[str, Any] = {"temperature": 1.0, **codec.sampling} if is_sampled else {}
     exchanges = [Exchange("", prompt, replace(_GREEDY, seed=seed, **settings)) for seed, prompt in enumerate(inputs)]
     outputs = dict(finished for step in generate(target.engine, exchanges) for finished in step.finished)
-    draft = load_engine(EngineSpec(model=draft_model, preferred_weights="int8")).engine
-    return [_ranks(draft, replace(exchange, output=outputs[index])) for index, exchange in enumerate(exchanges)]
+    draft = load_engine(EngineSpec(model=draft_model, preferred_weights="int8"))
+    predict = partial(score_draft_model, draft.engine, num_choices=NUM_RANKS)
+    if vocabularies_differ(draft.tokenizer_files, target.tokenizer_files):
+        translator = Translator(draft.tokenizer_files, target.tokenizer_files)
+        predict = partial(score_translated_model, draft.engine, translator)
+    answered = [replace(exchange, output=outputs[index]) for index, exchange in enumerate(exchanges)]
+    return [list(map(position_of, predict(exchange), exchange.output)) for exchange in answered]
 
 
-def _ranks(draft: Engine, exchange: Exchange) -> list[Position]:
-    return [
-        Position((*predicted.tokens, token).index(token), predicted.confidences)
-        for predicted, token in zip(score_draft_model(draft, exchange, NUM_RANKS), exchange.output, strict=True)
-    ]
+def position_of(predicted: Prediction, token: int) -> Position:
+    rank = predicted.tokens.index(token) if token in predicted.tokens else NUM_RANKS
+    return Position(rank, predicted.confidences)

@@ -3,12 +3,18 @@
 import random
 
 import pytest
+from paceline.simulation.recording import Prediction
 
 from bench.speculation.delivery.scenario import Scenario
-from bench.speculation.replay.recording import Position
+from bench.speculation.replay.recording import NUM_RANKS, Position, position_of
 
 PROBABILITIES = (0.75, 0.15, 0.05, 0.02)
 TEXT = [Position(rank, PROBABILITIES) for rank in random.Random(0).choices(range(5), (*PROBABILITIES, 0.03), k=300)]
+
+
+def test_a_position_without_a_prediction_is_a_miss():
+    assert position_of(Prediction(), 7).rank == NUM_RANKS
+    assert position_of(Prediction((5, 7), (0.6, 0.3)), 7).rank == 1
 
 
 def test_in_engine_drafting_pays_for_each_draft_step():
