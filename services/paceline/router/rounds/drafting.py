@@ -77,18 +77,11 @@ class Drafting:
         controller.configure(has_buffer=can_decode_on and not shares_processor, head=session.head)
         if controller.has_buffer and not session.rounds_on_verifier:
             controller.update_load(len(cohorts) + 1)
-        if (
-            can_decode_on
-            and self._prefers_trees(controller, cohorts)
-            and self._can_draft_ahead(session, lease, verifier)
-        ):
+        may_use_trees = can_decode_on and self._can_draft_ahead(session, lease, verifier)
+        if may_use_trees and self._prefers_trees(controller, cohorts):
             task = self._request_ahead(session, cohorts, now)
         else:
-            session.slot.stop_drafting_ahead()
-            task = request_drafts(session, cohorts, state.workers, state.policy, now)
-            if session.slot.end_standing_request() and task is None:
-                task = cancel_ahead(session, lease)
-            session.slot.set_waiting(session.slot.is_awaited or self._will_wait(session, lease, cohorts))
+            task = self._request_proposal(session, lease, cohorts, now)
             holds = _holds_batch(session, lease, cohorts, shares_processor=shares_processor)
             cohorts.set_holding(session.session_id, holds)
         if task is not None:
@@ -119,6 +112,15 @@ class Drafting:
         task = request_ahead(session, cohorts, self._state.workers, self._state.policy, now)
         if session.slot.ahead_since_round == session.round_id and session.on_credit:
             self._grants.renew(session, cohorts)  # merged rounds would hold its commits back
+        return task
+
+    def _request_proposal(self, session: Session, lease: Lease, cohorts: Cohorts, now: float) -> DraftTask | None:
+        slot = session.slot
+        slot.stop_drafting_ahead()
+        task = request_drafts(session, cohorts, self._state.workers, self._state.policy, now)
+        if slot.end_standing_request() and task is None:
+            task = cancel_ahead(session, lease)
+        slot.set_waiting(slot.is_awaited or self._will_wait(session, lease, cohorts))
         return task
 
     def _responds(self, session: Session, lease: Lease) -> bool:
