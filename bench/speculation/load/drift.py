@@ -43,6 +43,8 @@ def corrected_by_side(times: Mapping[str, Sequence[BurstTimes]]) -> dict[str, li
 
 def corrected_s(bursts: Sequence[BurstTimes]) -> list[float]:
     """Fit the table and each burst's slowdown in turn, so that drift does not bend the table."""
+    if any(burst.preempted_s > burst.kernel_s for burst in bursts):
+        raise RuntimeError("the compute threads mostly waited for a core; run this on a quiet machine")
     steps = np.array([step for burst in bursts for step in burst.steps])
     rows, sampled, sessions, durations_s = steps.T
     owners = np.repeat(np.arange(len(bursts)), [len(burst.steps) for burst in bursts])

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from paceline.local.cluster import LocalWorkers
+from paceline.local.spec import ClusterSpec
 
 from bench.lib.usage import usage
 from bench.speculation.load.drift import BurstTimes, Step
@@ -24,7 +25,7 @@ class StepLog:
     def commands(self) -> dict[str, tuple[str, ...]]:
         """For the cluster's specification."""
         script = Path(__file__).with_name("logged_verifier.py")
-        return {"verifier": (str(script), str(self._file), str(self._delay_flag))}
+        return {**ClusterSpec().commands, "verifier": (str(script), str(self._file), str(self._delay_flag))}
 
     async def time(self, workers: LocalWorkers, work: Awaitable[T], planted_delay: float = 0.0) -> tuple[T, BurstTimes]:
         """``planted_delay`` is the share of each step for which the engine then idles."""
