@@ -30,6 +30,7 @@ from functools import cached_property
 from itertools import pairwise, repeat
 
 from paceline.speculation.acceptance import AcceptanceTable
+from paceline.speculation.ahead_gain import MIN_AHEAD_GAIN, AheadGain
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import Proposal
@@ -50,11 +51,9 @@ MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 MIN_BATCH_GAIN = 0.15  # tokens per round that a batch must gain by waiting; recalling its credit has a cost too
 MIN_LATE_GAIN = 0.25  # tokens per unawaited draft that justify requesting the next one at once
 LATE_YIELD = 0.5  # of the ideal gain of unawaited drafts, since they queue and pause after a miss; fitted in simulation
-MIN_AHEAD_GAIN = 0.05  # tokens per round that justify drafting ahead
 MAX_CHEAP_WAIT = 0.18  # of a step; a shorter wait in every round costs less than the rounds in which a tree misses
 TYPICAL_DRAFT_STEPS = 4
-AHEAD_WEIGHT = 1 / 16  # of one round in a request's estimate of that gain
-SHARED_AHEAD_WEIGHT = 1 / 128  # and in that of all requests
+AHEAD_WEIGHT = 1 / 16  # of one round in a request's own gain from drafting ahead
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other unawaited drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
@@ -174,7 +173,7 @@ class DrafterStats:
         self.accepted = Ema(0.1, 0.0)
         self.accepted_late = Ema(0.1, 0.0)
         self.draft_step_s = Ema(0.1)  # known once the model has drafted ahead
-        self.ahead_gain = Ema(SHARED_AHEAD_WEIGHT, INITIAL_GAIN)
+        self.ahead_gain = AheadGain()
         self.gain = SharedGain(INITIAL_GAIN)
         self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
@@ -201,7 +200,7 @@ class SpeculationController:
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
         self.has_buffer = False
-        self._ahead_gain = Ema(AHEAD_WEIGHT, stats.ahead_gain.value)
+        self._ahead_gain = Ema(AHEAD_WEIGHT, 0.0)
         self.head: HeadAcceptance | None = None
         self._initial_prior = _initial_prior(stats)
         self._is_new = True
@@ -232,13 +231,9 @@ class SpeculationController:
         """Whether unawaited drafts gain so little that they are requested only now and then."""
         return self.has_buffer and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
 
-    @property
-    def gains_ahead(self) -> bool:
-        """Whether drafting ahead is worth the draft worker's time.
-
-        While it is for most requests, a hard one stays too: it gets few nodes, and its probes would hold up all trees.
-        """
-        return max(self._ahead_gain.get(0.0), self.stats.ahead_gain.get(0.0)) >= MIN_AHEAD_GAIN
+    def gains_ahead(self, batch_size: float, now: float) -> bool:
+        """Whether drafting ahead pays for most requests, or for this one."""
+        return self.stats.ahead_gain.review(batch_size, now) or self._ahead_gain.get(0.0) >= MIN_AHEAD_GAIN
 
     @property
     def _expects_gain(self) -> bool:

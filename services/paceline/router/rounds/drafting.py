@@ -78,7 +78,7 @@ class Drafting:
         if controller.has_buffer and not session.rounds_on_verifier:
             controller.update_load(len(cohorts) + 1)
         may_use_trees = can_decode_on and self._can_draft_ahead(session, lease, verifier)
-        if may_use_trees and self._prefers_trees(controller, cohorts):
+        if may_use_trees and self._prefers_trees(controller, cohorts, now):
             task = self._request_ahead(session, cohorts, now)
         else:
             task = self._request_proposal(session, lease, cohorts, now)
@@ -88,10 +88,10 @@ class Drafting:
             state.actions.drafts[lease.worker].append(task)
         return task
 
-    def _prefers_trees(self, controller: SpeculationController, cohorts: Cohorts) -> bool:
+    def _prefers_trees(self, controller: SpeculationController, cohorts: Cohorts, now: float) -> bool:
         if self._state.policy.draft_ahead == "auto" and controller.is_waiting_cheap(cohorts.costs, cohorts.lockstep_s):
             return False
-        return controller.gains_ahead
+        return controller.gains_ahead(cohorts.costs.batch_size, now)
 
     def _can_draft_ahead(self, session: Session, lease: Lease, verifier: str) -> bool:
         state = self._state
