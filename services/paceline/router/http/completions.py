@@ -148,10 +148,13 @@ class CompletionBuilder:
             return []
         finished = {index for index, choice in self._choices.items() if choice.completed is not None}
         index = min(set(range(self._request.num_choices)) - finished)
-        entries = [{"index": index, "delta": {}, "logprobs": None, "finish_reason": None}]
-        usage = {"usage": None} if self._request.include_usage else {}
         if index in self._choices:
-            return [self._envelope(self._choices[index].started, entries, streaming=True) | usage]
+            return [self._chunk(self._choices[index], {"delta": {}})]
+        token_ids: dict[str, Any] = {"token_ids": []} if self._request.return_token_ids else {}
+        entries = [{"index": index, "delta": {}, "logprobs": None, "finish_reason": None, **token_ids}]
+        usage: dict[str, Any] = {"usage": None} if self._request.include_usage else {}
+        if self._request.continuous_usage:
+            usage["usage"] = self._usage(0, 0)
         header = {"id": self._id_prefix + request_id, "object": self._chunk_object, "created": self._created}
         return [header | {"model": model, "choices": entries} | usage]  # the fingerprint is not known yet
 
