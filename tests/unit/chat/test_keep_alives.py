@@ -106,6 +106,15 @@ async def test_the_sdk_accumulates_the_same_chat_completion(n):
     assert len({event["id"] for event in events}) == 1
 
 
+async def test_keep_alives_have_the_fields_that_were_requested_for_every_chunk():
+    options = {"include_usage": True, "continuous_usage_stats": True}
+    events, _ = await stream("/v1/chat/completions", return_token_ids=True, stream_options=options)
+    token_ids = [token for event in events for choice in event["choices"] for token in choice["token_ids"]]
+    counts = [event["usage"]["completion_tokens"] for event in events]
+    assert counts == sorted(counts)
+    assert len(token_ids) == counts[-1] > 0
+
+
 async def test_a_response_is_created_once_and_each_keep_alive_has_the_output_so_far():
     events, _ = await stream("/v1/responses")
     kinds = [event["type"] for event in events]
