@@ -122,7 +122,7 @@ class Branches:
         frontier = self._frontier
         while frontier:
             surprise, _, branch, runner_up = frontier[0]
-            if branch.is_refuted or (runner_up is not None and not self._is_current(branch, runner_up)):
+            if not self._is_current(branch, runner_up):
                 heappop(frontier)
                 continue
             surprise -= branch.surprises[0]

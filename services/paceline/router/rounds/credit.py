@@ -36,10 +36,10 @@ class CreditGrants:
         credit = _credit(session, cohorts)
         remaining = session.last_credited_round - session.round_id + 1
         if not session.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
-            self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
+            self.renew(session, cohorts)
 
     def renew(self, session: Session, cohorts: Cohorts) -> None:
-        """Renew the credit of a session that decodes on, because its terms have changed."""
+        """Send the current credit and limits for a round that has already begun."""
         self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
 
     def _send(self, session: Session, cohorts: Cohorts, proposal: Proposal, *, is_update: bool) -> None:

@@ -36,7 +36,7 @@ def request_ahead(
 
 
 def cancel_ahead(session: Session, lease: Lease) -> DraftTask:
-    """Return a task without drafts. Any task ends a standing request, and so frees the branches of its tree."""
+    """Return a request for zero draft tokens, which makes the worker stop drafting ahead for the session."""
     return _task(session, lease, (0, 0), FREE)
 
 
@@ -82,8 +82,7 @@ def request_drafts(
         load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
         max_leaves=policy.max_draft_leaves if is_auto and waits and _verifies_trees(session) else 0,
     )
-    slot.call.limit(max(max_tokens, max_lookup_tokens))
-    slot.call.start(task.fence, now, timeout_s)
+    slot.call.start(task.fence, now, timeout_s, max(max_tokens, max_lookup_tokens))
     return task
 
 

@@ -41,7 +41,7 @@ class Probe(NamedTuple):
 
 
 class DraftSlot:
-    """Only its methods change its fields."""
+    """The router's draft state for one session: its pending request, its proposal, and the trees that it has sent."""
 
     def __init__(self) -> None:
         self.call = PendingDraft()

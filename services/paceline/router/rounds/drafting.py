@@ -50,7 +50,7 @@ class Drafting:
         return tuple((drafter, error) for drafter, error in errors if error is not None)
 
     def is_due(self, session: Session, now: float) -> bool:
-        """Whether a round on credit needs ``request``. Most do not."""
+        """Whether to call ``request`` for a round that the verifier began by itself. Most need no draft request."""
         slot = session.slot
         if slot.ahead_since_round:
             return now >= slot.renew_ahead_at

@@ -37,12 +37,9 @@ class PendingDraft:
         """Whether calls have gone unanswered for so long that the worker may be frozen."""
         return self._fence is not None and now > self._silence_limit_at
 
-    def limit(self, max_tokens: int) -> None:
-        """Set the longest proposal that the next call may bring."""
+    def start(self, fence: Fence, now: float, timeout_s: float, max_tokens: int = 0) -> None:
+        """Start a call for up to ``max_tokens`` draft tokens, abandoning any earlier one."""
         self.max_tokens = max_tokens
-
-    def start(self, fence: Fence, now: float, timeout_s: float) -> None:
-        """Start a call, abandoning any earlier one."""
         if self._fence is None:
             self.unanswered_since = now
             self._silence_limit_at = now + timeout_s + SILENCE_S
