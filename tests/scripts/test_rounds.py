@@ -47,6 +47,7 @@ SCRIPTS = sorted((Path(__file__).parent / "rounds").glob("*.txt"))
 MODEL = "m"
 REFUSALS: dict[str, PacelineError] = {
     "full": Overloaded("full", retry_after_s=1),
+    "draining": Overloaded("verifier is draining and accepts no new sessions", retry_after_s=1),  # as released
     "gone": Unavailable("gone"),
     "invalid": InvalidRequest("x", expected="y", got="z"),
     "stale": StaleLease("held elsewhere"),
@@ -70,7 +71,7 @@ class Router:
                   [relaxed=0.5] [progress=SECONDS]              with k=0, the request sets no K
                   [verification=rejection]
         opened ID [draft]                       the verifier, or the draft worker, opened the session
-        refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
+        refused ID WHY [draft]                  the open failed: full, draining, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
         tree ID PATHS…                          a tree at the end of the text, as in 4,5,6 4,9
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it

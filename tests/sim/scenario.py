@@ -100,9 +100,10 @@ class Outcome:
 
     @property
     def refused(self) -> bool:
-        """Whether the request was rejected at admission, because no verifier was up or all were full."""
+        """Whether the request was rejected at admission, because no verifier was up or all were full or draining."""
         no_verifier = isinstance(self.error, Unavailable) and self.error_at == self.submitted_at
-        return not self.events and (no_verifier or isinstance(self.error, Overloaded))
+        draining = isinstance(self.error, Unavailable) and str(self.error) == "the verifier is draining"
+        return not self.events and (no_verifier or draining or isinstance(self.error, Overloaded))
 
     @property
     def commits(self) -> list[Committed]:

@@ -27,7 +27,7 @@ from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts,
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
 from paceline.types.draft_tree import Commits, TreeUpdate
-from paceline.types.errors import Overloaded
+from paceline.types.errors import draining_refusal
 from paceline.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
@@ -149,7 +149,7 @@ class SimProcess:
 
     def open(self, opening: SessionOpen) -> str:
         if self.draining:
-            raise Overloaded(f"{self.address} is draining", retry_after_s=1.0)
+            raise draining_refusal(self.address)
         self.loop.core.open(opening, self.now)
         return self.loop.core.incarnation
 

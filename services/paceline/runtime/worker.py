@@ -23,7 +23,7 @@ from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
 from paceline.runtime.trust import Trust, metrics_token
-from paceline.types.errors import InvalidRequest, Overloaded, PacelineError
+from paceline.types.errors import InvalidRequest, PacelineError, draining_refusal
 from paceline.types.workers import Side
 from paceline.v1 import common_pb2 as common
 
@@ -153,7 +153,6 @@ class Streams:
 HOUSEKEEPING_S = 5.0
 DRAIN_POLL_S = 0.05
 DRAIN_SESSION_TTL_S = 10.0  # a draining worker expires sessions that are idle for this long
-RETRY_ELSEWHERE_S = 1.0
 
 
 class Core(Protocol):
@@ -303,7 +302,7 @@ class WorkerService(ABC):
     def _require_not_draining(self) -> None:
         """Raise Overloaded if draining. Do not await between this check and opening a session."""
         if self.draining.is_set():
-            raise Overloaded(f"{self._name} is draining and accepts no new sessions", retry_after_s=RETRY_ELSEWHERE_S)
+            raise draining_refusal(self._name)
 
     @abstractmethod
     def _take(self, message: Any, stream: RouterStream) -> None:

@@ -155,6 +155,18 @@ class Leaving(Unavailable):
     retry_after_s = 0.0
 
 
+_DRAINING = "is draining and accepts no new sessions"
+
+
+def draining_refusal(worker: str) -> Overloaded:
+    return Overloaded(f"{worker} {_DRAINING}", retry_after_s=1.0)
+
+
+def is_draining_refusal(error: PacelineError) -> bool:
+    """Only the text tells a draining worker from a full one, and it is older releases that drain in an upgrade."""
+    return isinstance(error, Overloaded) and _DRAINING in str(error)
+
+
 def isolated_failure_error(output_len: int, workers: int) -> InvalidRequest:
     """Build the error for a request whose steps fail even when it runs alone."""
     return InvalidRequest(

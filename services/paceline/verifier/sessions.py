@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import takewhile
 
 from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.sampling.acceptance import agree
-from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
+from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.speculation.tree import RankedTree, rank
-from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
-from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
+from paceline.text.output_processor import OutputProcessor
+from paceline.types.errors import InvalidRequest
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
     GRAMMAR,
     HEAD,
-    NO_TRACE,
     Draft,
     Fence,
     Leaf,
@@ -42,7 +41,6 @@ from paceline.verifier.credit import Credit
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 UNKNOWN_DRAFT = NO_TOKEN - 1  # equals no sample
-RETRY_FULL_S = 1.0  # a running request has to finish first
 PREEMPT_IDLE_S = 1.0  # a session without a round for this long has a slow client, and is preempted first
 
 
@@ -173,6 +171,17 @@ class PendingRound:
         """The number of drafts and leaves."""
         return len(self.drafts if self.tree is None else self.tree.nodes)
 
+    def begin_step(self, now: float) -> None:
+        if self.started_s is None:
+            self.started_s = now
+
+    def end_step(self, duration_s: float) -> None:
+        self.step_s += duration_s
+
+    def hold(self, text: str) -> None:
+        self.num_held += 1
+        self.held_text += text
+
     def use_head_drafts(self, accepted: Sequence[int], num_drafts: int) -> None:
         """Record that the step verified the head's drafts. The rejected ones never leave the device."""
         self.drafts = (*accepted, *(UNKNOWN_DRAFT,) * (num_drafts - len(accepted)))
@@ -249,6 +258,74 @@ class VerifierSession:
     @property
     def num_uncomputed_tokens(self) -> int:
         return len(self.ledger.tokens) - self.num_computed_tokens
+
+    def touch(self, now: float) -> None:
+        self.last_active_s = now
+
+    def admit(self, num_cached_tokens: int) -> int:
+        """Record that it holds KV pages, and return how many tokens it must recompute after a preemption."""
+        num_recomputed = max(0, self.num_preempted_tokens - num_cached_tokens)
+        self.running = True
+        self.num_cached_tokens = num_cached_tokens
+        self.num_computed_tokens = num_cached_tokens
+        self.num_preempted_tokens = 0
+        return num_recomputed
+
+    def mark_running(self, num_cached_tokens: int | None) -> None:
+        """Replaces ``admit`` if the engine manages the KV pages itself. It reports its cache hits only once."""
+        self.running = True
+        if num_cached_tokens is not None:
+            self.num_cached_tokens = num_cached_tokens
+
+    def mark_reserved(self, num_tokens: int) -> None:
+        self.num_reserved_tokens = num_tokens
+
+    def preempt(self) -> None:
+        self.running = False
+        self.num_preempted_tokens = self.num_computed_tokens
+        self.num_computed_tokens = 0
+        self.num_reserved_tokens = 0
+        if self.prompt_logprobs is not None:
+            self.prompt_logprobs = []
+
+    def begin_round(self, task: VerifyTask, credit: Credit, now: float, info: EngineInfo, max_drafts: int) -> None:
+        """Take the drafts from the task, or else from the buffer, or else from the grammar."""
+        proposal = task.proposal
+        if proposal.tokens:
+            chain = NO_CHAIN
+            drafts = self.usable_drafts(proposal, max_drafts=max_drafts, vocab_size=info.vocab_size)
+        else:
+            chain = self.buffer.chain(self.ledger.tokens)
+            drafts = self.usable_chain(chain) if chain.length else ()
+        forced = () if drafts else self.grammar_drafts(max_drafts=max_drafts)
+        max_head_drafts = 0
+        if info.head is not None:
+            max_head_drafts = min(credit.max_head_drafts, max_drafts, self.output.remaining - 1)
+        tree = None
+        if proposal.leaves and task.trimmable and info.capabilities.tree_drafts:
+            tree = self.usable_tree(proposal.prefix(len(drafts)), info, max_drafts)
+        may_merge = (
+            not proposal.tokens
+            and not drafts
+            and not max_head_drafts
+            and self.logits_processor is None
+            and self.ledger.opening.sampling.logprobs is None
+            and self.ledger.last_round_id is not None
+        )
+        self.round = PendingRound(
+            task,
+            drafts or forced,
+            now,
+            credit,
+            GRAMMAR if forced else "",
+            chain if drafts else NO_CHAIN,
+            max_head_drafts,
+            tree,
+            may_merge=may_merge,
+        )
+
+    def end_round(self) -> None:
+        self.round = None
 
     def usable_drafts(self, proposal: Proposal, *, max_drafts: int, vocab_size: int) -> tuple[int, ...]:
         """Cut a proposal to what could be committed: within the output limit, the vocabulary and the grammar.
@@ -359,15 +436,15 @@ class VerifierSession:
     def commit_merged(self, pending: PendingRound, token: int, model_id: str, *, hold: bool) -> Verdict | None:
         """Commit a round that ``may_merge``. With ``hold``, it gets no verdict yet unless the output ends."""
         tokens = self.ledger.tokens
-        pending.held_text += self.output.push(token)
+        text = self.output.push(token)
         self.num_computed_tokens = len(tokens)
         if hold and self.output.finish is None:
             tokens.append(token)
-            pending.num_held += 1
+            pending.hold(text)
             return None
         merged = (*tokens[pending.fence.base_len :], token)
         sources = (TokenSource.TARGET_ONLY,) * len(merged)
-        verdict = Verdict(merged, sources, 0, 0, pending.held_text, self.output.finish, model_id)
+        verdict = Verdict(merged, sources, 0, 0, pending.held_text + text, self.output.finish, model_id)
         self.ledger.commit(pending.fence, verdict)
         return verdict
 
@@ -429,111 +506,3 @@ class VerifierLimits:
     def max_open_sessions(self) -> int:
         """A session has one round at a time, so ``max_queue`` also bounds the sessions."""
         return min(self.max_sessions, self.max_queue)
-
-
-class SessionTable:
-    """A verifier's open sessions by id."""
-
-    def __init__(
-        self, info: EngineInfo, limits: VerifierLimits, detokenizer: Callable[[Sequence[int]], Detokenizer]
-    ) -> None:
-        self._info = info
-        self._limits = limits
-        self._detokenizer = detokenizer
-        self._sessions: dict[str, VerifierSession] = {}
-        self._num_opened = 0
-
-    def __len__(self) -> int:
-        return len(self._sessions)
-
-    def __iter__(self) -> Iterator[VerifierSession]:
-        return iter(self._sessions.values())
-
-    def __getitem__(self, session_id: str) -> VerifierSession:
-        return self._sessions[session_id]
-
-    def get(self, session_id: str) -> VerifierSession | None:
-        return self._sessions.get(session_id)
-
-    def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> VerifierSession | None:
-        """Add a session, and return the older lease's session that it replaces, if any. Idempotent.
-
-        A replacement inherits the arrival index. ``grammar`` is the grammar's state after the committed tokens.
-
-        Raises:
-            InvalidRequest: The session can never run on this verifier.
-            StaleLease: It is open under a newer lease epoch, or under this one with different content.
-            Unavailable: It requires another numerics class.
-            Overloaded: The session limit is reached.
-        """
-        existing = self._sessions.get(opening.session_id)
-        if existing is not None and opening.lease_epoch <= existing.ledger.lease_epoch:
-            _require_same(existing.ledger.opening, opening)
-            existing.last_active_s = now
-            return None
-        self._validate(opening, grammar)
-        if existing is None and len(self._sessions) >= self._limits.max_open_sessions:
-            message = f"the verifier is at its limit of {self._limits.max_open_sessions} sessions"
-            raise Overloaded(message, retry_after_s=RETRY_FULL_S)
-        output = resume(
-            opening.sampling,
-            opening.tokens[: opening.prompt_len],
-            opening.tokens[opening.prompt_len :],
-            context_length=self._info.context_length,
-            eos=self._info.eos_token_ids,
-            detokenizer=self._detokenizer,
-        )
-        logits_processor = make_logits_processor(
-            opening.sampling,
-            opening.tokens,
-            prompt_len=opening.prompt_len,
-            vocab_size=self._info.vocab_size,
-            eos=self._info.eos_token_ids,
-            grammar=grammar,
-        )
-        arrival_index = self._num_opened if existing is None else existing.arrival_index
-        self._num_opened += 1
-        # Whether a path fits depends on the tokens that were drawn, which would bias rejection sampling.
-        max_drafts = 0 if opening.sampling.rejects else self._limits.max_draft_tokens
-        buffer = DraftBuffer(max_drafts=max_drafts, vocab_size=self._info.vocab_size)
-        session = VerifierSession(
-            opening, output, buffer, arrival_index=arrival_index, now=now, logits_processor=logits_processor
-        )
-        self._sessions[opening.session_id] = session
-        return existing
-
-    def remove(self, session: VerifierSession) -> None:
-        assert self._sessions[session.session_id] is session, session.session_id
-        del self._sessions[session.session_id]
-
-    def check_integrity(self) -> None:
-        assert len(self) <= self._limits.max_open_sessions, f"{len(self)} of {self._limits.max_open_sessions} sessions"
-        for session_id, session in self._sessions.items():
-            assert session.session_id == session_id, session_id
-            session.check_integrity()
-
-    def _validate(self, opening: SessionOpen, grammar: GrammarState | None) -> None:
-        info = self._info
-        info.capabilities.require(opening.sampling)
-        if (requested := opening.sampling.grammar) is not None and grammar is None:
-            hint = "this verifier has no compiler for grammars"
-            raise Unsupported(f"grammar.{requested.kind.value}", got="a grammar", hint=hint)
-        if (required := opening.numerics_class) and required != info.numerics_class:
-            raise Unavailable(f"numerics_class: the session needs {required}, this verifier has {info.numerics_class}")
-        if opening.prompt_len + 1 > info.context_length:
-            expected = f"at most {info.context_length - 1} prompt tokens"
-            raise InvalidRequest("prompt_len", expected=expected, got=opening.prompt_len)
-        if max(opening.tokens) >= info.vocab_size:
-            raise InvalidRequest("tokens", expected=f"token ids below {info.vocab_size}", got=max(opening.tokens))
-        max_len = min(opening.prompt_len + opening.sampling.max_tokens, info.context_length)
-        if max_len > info.kv_tokens:
-            expected = f"prompt and output within the {info.kv_tokens} tokens of the verifier's KV cache"
-            raise InvalidRequest("max_tokens", expected=expected, got=max_len)
-
-
-def _require_same(existing: SessionOpen, opening: SessionOpen) -> None:
-    if replace(existing, trace=NO_TRACE) != replace(opening, trace=NO_TRACE):
-        raise StaleLease(
-            f"session {existing.session_id} is open under lease epoch {existing.lease_epoch} and cannot be reopened "
-            f"under epoch {opening.lease_epoch} with different content; use a newer epoch"
-        )

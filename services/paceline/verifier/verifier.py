@@ -24,14 +24,12 @@ from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.draft_buffer import NO_CHAIN
 from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
 from paceline.types.draft_tree import TreeUpdate
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
-    GRAMMAR,
     Fence,
     Resync,
     ResyncReason,
@@ -43,10 +41,10 @@ from paceline.types.messages import (
 )
 from paceline.verifier.credit import Credit
 from paceline.verifier.feeds import FeatureFeeds
+from paceline.verifier.session_table import SessionTable
 from paceline.verifier.sessions import (
     PendingRound,
     Repeat,
-    SessionTable,
     VerifierLimits,
     VerifierSession,
     unknown_session_resync,
@@ -258,7 +256,7 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         fence = task.fence
         if router_id != session.router_id:  # another router holds the lease
             return _resync(session, fence, ResyncReason.STALE_LEASE)
-        session.last_active_s = now
+        session.touch(now)
         if session.round is not None and fence == session.round.fence:
             return None
         admission = session.ledger.admit(fence, self.incarnation)
@@ -296,36 +294,10 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
     def _set_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> VerifyResult | None:
         try:
             with panics_as_errors():
-                session.round = self._make_round(session, task, credit, now)
+                session.begin_round(task, credit, now, self.info, self.limits.max_draft_tokens)
         except Exception as error:  # noqa: BLE001  # a grammar error fails only this session
             return VerifyResult(task.fence, self._fail_session(session, error))
         return None
-
-    def _make_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> PendingRound:
-        proposal, max_drafts = task.proposal, self.limits.max_draft_tokens
-        if proposal.tokens:
-            chain = NO_CHAIN
-            drafts = session.usable_drafts(proposal, max_drafts=max_drafts, vocab_size=self.info.vocab_size)
-        else:
-            chain = session.buffer.chain(session.ledger.tokens)
-            drafts = session.usable_chain(chain) if chain.length else ()
-        forced = () if drafts else session.grammar_drafts(max_drafts=max_drafts)
-        pending = PendingRound(
-            task, drafts or forced, now, credit, GRAMMAR if forced else "", chain if drafts else NO_CHAIN
-        )
-        if self.info.head is not None:
-            pending.max_head_drafts = min(credit.max_head_drafts, max_drafts, session.output.remaining - 1)
-        pending.may_merge = (
-            not proposal.tokens
-            and not drafts
-            and not pending.max_head_drafts
-            and session.logits_processor is None
-            and session.ledger.opening.sampling.logprobs is None
-            and session.ledger.last_round_id is not None
-        )
-        if proposal.leaves and task.trimmable and self.info.capabilities.tree_drafts:
-            pending.tree = session.usable_tree(proposal.prefix(len(drafts)), self.info, max_drafts)
-        return pending
 
     def _fail_session(self, session: VerifierSession, cause: Exception) -> Resync:
         self._drop([session], failed=True)
@@ -344,14 +316,14 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         if outcome is None:
             self._on_round(session)
             return None
-        session.round = None
+        session.end_round()
         if session.output.finish is None:
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
             if isinstance(outcome, Verdict) and not pending.is_last_on_credit:
                 credit, ledger = pending.credit, session.ledger
                 fence = ledger.fence_after(pending.fence, outcome.num_rounds)
                 task = VerifyTask(fence, trace=credit.next_trace(pending.task.trace))
-                session.round = self._make_round(session, task, credit, now)
+                session.begin_round(task, credit, now, self.info, self.limits.max_draft_tokens)
                 self._on_round(session)
         else:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)

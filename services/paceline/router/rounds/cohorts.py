@@ -47,6 +47,29 @@ class _Cohort:
     def size(self) -> int:
         return len(self.drafting) + len(self.ready) + len(self.verifying)
 
+    def add(self, session_id: str, now: float, draft_deadline: float | None) -> None:
+        if self.gathering_since is None:
+            self.gathering_since = now
+        if draft_deadline is None:
+            self.ready[session_id] = now
+        else:
+            self.drafting[session_id] = draft_deadline
+
+    def wait_for_prefill(self, wait_s: float) -> None:
+        self.prefill_wait_s = max(self.prefill_wait_s, wait_s)
+
+    def dispatch(self, now: float) -> list[str]:
+        batch = list(self.ready)
+        self.verifying.update(batch)
+        self.ready.clear()
+        self.dispatched_at = now
+        if self.drafting:
+            self.gathering_since = now
+        else:
+            self.gathering_since = None
+            self.prefill_wait_s = 0.0
+        return batch
+
     def discard(self, session_id: str) -> None:
         self.drafting.pop(session_id, None)
         self.ready.pop(session_id, None)
@@ -107,12 +130,7 @@ class Cohorts:
         if cohort is not previous:
             self._cohort_of[session_id] = cohort
             self._costs = None
-        if cohort.gathering_since is None:
-            cohort.gathering_since = now
-        if draft_deadline is None:
-            cohort.ready[session_id] = now
-        else:
-            cohort.drafting[session_id] = draft_deadline
+        cohort.add(session_id, now, draft_deadline)
 
     def decode_on_credit(self, session_id: str) -> None:
         self._cohort_of[session_id].discard(session_id)
@@ -156,8 +174,7 @@ class Cohorts:
 
     def wait_for_draft_prefill(self, session_id: str, wait_s: float) -> None:
         """Extend the deadlines of a session's whole batch, since its drafts arrive together."""
-        cohort = self._cohort_of[session_id]
-        cohort.prefill_wait_s = max(cohort.prefill_wait_s, wait_s)
+        self._cohort_of[session_id].wait_for_prefill(wait_s)
 
     def has_other_prefills(self, session_id: str) -> bool:
         return self._num_prefilling > (self._cohort_of.get(session_id) is self._prefills)
@@ -207,14 +224,7 @@ class Cohorts:
             at = self._dispatch_time(cohort)
             if at is None or now < at:
                 continue
-            batch = list(cohort.ready)
-            cohort.verifying.update(batch)
-            cohort.ready.clear()
-            cohort.dispatched_at = now
-            cohort.gathering_since = now if cohort.drafting else None
-            if not cohort.drafting:
-                cohort.prefill_wait_s = 0.0
-            batches.append(batch)
+            batches.append(cohort.dispatch(now))
             if cohort is not self._prefills:
                 self._update_num_cohorts()
         return batches

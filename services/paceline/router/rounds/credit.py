@@ -34,8 +34,8 @@ class CreditGrants:
     def review(self, session: Session, cohorts: Cohorts) -> None:
         """Recall or renew the credit of a session whose round is on its verifier, if either is due."""
         credit = _credit(session, cohorts)
-        remaining = session.last_credited_round - session.round_id + 1
-        if not session.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
+        remaining = session.credit.last_round - session.round_id + 1
+        if not session.credit.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
             self.renew(session, cohorts)
 
     def renew(self, session: Session, cohorts: Cohorts) -> None:
@@ -45,9 +45,7 @@ class CreditGrants:
     def _send(self, session: Session, cohorts: Cohorts, proposal: Proposal, *, is_update: bool) -> None:
         assert session.verifier is not None, "only sessions that a verifier holds run rounds"
         credit = _credit(session, cohorts)
-        session.last_credited_round = session.round_id + credit - 1
-        session.max_credited_round = max(session.max_credited_round, session.last_credited_round)
-        session.renewal_round = session.round_id + (credit + 1) // 2
+        session.credit.grant(session.round_id, credit)
         task = VerifyTask(
             fence=session.fence(session.verifier),
             proposal=proposal,

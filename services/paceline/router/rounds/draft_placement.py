@@ -6,7 +6,6 @@ Sessions leave a draining draft worker immediately, and a round that was waiting
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import replace
 
 from paceline.router.rounds.draft_prefill import defers_prefill
 from paceline.router.rounds.heads import DraftSources, draft_sources
@@ -15,10 +14,9 @@ from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker
-from paceline.speculation.controller import DrafterStats, SpeculationController
-from paceline.speculation.head import HeadAcceptance, shared_acceptance
+from paceline.speculation.controller import DrafterStats
+from paceline.speculation.head import shared_acceptance
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
-from paceline.types.features import Feed
 from paceline.types.messages import HEAD
 from paceline.types.moving_average import Ema
 from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versioned
@@ -49,15 +47,14 @@ class DraftPlacement:
     def draining(self, address: str, now: float) -> None:
         """Mark a draft worker as draining. Its sessions run without drafts until they have another."""
         worker = self._state.workers.draft_workers[address]
-        worker.draining = True
+        worker.mark_draining()
         for session_id in sorted(worker.sessions):
             self.switch(self._state.sessions[session_id], now, release=True)
 
     def versions_changed(self, address: str, versions: tuple[DrafterInfo, ...], now: float) -> None:
         """New versions serve new sessions. Those of an unloaded version move to the next best drafter."""
         worker = self._state.workers.draft_workers[address]
-        unloaded = set(worker.info.versions) - set(versions)
-        worker.info = replace(worker.info, versions=versions)
+        unloaded = worker.replace_versions(versions)
         self._drafter_stats = {key: stats for key, stats in self._drafter_stats.items() if key[1] not in unloaded}
         for session in [self._state.sessions[session_id] for session_id in sorted(worker.sessions)]:
             if session.draft is not None and session.draft.drafter in unloaded:
@@ -65,7 +62,7 @@ class DraftPlacement:
 
     def place(self, session: Session, now: float) -> None:
         """Open the session on a draft worker if it needs one. If none is available, retry later."""
-        session.remote_drafter = self._sources(session).remote_drafter
+        session.request_drafter(self._sources(session).remote_drafter)
         if session.remote_drafter is None:
             return
         found = self._select_drafter(session, session.remote_drafter, now)
@@ -76,17 +73,13 @@ class DraftPlacement:
         fallback = self._select_drafter(session, instead, now) if instead else None
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
-        if session.controller is None or session.controller.stats is not stats:
-            session.controller = SpeculationController(stats)
+        session.use_drafter(stats)
         deferred = defers_prefill(session, worker.address, self._state.cohorts, self._state.workers)
         name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
-        session.draft = self._leases.open(session, worker, name, defer_prefill=deferred)
-        session.draft.drafter = drafter
-        session.draft.is_fallback = fallback is not None
-        session.draft.limits = self._limits(session, worker.address, drafter)
+        lease = self._leases.open(session, worker, name, defer_prefill=deferred)
+        lease.assign(drafter, worker.info.incarnation, is_fallback=fallback is not None)
+        lease.limit(self._limits(session, worker.address, drafter))
         self._limit_head(session)
-        if drafter.needs_features:
-            session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
         if not worker.breaker.closed:
             self._watch_probe(session, worker, now)
 
@@ -101,10 +94,8 @@ class DraftPlacement:
                     self.switch(session, now, release=True)
 
     def open_failed(self, session: Session, now: float) -> None:
-        self._leases.schedule_placement(
-            session, Side.DRAFT, now + self._leases.backoff_s(session.draft_retries), self.place
-        )
-        session.draft_retries += 1
+        delay_s = self._leases.backoff_s(session.attempts.count_retry(Side.DRAFT))
+        self._leases.schedule_placement(session, Side.DRAFT, now + delay_s, self.place)
 
     def timed_out(self, session: Session, sent_at: float, now: float) -> None:
         """Record a missed deadline. If that opens the circuit breaker, move the worker's sessions if possible."""
@@ -133,7 +124,7 @@ class DraftPlacement:
                 limits = self._limits(session, lease.worker, lease.drafter)
                 if limits != lease.limits:
                     self._relay.recall(session)
-                lease.limits = limits
+                lease.limit(limits)
                 deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
                 withdrawn = lease.drafter.is_learned and lease.drafter.model_id not in self._versions(session)
                 if lease.is_fallback or withdrawn or deprioritised or lease.limits.fallback:
@@ -178,10 +169,7 @@ class DraftPlacement:
     def _limit_head(self, session: Session) -> None:
         max_drafts = self._sources(session).max_head_drafts
         if max_drafts != session.max_head_drafts:
-            shared = self._head_acceptance[self._state.model_of(session).head]
-            session.head = HeadAcceptance(shared) if max_drafts else None
-            session.max_head_drafts = max_drafts
-            session.renewal_round = 0  # at once, since the limit travels with the credit
+            session.limit_head(max_drafts, self._head_acceptance[self._state.model_of(session).head])
 
     def _select_drafter(self, session: Session, name: str, now: float) -> tuple[KnownDraftWorker, DrafterInfo] | None:
         deprioritised = self._steering.deprioritised(session.session_id)

@@ -153,11 +153,10 @@ class Drafting:
             self._state.counters.draft_resyncs += 1
             self._placement.switch(session, now, release=False)
             return
-        lease.num_synced_tokens = max(lease.num_synced_tokens, result.fence.base_len)
-        lease.prefill_deferred = result.prefill_deferred
+        lease.record_reply(result.fence.base_len, prefill_deferred=result.prefill_deferred)
         if waited:
             session.slot.fill(usable_proposal(session, lease, result.outcome), prefill_s)
-            session.network_us += network_us(elapsed_s + prefill_s, result.timing)
+            session.times.add_network_time(network_us(elapsed_s + prefill_s, result.timing))
             self._state.finish_drafting(session, now)
         elif not session.slot.ahead_since_round:
             position = result.fence.base_len
@@ -174,7 +173,7 @@ class Drafting:
     def _on_timeout(self, session: Session, now: float) -> None:
         session.slot.miss_deadline()
         assert session.verifier is not None, "a session drafts only while a verifier holds it"
-        self._state.cohorts[session.verifier.worker].draft_s.add(now - session.began_at)
+        self._state.cohorts[session.verifier.worker].draft_s.add(now - session.times.began_at)
         self._state.finish_drafting(session, now)
         self._placement.timed_out(session, session.slot.call.started_at, now)
 
@@ -235,7 +234,7 @@ class Drafting:
             session.controller.observe_ahead(verified, accepted, draft_step_us / 1e6)
         else:
             drafted = DraftedRound(
-                wait_s=session.ready_at - session.began_at - slot.prefill_s + cohorts.lockstep_s,
+                wait_s=session.times.ready_at - session.times.began_at - slot.prefill_s + cohorts.lockstep_s,
                 verified=verified + verdict.verified_leaves,
                 accepted=accepted,
                 prefill=prefill_state(session, self._state.workers),

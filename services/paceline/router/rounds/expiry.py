@@ -12,6 +12,7 @@ from __future__ import annotations
 from functools import partial
 
 from paceline.router.rounds.leases import Leases
+from paceline.router.rounds.round_state import RoundTimes
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.deadline import Deadline
@@ -24,9 +25,10 @@ class Expiry:
         self._state = state
         self._leases = leases
 
-    def watch(self, session: Session, now: float) -> None:
-        session.advanced_at = now
-        self._schedule(session)
+    def watch(self, session: Session) -> None:
+        # The timer does not hold the session, so that a finished one's tokens are freed before it is due.
+        is_current = partial(self._is_current, session.session_id, session.times)
+        self._state.schedule(_expires_at(session), partial(self._check, session.session_id), is_current)
 
     def on_heartbeat(self, address: str) -> None:
         """Count a verifier's latest step as progress of the sessions that wait for it."""
@@ -36,22 +38,17 @@ class Expiry:
         for session_id in verifier.sessions:
             session = self._state.sessions[session_id]
             if session.phase in _AWAITING_STEP:
-                session.advanced_at = max(session.advanced_at, verifier.last_step_at)
+                session.times.advance(verifier.last_step_at)
 
-    def _schedule(self, session: Session) -> None:
-        at = session.expiry_check_at = _expires_at(session)
-        # The timer holds only the id, so that a finished session's tokens are freed before it is due.
-        is_current = partial(self._is_current, session.session_id, at)
-        self._state.schedule(at, partial(self._check, session.session_id), is_current)
-
-    def _is_current(self, session_id: str, at: float) -> bool:
+    def _is_current(self, session_id: str, times: RoundTimes) -> bool:
+        """A resumed request reuses the id, and has its own timer."""
         session = self._state.sessions.get(session_id)
-        return session is not None and session.expiry_check_at == at
+        return session is not None and session.times is times
 
     def _check(self, session_id: str, now: float) -> None:
         session = self._state.sessions[session_id]
         if now < _expires_at(session):
-            self._schedule(session)
+            self.watch(session)
         else:
             self._leases.fail(session, _deadline(session).error(now))
 
@@ -61,4 +58,4 @@ def _deadline(session: Session) -> Deadline:
 
 
 def _expires_at(session: Session) -> float:
-    return _deadline(session).expiry(max(session.last_commit_at, session.advanced_at))
+    return _deadline(session).expiry(max(session.times.last_commit_at, session.times.advanced_at))

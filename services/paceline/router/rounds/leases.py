@@ -34,8 +34,9 @@ class Leases:
         self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str, *, defer_prefill: bool = False
     ) -> Lease:
         """Queue an open call under a new epoch, and return the pending lease."""
-        session.epoch += 1
-        side, spec = worker.side, session.spec
+        side = worker.side
+        spec = session.spec
+        lease = session.begin_lease(side, worker.address, prefill_deferred=defer_prefill)
         opening = SessionOpen(
             session_id=spec.session_id,
             lease_epoch=session.epoch,
@@ -58,22 +59,20 @@ class Leases:
         worker.sessions.add(spec.session_id)
         self._state.counters.opened(side)
         self._state.actions.opens.append(Open(side, worker.address, opening, self._state.policy.open_timeout_s))
-        return Lease(worker.address, session.epoch, len(session.tokens), prefill_deferred=defer_prefill)
+        return lease
 
     def drop(self, session: Session, side: Side, *, release: bool) -> None:
         """Drop the session's lease on one side. With ``release``, also notify the worker."""
         lease = session.lease(side)
         if lease is None:
             return
+        session.end_lease(side)
         if side is Side.VERIFIER:
-            session.verifier = None
             verifier = self._state.workers.verifiers.get(lease.worker)
             if verifier is not None:
                 verifier.sessions.discard(session.session_id)
             self._state.cohorts[lease.worker].remove(session.session_id)
         else:
-            session.draft = None
-            session.slot.end_lease()
             worker = self._state.workers.draft_workers.get(lease.worker)
             if worker is not None:
                 worker.sessions.discard(session.session_id)
@@ -88,8 +87,7 @@ class Leases:
         self._state.actions.releases.append(Release(side, address, opening.session_id, opening.lease_epoch))
 
     def release_draining(self, session: Session) -> None:
-        if session.draining_lease is not None:
-            lease, session.draining_lease = session.draining_lease, None
+        if (lease := session.end_migration()) is not None:
             self._state.actions.releases.append(Release(Side.VERIFIER, lease.worker, session.session_id, lease.epoch))
 
     def fail(self, session: Session, error: PacelineError) -> None:
@@ -109,14 +107,14 @@ class Leases:
                 self.drop(session, side, release=bool(lease.incarnation))  # ``opened`` releases a pending open
 
     def schedule_placement(self, session: Session, side: Side, at: float, place: Place) -> None:
-        if side not in session.retry_scheduled:
-            session.retry_scheduled.add(side)
+        if side not in session.attempts.scheduled:
+            session.attempts.scheduled.add(side)
             self._state.schedule(at, partial(self._retry_placement, session.session_id, side, place))
 
     def _retry_placement(self, session_id: str, side: Side, place: Place, now: float) -> None:
         session = self._state.sessions.get(session_id)
         if session is not None:
-            session.retry_scheduled.discard(side)
+            session.attempts.scheduled.discard(side)
             if session.lease(side) is None:
                 place(session, now)
 

@@ -68,8 +68,7 @@ class RoundLoop:
             cohorts.remove(session.session_id)
             session.enter(Phase.PAUSED)
             return
-        session.on_credit = False
-        self._next_round(session, session.verifier, now)
+        self._next_round(session, session.verifier, now, on_credit=False)
         task = self._drafting.request(session, session.verifier.worker, now)
         awaits_draft = session.slot.is_awaited
         draft_deadline = session.slot.call.deadline if awaits_draft else None
@@ -84,19 +83,15 @@ class RoundLoop:
     def _continue(self, session: Session, verifier: Lease, cohorts: Cohorts, now: float) -> None:
         """Follow the verifier into the round that it has begun on credit."""
         if not session.on_credit:
-            session.on_credit = True
             cohorts.decode_on_credit(session.session_id)
-        self._next_round(session, verifier, now)
+        self._next_round(session, verifier, now, on_credit=True)
         if self._drafting.is_due(session, now):
             self._drafting.request(session, verifier.worker, now)
-        if session.round_id >= session.renewal_round or session.slot.waits or session.backpressured:
+        if session.round_id >= session.credit.renewal_round or session.slot.waits or session.backpressured:
             self._grants.review(session, cohorts)
 
-    def _next_round(self, session: Session, verifier: Lease, now: float) -> None:
-        session.round_id += 1
-        session.began_at = session.ready_at = session.sent_at = now
-        session.network_us = 0
-        session.slot.begin_round()
+    def _next_round(self, session: Session, verifier: Lease, now: float, *, on_credit: bool) -> None:
+        session.begin_round(now, on_credit=on_credit, traced=self._records.traced)
         self._records.round_began(session, verifier)
 
     def dispatch(self, now: float) -> None:
@@ -113,7 +108,7 @@ class RoundLoop:
                 drafting_share = sum(slot.is_awaited for slot in slots) / (len(sessions) + cohorts.num_on_credit)
                 for session in sessions:
                     session.enter(Phase.VERIFYING)
-                    session.sent_at = now
+                    session.times.mark_sent(now)
                     session.slot.dispatch(drafting_share)
                     self._grants.start(session, cohorts)
 
@@ -143,7 +138,7 @@ class RoundLoop:
     def _on_other_round(self, session: Session, verifier: Lease, fence: Fence, now: float) -> None:
         self._state.counters.ignored_messages += 1
         is_this_lease = (fence.incarnation, fence.lease_epoch) == (verifier.incarnation, verifier.epoch)
-        if is_this_lease and session.round_id < fence.round_id <= session.max_credited_round:  # a verdict was lost
+        if is_this_lease and session.round_id < fence.round_id <= session.credit.max_round:  # a verdict was lost
             self._verifiers.reopen(session, now, release=True)
 
     def _on_resync(self, session: Session, verifier: Lease, reason: ResyncReason, now: float) -> None:
@@ -153,7 +148,7 @@ class RoundLoop:
             self._leases.fail(session, dead_end(session.output_len))
         else:
             if reason is ResyncReason.FAILED:
-                session.failed_on.add(verifier.worker)
+                session.attempts.failed_on.add(verifier.worker)
             is_held = reason in {ResyncReason.PREFIX_MISMATCH, ResyncReason.OLD_ROUND}
             self._verifiers.reopen(session, now, release=is_held)
 
@@ -174,17 +169,11 @@ class RoundLoop:
             proposer_model_id=proposer_model_id,
             confidence=() if by_verifier else proposal.confidence,
         )
-        session.tokens.extend(verdict.tokens)
-        session.digest.extend(verdict.tokens)
-        session.stats.add(verdict, drafted, session.slot.is_missed)
-        session.num_reopens = 0
-        session.refused_by.clear()
-        session.rounds_on_verifier += 1
+        session.commit(verdict, drafted)
         self._state.actions.events.append((session.session_id, committed))
         self._records.round_committed(session, committed, timing, now)
-        session.round_id += verdict.num_rounds - 1
         if not session.on_credit:
-            cohorts.network_s.add(network_us(now - session.sent_at, timing) / 1e6)
+            cohorts.network_s.add(network_us(now - session.times.sent_at, timing) / 1e6)
         self._drafting.observe(session, verdict, cohorts)
 
     def _complete(self, session: Session, finish: Finish) -> None:
@@ -194,7 +183,7 @@ class RoundLoop:
             prompt_tokens=len(session.spec.prompt),
             completion_tokens=session.output_len,
             stats=session.stats,
-            waits=session.waits,
+            waits=session.times.totals,
         )
         self._state.actions.events.append((session.session_id, completed))
         self._leases.end(session)
@@ -205,5 +194,5 @@ def _is_valid_verdict(verdict: Verdict, session: Session) -> bool:
     fits = bool(verdict.drafter) or verdict.verify_len <= len(session.slot.proposal.tokens)
     max_tokens = verdict.verify_len + 1
     if session.spec.merges_rounds and verdict.num_rounds > 1:
-        max_tokens += session.max_credited_round - session.round_id
+        max_tokens += session.credit.max_round - session.round_id
     return fits and len(verdict.tokens) <= max_tokens and bool(verdict.tokens or verdict.finish)

@@ -9,7 +9,7 @@ from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.facts import RoundFact
-from paceline.types.messages import Timing, round_trace
+from paceline.types.messages import Timing
 from paceline.types.requests import Committed, Waits
 
 
@@ -20,18 +20,15 @@ class RoundRecords:
         self.traced = traced and bool(observers)
 
     def round_began(self, session: Session, verifier: Lease) -> None:
-        session.trace = round_trace(session.spec.trace, session.round_id) if self.traced else session.spec.trace
         if self._observers:
             session.record_pairing(verifier, session.draft)
 
     def round_committed(self, session: Session, committed: Committed, timing: Timing, now: float) -> None:
-        verify_s = now - session.sent_at
-        draft_us, verify_us = int((session.ready_at - session.began_at) * 1e6), int(verify_s * 1e6)
+        times = session.times
         if not session.on_credit:
-            session.network_us += network_us(verify_s, timing)
-        session.total_draft_us += draft_us
-        session.total_verify_us += verify_us
-        session.total_network_us += session.network_us
+            times.add_network_time(network_us(now - times.sent_at, timing))
+        since_s = now - times.last_commit_at
+        draft_us, verify_us = times.commit(now)
         counters, verdict = self._state.counters, committed.verdict
         counters.rounds += verdict.num_rounds
         counters.committed_tokens += len(verdict.tokens)
@@ -44,8 +41,7 @@ class RoundRecords:
             counters.count_ahead(ahead, session.slot.hidden_us)
         counters.draft_wait_us += draft_us
         counters.verify_wait_us += verify_us
-        counters.network_us += session.network_us
-        since_s, session.last_commit_at = now - session.last_commit_at, now
+        counters.network_us += times.network_us
         late_scores = session.slot.take_scores()
         if not self._observers:
             return
@@ -56,11 +52,11 @@ class RoundRecords:
         fact = RoundFact(
             session_id=session.session_id,
             trace=session.trace,
-            round_id=session.round_id,
-            lasted_s=now - session.began_at,
+            round_id=committed.round_id,
+            lasted_s=now - times.began_at,
             committed=committed,
             missed_draft=session.slot.is_missed,
-            waits=Waits(draft_us, verify_us, 0, session.network_us),
+            waits=Waits(draft_us, verify_us, 0, times.network_us),
             draft_worker=draft.worker if draft is not None else "",
             verifier=session.verifier.worker if session.verifier is not None else "",
             expected_cached_tokens=session.verifier.expected_cached_tokens if session.verifier is not None else 0,

@@ -120,8 +120,7 @@ class Rounds:
         self._loop.dispatch(now)
 
     def take_actions(self) -> Actions:
-        actions, self._state.actions = self._state.actions, Actions()
-        return actions
+        return self._state.take_actions()
 
     def leases(self) -> tuple[LeaseState, ...]:
         """Count the sessions of each pair of verifier and draft worker."""
@@ -140,10 +139,9 @@ class Rounds:
 
     def submit(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
         """Start a session. Its events, or the error that ends it, appear in ``Actions.events``."""
-        session = self.sessions[spec.session_id] = Session(spec, model)
-        session.last_commit_at = now if spec.arrived_at is None else spec.arrived_at
+        session = self.sessions[spec.session_id] = Session(spec, model, now)
         self.counters.answers_started += 1
-        self._expiry.watch(session, now)
+        self._expiry.watch(session)
         self._verifiers.place(session, now)
         if session.phase is not Phase.DONE:
             self._drafts.place(session, now)
@@ -160,9 +158,9 @@ class Rounds:
         """Pause or resume a session. It gets no more credit while its client has too much unread output."""
         session = self.sessions.get(session_id)
         if session is not None:
-            session.backpressured = backpressured
+            session.set_backpressure(backpressured)
             if not backpressured and session.phase is Phase.PAUSED:
-                session.last_commit_at = now  # a pause caused by the client does not count as latency
+                session.times.end_pause(now)
                 self._loop.begin(session, now)
                 self._loop.dispatch(now)
 
@@ -180,9 +178,9 @@ class Rounds:
             self.counters.ignored_messages += 1
             self._leases.release(call.side, call.address, call.opening)
             return
-        lease.incarnation = incarnation
+        lease.mark_open(incarnation)
+        session.attempts.on_open(call.side)
         if call.side is Side.DRAFT:
-            session.draft_retries = 0
             return
         self._leases.release_draining(session)
         self._verifiers.opened(session, self.workers.verifiers[call.address].info)
@@ -225,10 +223,7 @@ class Rounds:
     def on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
         verifier, cohorts = self.workers.verifiers.get(address), self.cohorts.get(address)
         if verifier is not None:
-            verifier.last_seen_at = now
-            verifier.step = step
-            if step.tokens:
-                verifier.last_step_at = now
+            verifier.record_step(step, now)
         if cohorts is not None and step.duration_us:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
         for result in results:
@@ -247,7 +242,7 @@ class Rounds:
         self.counters.router_us += spent_us
         sessions = list(filter(None, map(self.sessions.get, session_ids)))
         for session in sessions:
-            session.total_router_us += spent_us / len(sessions)
+            session.times.add_router_time(spent_us / len(sessions))
 
     def _resume_session(self, session: Session, now: float) -> None:
         self._loop.begin(session, now)

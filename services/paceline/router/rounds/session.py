@@ -7,18 +7,19 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.router.rounds.affinity import prefix_hashes
+from paceline.router.rounds.attempts import Attempts
 from paceline.router.rounds.draft_slot import DraftSlot
 from paceline.router.rounds.lease import Lease
-from paceline.speculation.controller import SpeculationController
+from paceline.router.rounds.round_state import GrantedCredit, RoundTimes
+from paceline.speculation.controller import DrafterStats, SpeculationController
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
-from paceline.types.errors import PacelineError
 from paceline.types.facts import UNPAIRED, Pairing
-from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
+from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
+from paceline.types.moving_average import Ema
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.requests import Waits
 from paceline.types.workers import Side, VerifierInfo
 
 
@@ -80,16 +81,7 @@ class Session:
     Invariant: ``tokens`` is the prompt plus every committed token, and ``digest`` covers exactly these.
     """
 
-    # The sources of drafts, which ``draft_placement`` sets.
-    remote_drafter: str | None = None
-    max_head_drafts = 0
-    head: HeadAcceptance | None = None  # set while the head may draft
-
-    # Its time limit, which ``expiry`` keeps.
-    advanced_at = 0.0  # its latest progress other than a commit
-    expiry_check_at = 0.0
-
-    def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
+    def __init__(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
         self.spec = spec
         self.session_id = spec.session_id
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
@@ -102,68 +94,127 @@ class Session:
         self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
-        self.started = self.backpressured = False
+        self.started = False
+        self.backpressured = False
         # Leases and placement.
         self.epoch = spec.lease_epoch
         self.verifier: Lease | None = None
         self.draft: Lease | None = None
         self.draining_lease: Lease | None = None  # retained until another verifier has opened the session
-        self.next_migration_at = 0.0  # backoff after all other verifiers refused
         self.rounds_on_verifier = 0  # committed under the current lease
-        self.num_reopens = 0  # since the last commit
-        self.failed_on: set[str] = set()  # verifiers on which this session's step failed
-        self.refused_by: set[str] = set()  # verifiers that refused it since the last commit
-        self.placement_error: PacelineError | None = None
-        self.unplaced_since: float | None = None
-        self.verifier_retries = self.draft_retries = 0
-        self.retry_scheduled: set[Side] = set()
+        self.attempts = Attempts()
         # The current round.
         self.round_id = 0
         self.trace = NO_TRACE
-        self.began_at = self.ready_at = self.sent_at = 0.0
-        self.last_commit_at = 0.0  # the arrival time before the first commit
-        self.network_us = 0
+        self.times = RoundTimes(now if spec.arrived_at is None else spec.arrived_at, advanced_at=now)
+        self.credit = GrantedCredit()
         self.on_credit = False  # the verifier began it without a task
         self.pairing = UNPAIRED
-        self.pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
+        self._pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
         # Speculation.
         self.slot = DraftSlot()
+        self.remote_drafter: str | None = None
         self.controller: SpeculationController | None = None  # set once it has a drafter
+        self.max_head_drafts = 0
+        self.head: HeadAcceptance | None = None  # set while the head may draft
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
-        # Credit.
-        self.last_credited_round = self.renewal_round = self.max_credited_round = 0  # recalls keep the maximum
-        # Totals over all rounds, reported as ``waits``.
-        self.total_draft_us = self.total_verify_us = self.total_network_us = 0
-        self.total_router_us = 0.0
 
     @property
     def output_len(self) -> int:
         return len(self.tokens) - len(self.spec.prompt)
 
-    @property
-    def waits(self) -> Waits:
-        return Waits(self.total_draft_us, self.total_verify_us, int(self.total_router_us), self.total_network_us)
-
     def enter(self, phase: Phase) -> None:
         assert phase in TRANSITIONS[self.phase], (self.phase, phase)
         self.phase = phase
 
+    def set_backpressure(self, backpressured: bool) -> None:
+        self.backpressured = backpressured
+
+    # Leases -------------------------------------------------------------------------------------------------------
+
     def lease(self, side: Side) -> Lease | None:
         return self.verifier if side is Side.VERIFIER else self.draft
+
+    def begin_lease(self, side: Side, address: str, *, prefill_deferred: bool) -> Lease:
+        self.epoch += 1
+        lease = Lease(address, self.epoch, len(self.tokens), prefill_deferred=prefill_deferred)
+        if side is Side.VERIFIER:
+            self.verifier = lease
+        else:
+            self.draft = lease
+        return lease
+
+    def end_lease(self, side: Side) -> None:
+        if side is Side.VERIFIER:
+            self.verifier = None
+        else:
+            self.draft = None
+            self.slot.end_lease()
+
+    def start_on(self, verifier: VerifierInfo) -> None:
+        self.model = verifier
+        self.numerics_class = verifier.numerics_class
+        self.started = True
+        self.rounds_on_verifier = 0
+
+    def begin_migration(self, draining_lease: Lease) -> None:
+        self.enter(Phase.OPENING)
+        self.draining_lease = draining_lease
+
+    def end_migration(self) -> Lease | None:
+        """Return the lease on the draining verifier, if there was a migration."""
+        lease = self.draining_lease
+        self.draining_lease = None
+        return lease
+
+    def return_to(self, draining_lease: Lease) -> None:
+        self.verifier = draining_lease
+
+    # Sources of drafts --------------------------------------------------------------------------------------------
+
+    def request_drafter(self, name: str | None) -> None:
+        self.remote_drafter = name
+
+    def use_drafter(self, stats: DrafterStats) -> None:
+        """The controller survives a move to another worker with the same drafter."""
+        if self.controller is None or self.controller.stats is not stats:
+            self.controller = SpeculationController(stats)
+
+    def limit_head(self, max_drafts: int, shared_acceptance: Ema) -> None:
+        self.head = HeadAcceptance(shared_acceptance) if max_drafts else None
+        self.max_head_drafts = max_drafts
+        self.credit.renew_at_once()  # the limit travels with the credit
+
+    # Rounds -------------------------------------------------------------------------------------------------------
+
+    def begin_round(self, now: float, *, on_credit: bool, traced: bool) -> None:
+        self.round_id += 1
+        self.on_credit = on_credit
+        self.trace = round_trace(self.spec.trace, self.round_id) if traced else self.spec.trace
+        self.times.begin(now)
+        self.slot.begin_round()
+
+    def commit(self, verdict: Verdict, num_drafted: int) -> None:
+        self.tokens.extend(verdict.tokens)
+        self.digest.extend(verdict.tokens)
+        self.stats.add(verdict, num_drafted, self.slot.is_missed)
+        self.round_id += verdict.num_rounds - 1
+        self.rounds_on_verifier += 1
+        self.attempts.on_commit()
 
     def record_pairing(self, verifier: Lease, draft: Lease | None) -> None:
         """Record the workers to which the round is attributed. The draft worker may be gone by its end."""
         if draft is not None and not draft.incarnation:
             draft = None
         epochs = verifier.epoch, 0 if draft is None else draft.epoch
-        if epochs != self.pairing_epochs:
+        if epochs != self._pairing_epochs:
             values = [self.model.model_id, self.model.fingerprint, self.numerics_class, verifier.incarnation]
             if draft is not None and draft.drafter is not None:
                 values += draft.drafter.name, draft.drafter.model_id, draft.drafter.fingerprint, draft.incarnation
             self.pairing = Pairing(*values)
             if (head := self.model.head) is not None:
                 self.pairing = replace(self.pairing, head_model=head.model_id, head_fingerprint=head.fingerprint)
-            self.pairing_epochs = epochs
+            self._pairing_epochs = epochs
 
     def fence(self, lease: Lease) -> Fence:
         """Return the current round's fence for the worker that holds ``lease``."""

@@ -46,6 +46,11 @@ class RoundsState:
             heapq.heapify(self._timers)
             self._prune_at_size = max(MIN_TIMERS_TO_PRUNE, 2 * len(self._timers))
 
+    def take_actions(self) -> Actions:
+        actions = self.actions
+        self.actions = Actions()
+        return actions
+
     def next_timer(self) -> float | None:
         return self._timers[0][0] if self._timers else None
 
@@ -61,7 +66,7 @@ class RoundsState:
     def finish_drafting(self, session: Session, now: float) -> None:
         """Queue the round for verification, once its drafts have arrived or been given up."""
         assert session.verifier is not None, "a session drafts only while a verifier holds it"
-        session.ready_at = now
+        session.times.mark_ready(now)
         session.enter(Phase.READY)
         self.cohorts[session.verifier.worker].mark_ready(session.session_id, now)
 

@@ -35,6 +35,7 @@ from paceline.types.errors import (
     PacelineError,
     StaleLease,
     Unavailable,
+    is_draining_refusal,
     isolated_failure_error,
 )
 from paceline.types.requests import Started
@@ -64,7 +65,7 @@ class VerifierPlacement:
         )
         self._check_health(address, router_id, now)
         for session in [session for session in self._state.sessions.values() if session.verifier is None]:
-            session.refused_by.discard(address)
+            session.attempts.refused_by.discard(address)
             self.place(session, now)
         for other in self._state.workers.verifiers.values():
             self._evacuate(other, now)
@@ -78,7 +79,7 @@ class VerifierPlacement:
     def draining(self, address: str, now: float) -> None:
         """Mark a verifier as draining. Its sessions keep running there until another verifier has opened them."""
         verifier = self._state.workers.verifiers[address]
-        verifier.draining = True
+        verifier.mark_draining()
         self._state.cohorts[address].end_credit()  # sessions migrate between rounds
         self._evacuate(verifier, now)
 
@@ -91,11 +92,10 @@ class VerifierPlacement:
         if verifier is None:
             return
         previous_heartbeat_at = verifier.last_heartbeat_at
-        verifier.last_seen_at = verifier.last_heartbeat_at = now
-        verifier.kv_held = kv_held
+        verifier.record_heartbeat(kv_held, now)
         for session_id in sorted(verifier.sessions.difference(session_ids)):
             session = self._state.sessions[session_id]
-            if session.phase is Phase.VERIFYING and session.sent_at < previous_heartbeat_at:
+            if session.phase is Phase.VERIFYING and session.times.sent_at < previous_heartbeat_at:
                 self.reopen(session, now, release=True)
 
     def _check_health(self, address: str, router_id: str, now: float) -> None:
@@ -128,14 +128,14 @@ class VerifierPlacement:
             session.numerics_class,
             session.max_seq_len,
             options=session.required_options,
-            exclude=session.refused_by | session.failed_on,
+            exclude=session.attempts.refused_by | session.attempts.failed_on,
             suspect_since=now - self._state.policy.heartbeat_timeout_s,
             cached_tokens=self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens),
         )
 
     def place(self, session: Session, now: float) -> None:
         """Open the session on the best verifier. If there is none, retry later or fail the session."""
-        lease, session.draining_lease = session.draining_lease, None
+        lease = session.end_migration()
         if (
             lease is not None
             and (previous := self._state.workers.verifiers.get(lease.worker)) is not None
@@ -154,19 +154,15 @@ class VerifierPlacement:
         cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)
         if self._state.policy.affinity:
             self._affinity.record(session.prefix_hashes, verifier.address)
-        session.verifier = self._leases.open(session, verifier, "")
-        session.verifier.expected_cached_tokens = cached_tokens.get(verifier.address, 0)
+        lease = self._leases.open(session, verifier, "")
+        lease.expect_cached(cached_tokens.get(verifier.address, 0))
 
     def opened(self, session: Session, info: VerifierInfo) -> None:
         """Record that a verifier opened the session. Emits ``Started`` at first and on a numerics class change."""
         changed = bool(session.numerics_class) and session.numerics_class != info.numerics_class
         already_reported = session.started and not changed
         self._state.counters.class_changes += session.started and changed
-        session.model = info
-        session.numerics_class = info.numerics_class
-        session.started = True
-        session.unplaced_since = session.placement_error = None
-        session.verifier_retries = session.rounds_on_verifier = 0
+        session.start_on(info)
         if already_reported:
             return
         spec = session.spec
@@ -185,7 +181,7 @@ class VerifierPlacement:
         self._state.actions.events.append((spec.session_id, started))
 
     def open_failed(self, session: Session, address: str, error: PacelineError, now: float) -> None:
-        session.placement_error = error
+        session.attempts.record_error(error)
         stale = isinstance(error, StaleLease) and session.started
         # A request that ran on the draining verifier is valid, even if this one rejects it.
         invalid = isinstance(error, InvalidRequest) and session.draining_lease is None
@@ -193,21 +189,21 @@ class VerifierPlacement:
             self._leases.fail(session, error)
             return
         if isinstance(error, StaleLease):  # a resumed session just needs to retry with a higher epoch
-            session.num_reopens += 1
+            session.attempts.count_reopen()
         else:
-            session.refused_by.add(address)
+            session.attempts.refused_by.add(address)
         self.place(session, now)
 
     def _fatal_error(self, session: Session) -> PacelineError | None:
         """Return the error that ends a session which must not be reopened even given capacity, or None."""
-        failed = session.failed_on
+        failed = session.attempts.failed_on
         has_other = self._state.workers.has_other_verifier(
             session.model.model_id, session.numerics_class, session.max_seq_len, session.required_options, failed
         )
         if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not has_other):
             return isolated_failure_error(session.output_len, len(failed))
-        if session.num_reopens >= MAX_REOPENS:
-            return session.placement_error or Unavailable(f"the session made no progress in {MAX_REOPENS} attempts")
+        if session.attempts.num_reopens >= MAX_REOPENS:
+            return session.attempts.error or Unavailable(f"the session made no progress in {MAX_REOPENS} attempts")
         return None
 
     def _on_no_verifier(self, session: Session, now: float) -> None:
@@ -215,24 +211,27 @@ class VerifierPlacement:
         model_id, options = session.model.model_id, session.required_options
         model_is_up = self._state.workers.serves(model_id, options)
         running = session.started or session.spec.lease_epoch > 0
-        if session.unplaced_since is None:
-            session.unplaced_since = now
-        fail_fast = not running and (session.placement_error is None or isinstance(session.placement_error, Overloaded))
-        if fail_fast or (not (running and model_is_up) and now - session.unplaced_since >= self._state.policy.grace_s):
+        error = session.attempts.error
+        grace_ends_at = session.attempts.mark_unplaced(now) + self._state.policy.grace_s
+        fail_fast = not running and (error is None or isinstance(error, Overloaded))
+        waits_for_capacity = running and model_is_up
+        if fail_fast or (not waits_for_capacity and now >= grace_ends_at):
+            if error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
+                error = Unavailable("the verifier is draining")
             condition = "has free capacity" if model_is_up else "is up"
             capable = f" that supports {' and '.join(options)}" if options else ""
             message = f"no verifier of model {model_id!r}{capable} {condition}"
-            self._leases.fail(session, session.placement_error or Unavailable(message))
+            self._leases.fail(session, error or Unavailable(message))
             return
-        session.refused_by.clear()
-        remaining_s = float("inf") if model_is_up else session.unplaced_since + self._state.policy.grace_s - now
-        delay_s = min(self._leases.backoff_s(session.verifier_retries), remaining_s)
-        self._leases.schedule_placement(session, Side.VERIFIER, now + delay_s, self.place)
-        session.verifier_retries += 1
+        session.attempts.refused_by.clear()
+        retry_at = now + self._leases.backoff_s(session.attempts.count_retry(Side.VERIFIER))
+        if not model_is_up:
+            retry_at = min(retry_at, grace_ends_at)
+        self._leases.schedule_placement(session, Side.VERIFIER, retry_at, self.place)
 
     def _fail_over(self, session: Session, now: float, reason: str, *, release: bool = False) -> None:
         """Move a session to another verifier. ``reason`` completes the error message "the verifier ..."."""
-        session.placement_error = Unavailable(f"the verifier {reason}")
+        session.attempts.record_error(Unavailable(f"the verifier {reason}"))
         self._records.round_lost(session)
         self._leases.drop(session, Side.VERIFIER, release=release)
         session.enter(Phase.OPENING)
@@ -240,23 +239,22 @@ class VerifierPlacement:
 
     def try_migrate(self, session: Session, lease: Lease, now: float) -> bool:
         """Between rounds, start migrating a session off a draining verifier. Returns False if it stays for now."""
-        if not self._state.workers.verifiers[lease.worker].draining or now < session.next_migration_at:
+        if not self._state.workers.verifiers[lease.worker].draining or now < session.attempts.next_migration_at:
             return False
         target = self._select(session, now)
         if target is None or target.info.numerics_class != session.numerics_class or self._is_suspect(target, now):
-            if session.refused_by:  # all candidates refused: back off instead of retrying after every round
-                session.next_migration_at = now + self._state.policy.retry_max_s
+            if session.attempts.refused_by:  # all candidates refused: back off instead of retrying after every round
+                session.attempts.postpone_migration(now + self._state.policy.retry_max_s)
             return False
         self._leases.drop(session, Side.VERIFIER, release=False)
-        session.enter(Phase.OPENING)
-        session.draining_lease = lease
-        session.verifier = self._leases.open(session, target, "")
+        session.begin_migration(lease)
+        self._leases.open(session, target, "")
         return True
 
     def _abort_migration(self, session: Session, lease: Lease, now: float) -> None:
         """Continue on the draining verifier after a failed migration."""
         self._state.workers.verifiers[lease.worker].sessions.add(session.session_id)
-        session.verifier = lease
+        session.return_to(lease)
         self._resume(session, now)
 
     def reopen(self, session: Session, now: float, *, release: bool = False) -> None:
@@ -264,6 +262,6 @@ class VerifierPlacement:
 
         ``release`` is for a verifier that may still hold it, and would until its time to live has passed.
         """
-        session.num_reopens += 1
+        session.attempts.count_reopen()
         self._state.counters.verifier_resyncs += 1
         self._fail_over(session, now, "failed to continue the session", release=release)

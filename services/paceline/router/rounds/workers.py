@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
 from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
@@ -43,6 +43,16 @@ class _KnownWorker(Generic[InfoT]):
     def has_capacity(self) -> bool:
         return not self.info.max_sessions or len(self.sessions) < self.info.max_sessions
 
+    def mark_draining(self) -> None:
+        self.draining = True
+
+    def mark_down(self) -> frozenset[str]:
+        """Remove and return its sessions."""
+        self.up = False
+        lost = frozenset(self.sessions)
+        self.sessions.clear()
+        return lost
+
 
 @dataclass(slots=True)
 class KnownVerifier(_KnownWorker[VerifierInfo]):
@@ -58,12 +68,29 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
     def kv_usage(self) -> float:
         return self.kv_held / self.info.kv_tokens if self.info.kv_tokens else 0.0
 
+    def record_heartbeat(self, kv_held: int, now: float) -> None:
+        self.last_seen_at = now
+        self.last_heartbeat_at = now
+        self.kv_held = kv_held
+
+    def record_step(self, step: StepReport, now: float) -> None:
+        self.last_seen_at = now
+        self.step = step
+        if step.tokens:
+            self.last_step_at = now
+
 
 @dataclass(slots=True, kw_only=True)
 class KnownDraftWorker(_KnownWorker[DraftInfo]):
     breaker: Breaker
 
     side = Side.DRAFT
+
+    def replace_versions(self, versions: tuple[DrafterInfo, ...]) -> set[DrafterInfo]:
+        """Return those that were unloaded."""
+        unloaded = set(self.info.versions) - set(versions)
+        self.info = replace(self.info, versions=versions)
+        return unloaded
 
 
 class Workers:
@@ -112,13 +139,10 @@ class Workers:
         worker = self.by_side(side).get(address)
         if worker is None or not worker.up:
             return frozenset()
-        worker.up = False
         self._may_draft_ahead.clear()
         if isinstance(worker, KnownDraftWorker) and not worker.draining:
             worker.breaker.trip(now)
-        lost = frozenset(worker.sessions)
-        worker.sessions.clear()
-        return lost
+        return worker.mark_down()
 
     def forget(self, side: Side, address: str) -> None:
         """Remove a worker for good. Its model stays known, so that clients retry instead of getting ``NotFound``."""

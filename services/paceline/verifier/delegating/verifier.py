@@ -103,10 +103,9 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             session, pending = entries[item.round_index]
             outcome: Verdict | Resync | None = None
             if session in self._pending:
-                if pending.started_s is None:
-                    pending.started_s = now - result.duration_s
-                pending.step_s += result.duration_s
-                session.last_active_s = now
+                pending.begin_step(now - result.duration_s)
+                pending.end_step(result.duration_s)
+                session.touch(now)
                 try:
                     with panics_as_errors():
                         outcome = self._advance(session, pending, item, now)
@@ -204,9 +203,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         """Apply a step's result to one round. Return None if its prefill continues in a later step."""
         if item.error is not None:
             raise item.error
-        if item.num_cached_tokens is not None:
-            session.num_cached_tokens = item.num_cached_tokens
-        session.running = True
+        session.mark_running(item.num_cached_tokens)
         if not item.tokens:
             if item.features is not None:
                 self._keep_features(session, item.features, item.features.start + item.num_rows)

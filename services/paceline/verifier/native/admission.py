@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 from paceline.engine.kv_cache.pages import KvRequest
-from paceline.verifier.sessions import PREEMPT_IDLE_S, SessionTable, VerifierSession
+from paceline.verifier.session_table import SessionTable
+from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierSession
 
 HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
 MAX_USAGE_AHEAD = 0.9  # share of the KV cache
@@ -82,7 +83,7 @@ class KvAdmission:
         for session in sessions:
             length = len(session.ledger.tokens) + min(HEADROOM_TOKENS, session.output.remaining - 1)
             if self._kv.reserve(session.session_id, length):
-                session.num_reserved_tokens = length
+                session.mark_reserved(length)
 
     def reserve_or_preempt(self, sessions: Sequence[VerifierSession], now: float) -> None:
         """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
@@ -114,10 +115,7 @@ class KvAdmission:
             if idle is None:
                 return False
             self._preempt(idle)
-        session.running = True
-        session.num_computed_tokens = session.num_cached_tokens = num_cached_tokens
-        self.num_recomputed_tokens += max(0, session.num_preempted_tokens - num_cached_tokens)
-        session.num_preempted_tokens = 0
+        self.num_recomputed_tokens += session.admit(num_cached_tokens)
         return True
 
     def count_decode_tokens(self, now: float) -> tuple[int, int]:
@@ -146,10 +144,6 @@ class KvAdmission:
 
     def _preempt(self, session: VerifierSession) -> None:
         self.num_preemptions += 1
-        session.num_preempted_tokens = session.num_computed_tokens
         self.free(session, finished=False)
-        session.running = False
-        session.num_computed_tokens = session.num_reserved_tokens = 0
-        if session.prompt_logprobs is not None:
-            session.prompt_logprobs = []
+        session.preempt()
         self._on_preempt(session.session_id)

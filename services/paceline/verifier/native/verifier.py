@@ -109,8 +109,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         self._queue.rotate()
         for session_id, entry in self._batch.items():
             self._queue.remove(entry.session.router_id, session_id)
-            if entry.round.started_s is None:
-                entry.round.started_s = now
+            entry.round.begin_step(now)
         on_credit = [session for session, pending, _ in self._batch.values() if not pending.is_last_on_credit]
         self._admission.reserve_ahead(on_credit, self.info.kv_tokens)
         self._admission.pin(self._batch.keys())
@@ -171,7 +170,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 continue
             outcome: Verdict | Resync | None = None
             if self._is_open(entry.session):
-                entry.round.step_s += result.duration_s
+                entry.round.end_step(result.duration_s)
                 try:
                     with panics_as_errors():
                         outcome = self._advance(entry, slice_result, now)
@@ -273,7 +272,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
     def _advance(self, entry: _BatchEntry, result: SliceResult, now: float) -> Verdict | Resync | None:
         """Apply a step's result to one round. Return None if its prefill continues in a later step."""
         session, pending, allocation = entry
-        session.last_active_s = now
+        session.touch(now)
         if not allocation.is_sampled:
             session.advance_prefill(allocation.num_scheduled_tokens, result)
             self._admission.publish(session)
@@ -296,7 +295,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             if entry is None or entry.allocation.is_decode or self._is_open(entry.session):
                 continue
             if slice_result.error is None:
-                entry.session.num_computed_tokens += entry.allocation.num_scheduled_tokens
+                entry.session.advance_prefill(entry.allocation.num_scheduled_tokens, slice_result)
                 self._admission.publish(entry.session)
 
     def _adopt(self, plan: StepPlan, previous: Sequence[_BatchEntry | None], now: float) -> None:
@@ -308,8 +307,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             drafts = piece.tokens[1:]
             if session.round is not None and self._is_open(session) and session.round.drafts[: len(drafts)] == drafts:
                 self._queue.remove(session.router_id, session.session_id)
-                if session.round.started_s is None:
-                    session.round.started_s = now
+                session.round.begin_step(now)
                 self._batch[piece.session_id] = _BatchEntry(session, session.round, _decode_allocation(len(drafts)))
 
     def _end_step(

@@ -1,0 +1,79 @@
+"""What changes from one of a session's rounds to the next: their times, and the credit granted for them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paceline.types.requests import Waits
+
+
+@dataclass(slots=True)
+class RoundTimes:
+    """Seconds on the caller's clock, for the current round, and the totals of all rounds."""
+
+    last_commit_at: float  # the arrival time before the first commit
+    advanced_at: float  # the latest progress other than a commit
+    began_at: float = 0.0
+    ready_at: float = 0.0
+    sent_at: float = 0.0
+    network_us: int = 0
+    _total_draft_us: int = 0
+    _total_verify_us: int = 0
+    _total_network_us: int = 0
+    _total_router_us: float = 0.0
+
+    @property
+    def totals(self) -> Waits:
+        return Waits(self._total_draft_us, self._total_verify_us, int(self._total_router_us), self._total_network_us)
+
+    def begin(self, now: float) -> None:
+        self.began_at = now
+        self.ready_at = now
+        self.sent_at = now
+        self.network_us = 0
+
+    def mark_ready(self, now: float) -> None:
+        self.ready_at = now
+
+    def mark_sent(self, now: float) -> None:
+        self.sent_at = now
+
+    def commit(self, now: float) -> tuple[int, int]:
+        """End the round, and return the microseconds that it waited for drafts and for its verdict."""
+        draft_us = int((self.ready_at - self.began_at) * 1e6)
+        verify_us = int((now - self.sent_at) * 1e6)
+        self._total_draft_us += draft_us
+        self._total_verify_us += verify_us
+        self._total_network_us += self.network_us
+        self.last_commit_at = now
+        return draft_us, verify_us
+
+    def add_network_time(self, network_us: int) -> None:
+        self.network_us += network_us
+
+    def add_router_time(self, router_us: float) -> None:
+        self._total_router_us += router_us
+
+    def advance(self, at: float) -> None:
+        self.advanced_at = max(self.advanced_at, at)
+
+    def end_pause(self, now: float) -> None:
+        """A pause caused by the client does not count as latency."""
+        self.last_commit_at = now
+
+
+@dataclass(slots=True)
+class GrantedCredit:
+    """The rounds that the verifier may run without a task for each."""
+
+    last_round: int = 0
+    max_round: int = 0  # a recall does not lower it, since the verifier may already have used the credit
+    renewal_round: int = 0  # 0 renews it at once
+
+    def grant(self, round_id: int, num_rounds: int) -> None:
+        self.last_round = round_id + num_rounds - 1
+        self.max_round = max(self.max_round, self.last_round)
+        self.renewal_round = round_id + (num_rounds + 1) // 2
+
+    def renew_at_once(self) -> None:
+        self.renewal_round = 0
