@@ -68,7 +68,13 @@ def parser() -> ArgumentParser:
         metavar="WORDS",
         help="unrelated text before each prompt of the case `requests` (default: %(default)s)",
     )
-    add("--controls", type=cases.positive, default=0, metavar="N", help="bursts that test the drift correction")
+    add(
+        "--controls",
+        type=cases.positive,
+        default=0,
+        metavar="N",
+        help="bursts that test the drift correction; use a multiple of 6",
+    )
     add("--plots", type=Path, default=Path("out"), metavar="FOLDER", help="where to write plots (default: %(default)s)")
     return options
 

@@ -29,7 +29,7 @@ class Step(NamedTuple):
 class BurstTimes(NamedTuple):
     wall_s: float
     steps: Sequence[Step]
-    preempted_s: float  # summed over the compute threads, since each holds up the others at the next barrier
+    preempted_s: float  # the mean over the compute threads, since the others take over a preempted one's tasks
 
     @property
     def kernel_s(self) -> float:

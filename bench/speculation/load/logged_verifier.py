@@ -24,7 +24,7 @@ def main() -> None:
 
         def logged_step(engine: Any, plan: Any) -> Any:
             result = step(engine, plan)
-            num_sampled = sum(piece.samples + len(piece.leaves) for piece in plan.slices)
+            num_sampled = sum(piece.samples for piece in plan.slices)
             print(plan.rows, num_sampled, len(plan.slices), result.duration_s, file=lines)
             if flag.exists():
                 time.sleep(float(flag.read_text()) * result.duration_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
@@ -40,7 +41,8 @@ class StepLog:
         wall_s = time.perf_counter() - started_s
         threads = (usage([pid]) - before).threads.values()
         self._delay_flag.unlink(missing_ok=True)
-        preempted_s = sum(spent.waited_ms for name, spent in threads if name == "engine") / 1e3
+        computing = [spent for name, spent in threads if name == "engine" and spent.cpu_ms]
+        preempted_s = statistics.fmean(spent.waited_ms for spent in computing) / 1e3
         steps = [Step(*map(float, line.split())) for line in self._file.read_text().splitlines()]
         return result, BurstTimes(wall_s, steps, preempted_s)
 

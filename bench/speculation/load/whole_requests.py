@@ -7,7 +7,7 @@ import statistics
 import tempfile
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from itertools import cycle, islice, zip_longest
+from itertools import cycle, islice, permutations, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +29,7 @@ PLANTED_DELAY = 0.02
 CONTROL_TOLERANCE = 0.005
 _WARM_UP_TOKENS = 12
 _CONTROL_STREAMS = 4
+_ARRIVAL_GAP_S = 0.02  # simultaneous requests race for the first step, which changes the number of steps by up to 20 %
 
 BurstPair = Mapping[str, Sequence[Response]]  # by side
 
@@ -47,7 +48,11 @@ class _Bursts(NamedTuple):
     async def send(
         self, batch: Sequence[workload.Prompt], side: str, planted_delay: float = 0.0
     ) -> tuple[Sequence[Response], BurstTimes]:
-        requests = asyncio.gather(*(self.client.complete(one, SIDES[side], self.max_tokens) for one in batch))
+        async def complete(index: int) -> Response:
+            await asyncio.sleep(index * _ARRIVAL_GAP_S)
+            return await self.client.complete(batch[index], SIDES[side], self.max_tokens)
+
+        requests = asyncio.gather(*map(complete, range(len(batch))))
         responses, times = await self.log.time(self.cluster, requests, planted_delay)
         log_progress(f"{len(batch)} streams, {side}: {times.wall_s:.2f} s; {describe_work([times])}")
         return responses, times
@@ -100,15 +105,17 @@ async def _judge_method(bursts: _Bursts, batches: Sequence[Sequence[workload.Pro
     """Compare plain decoding with itself, and with a planted delay."""
     delays = {"identical sides": 0.0, PLAIN: 0.0, "planted delay": PLANTED_DELAY}
     times: dict[str, list[BurstTimes]] = {name: [] for name in delays}
-    for turn, batch in enumerate(batches):
-        for name, delay in alternating(turn, delays.items()):
-            times[name].append((await bursts.send(batch, PLAIN, delay))[1])
+    # A batch's first run leaves the engine idle for longer, so every side takes every place in turn.
+    for batch, order in zip(batches, cycle(permutations(delays))):
+        for name in order:
+            times[name].append((await bursts.send(batch, PLAIN, delays[name]))[1])
     corrected = corrected_by_side(times)
     met = []
     for name in sorted(delays.keys() - {PLAIN}):
         ratio = mean_ratio(corrected[name], corrected[PLAIN])
         wall = mean_ratio([burst.wall_s for burst in times[name]], [burst.wall_s for burst in times[PLAIN]])
         print(f"control, {name}, time relative to plain decoding: {float(ratio):.3f}; by wall time {_shown(wall)}")
+        print(f"  with its interval: {_shown(ratio)}")
         met.append(stats.at_most(f"control, {name}, error", abs(float(ratio) - 1 - delays[name]), CONTROL_TOLERANCE))
     return all(met)
 
