@@ -42,7 +42,6 @@ def test_logits_equal_those_of_transformers(saved, kernels, monkeypatch):
 def test_first_and_later_loads_are_fully_fused(saved):
     engines = [load(saved[1], dtype="bfloat16", numerics=PORTABLE) for _ in range(2)]
     assert [engine.prepared.num_fused_layers for engine in engines] == [3, 3]
-    assert not any(engine.info.capabilities.tree_drafts for engine in engines)
     assert torch.equal(*(logits_of(engine, TOKENS) for engine in engines))
 
 

@@ -8,7 +8,6 @@ import transformers
 from paceline.engine import numerics
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import PORTABLE
-from paceline.types.messages import Leaf
 from paceline.types.params import SamplingParams
 
 from bench.engine.cores.__main__ import BARS, WHOLE_STEP, speedups
@@ -45,11 +44,10 @@ def restore_threads():
 def run_session(engine):
     """Return the bytes of the logits of each kind of step, and some sampled tokens."""
     tokens = random_tokens(1, 200)
-    leaves = (Leaf(0, 7, 0.1), Leaf(3, 8, 0.1)) if engine.info.capabilities.tree_drafts else ()
     plans = {
         "prefill": plan(greedy_slice("a", 0, tokens[:188], 1)),
         "decoding": plan(greedy_slice("a", 188, tokens[188:189])),
-        "verification": plan(replace(greedy_slice("a", 189, tokens[189:194]), leaves=leaves)),
+        "verification": plan(greedy_slice("a", 189, tokens[189:194])),
         "rollback in a batch": plan(greedy_slice("a", 191, (5, 6)), greedy_slice("b", 0, tokens[:20], 1)),
     }
     assert all(engine.reserve(name, 220) for name in "ab")

@@ -25,7 +25,6 @@ from paceline.types.messages import (
     Fence,
     Finish,
     FinishReason,
-    Leaf,
     Proposal,
     Resync,
     ResyncReason,
@@ -137,10 +136,7 @@ def proposals(draw: st.DrawFn) -> Proposal:
     has_confidence = draw(st.booleans())
     confidence = draw(st.lists(floats32, min_size=len(ids), max_size=len(ids)).map(tuple)) if has_confidence else ()
     drawn_from = tuple(draw(distributions(token)) for token in ids) if draw(st.booleans()) else ()
-    leaves = (
-        draw(st.lists(st.builds(Leaf, st.integers(0, len(ids) - 1), u32, floats32), max_size=3)) if confidence else ()
-    )
-    return Proposal(ids, draw(names), draw(names), confidence, drawn_from, tuple(leaves))
+    return Proposal(ids, draw(names), draw(names), confidence, drawn_from)
 
 
 @st.composite
@@ -160,7 +156,6 @@ def verdicts(draw: st.DrawFn) -> Verdict:
         tuple(draw(st.lists(logprobs(), max_size=3))),
         draw(st.booleans()),
         draw(names),
-        verified_leaves=draw(u32),
         tree_id=draw(u64),
         tree_proposer=draw(u32),
     )
@@ -182,13 +177,12 @@ draft_tasks = st.builds(
     rows,
     proposer_limits,
     u32,
-    u32,
     load=loads,
     tree_interval_us=u32,
 )
 draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings, u64, st.booleans())
 # Confidences are sent to the verifier only if it may trim the proposal.
-sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=(), leaves=()))
+sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
 wants = st.builds(FeatureWant, names, u64, u32, st.booleans())
 caches = st.lists(st.builds(CacheTier, names, names, names)).map(tuple)
@@ -239,7 +233,7 @@ PAIRS: list[Any] = [
         id="vocabulary",
     ),
     pytest.param(
-        st.builds(Capabilities, st.sampled_from([NATIVE, VLLM]), st.frozensets(names), *[st.booleans()] * 3),
+        st.builds(Capabilities, st.sampled_from([NATIVE, VLLM]), st.frozensets(names), *[st.booleans()] * 2),
         wire.to_capabilities,
         wire.from_capabilities,
         id="capabilities",
@@ -268,7 +262,7 @@ def test_every_converter_pair_is_tested() -> None:
     decode_only = {"verifier_description", "draft_description", "drafter"}  # workers write them, routers read them
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
-    nested = {"trace", "grammar", "distributions", "logprobs", "leaves"}  # tested as parts of the others
+    nested = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
     assert pairs - nested - {"plain_results", "trees", "commits"} == {str(pair.id) for pair in PAIRS}
 
 
@@ -339,8 +333,10 @@ def test_unset_sampling_fields_keep_their_defaults() -> None:
 FENCE = common.Fence(session_id="s", prefix_digest=b"12345678")
 
 
-def tree_task(**leaf):
-    return verifier.VerifyTask(fence=FENCE, draft_tokens=[1], confidence=[0.5], leaves=[common.DraftLeaf(**leaf)])
+def test_leaves_from_an_older_router_are_ignored():
+    chain = {"fence": FENCE, "draft_tokens": [1], "confidence": [0.5]}
+    with_leaf = verifier.VerifyTask(**chain, leaves=[common.DraftLeaf(token=2, confidence=0.3)])
+    assert wire.from_verify_task(with_leaf) == wire.from_verify_task(verifier.VerifyTask(**chain))
 
 
 def verdict(**fields: Any) -> verifier.VerifyResult:
@@ -381,8 +377,6 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
         (wire.from_draft_result, draft.DraftResult(fence=FENCE, candidates={}), "outcome"),
         (wire.from_draft_task, draft.DraftTask(), "fence.session_id"),
         (wire.from_verify_task, verifier.VerifyTask(), "fence.session_id"),
-        (wire.from_verify_task, tree_task(position=1), "leaves.position"),
-        (wire.from_verify_task, tree_task(confidence=float("nan")), "leaves.confidence"),
         (wire.from_chunk, draft.FeatureChunk(), "session_id"),
         (wire.from_chunk, draft.FeatureChunk(session_id="s", count=1), "data"),
         (wire.from_chunk, draft.FeatureChunk(session_id="s", data=b"12"), "data"),

@@ -72,7 +72,7 @@ def lockstep_cluster(
 ) -> Iterator[HostedCluster]:
     """A cluster without credit, whose rounds keep trying to wait for drafts, however slow the machine.
 
-    Late drafts have no leaves, and do not count towards the calibration error.
+    Drafts that no round waits for do not count towards the calibration error.
     """
     model, folder = "fake:step_ms=20,eos=0", tmp_path_factory.mktemp("routes")
     routes = {"version": "v1", "routes": {FALLING_BACK: {"model": "absent", "fallbacks": [model]}}}

@@ -47,8 +47,7 @@ def test_every_function_of_the_kernels_is_recorded() -> None:
     called = {name for case in all_cases() for name, _ in case.calls}
     assert declared
     # Drafts cannot change the output; test_draft_step.py compares them with the engine's own step.
-    # Accepting a leaf only moves bytes; test_engine_leaves.py checks that.
-    assert {name for name in declared if "_draft_" not in name and "_accept_leaf_" not in name} == called
+    assert {name for name in declared if "_draft_" not in name} == called
 
 
 @runs_here

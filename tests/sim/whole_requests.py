@@ -104,7 +104,7 @@ class Run:
             blocks = Recording(exchanges, [_blocks(answer) for answer in predictions], False)
             model = ReplayBlockDrafter(blocks, SHARED_CORES.with_features(replace(DRAFT, prefill_weight=0.02)), clock)
         self.cluster = VirtualCluster(
-            simulated_verifier(ReplayTarget(exchanges, TARGETS[target], KV_TOKENS, tree_drafts=True), CPU_STEP_TOKENS),
+            simulated_verifier(ReplayTarget(exchanges, TARGETS[target], KV_TOKENS), CPU_STEP_TOKENS),
             simulated_draft_worker(create_auto_drafter(model, NgramDrafter())),
             clock,
             replace(SHARED_CORES, contention=CONTENTION) if shared else SPARE_CORES,

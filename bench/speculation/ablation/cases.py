@@ -26,14 +26,14 @@ from bench.speculation.replay import recording as ranks
 
 _MIN_REQUESTS = 6
 _KV_TOKENS = 1 << 17
-_NUM_CHOICES = 4  # the draft's token and its leaves
+_NUM_CHOICES = 4  # the draft's token and its runners-up
 
 
 class Hardware(NamedTuple):
     name: str
     target: StepTimes
     draft: StepTimes
-    is_cpu: bool  # the models share cores; otherwise each has a GPU, where tree drafts are not supported
+    is_cpu: bool  # the models share cores; otherwise each has a GPU
 
 
 class Load(NamedTuple):
@@ -97,7 +97,7 @@ def _with_tokens(recorded: ranks.Recording, load: Load, *, copies: bool) -> Reco
 def serving_time_s(text: Recording, load: Load, variant: Variant) -> float:
     hardware = load.hardware
     is_cpu, clock = hardware.is_cpu, StepClock()
-    target = ReplayTarget(text.exchanges, hardware.target, _KV_TOKENS, tree_drafts=variant.trees and is_cpu)
+    target = ReplayTarget(text.exchanges, hardware.target, _KV_TOKENS)
     verifier = simulated_verifier(target, CPU_STEP_TOKENS if is_cpu else GPU_STEP_TOKENS)
     engine = ReplayDraftModel(text, hardware.draft, _KV_TOKENS, clock)
     model = variant.drafter(engine, step_tokens=STEP_TOKENS if is_cpu else DEVICE_STEP_TOKENS)

@@ -52,17 +52,14 @@ class Variant:
     cluster: type[VirtualCluster] = VirtualCluster
     fixed_k: bool = False
     lookups: bool = True
-    trees: bool = True
 
 
 _DEFAULT = Variant()
-_CHAINS = Variant(trees=False)  # the baseline where an alternative could not price leaves
 
 ABLATIONS = {  # with the part, and without it
     f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
     "controller, against always waiting": (_DEFAULT, Variant(cluster=AlwaysWaitingCluster)),
-    f"draft length, against {FIXED_K} tokens": (_CHAINS, replace(_CHAINS, drafter=FixedLengthDrafter)),
+    f"draft length, against {FIXED_K} tokens": (_DEFAULT, Variant(FixedLengthDrafter)),
     "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
     "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),
-    "tree drafts, against chains": (_DEFAULT, _CHAINS),
 }

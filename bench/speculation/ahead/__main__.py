@@ -11,8 +11,6 @@ their tree. The cases and their bars:
   simulated  real processes whose engines replay a recording of the pair, at 25 ms per target step and 3 ms per draft
              step, with 1 ms added to each round trip. Speedup over the best serial setting: at least 1.3, and at least
              1 over the best serial setting without the added delay.
-  trees      whole requests of the everyday workload, corrected for drift, against proposals without leaves: at least
-             1.03.
   ceiling    an optimistic estimate of the gain from trees of any shape, from a recording: no bar.
 
 No token may differ between the settings.
@@ -26,14 +24,13 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable
 
 from bench.lib.arguments import SampleSize, base_parser
-from bench.speculation.ahead import leaves, real_pair, simulated, trees
+from bench.speculation.ahead import real_pair, simulated, trees
 from bench.speculation.pair import cases
 
 CASES: dict[str, Callable[[Namespace], Awaitable[bool]]] = {
     "pinned": real_pair.pinned,
     "shared": real_pair.shared,
     "simulated": simulated.measure,
-    "trees": leaves.measure,
     "ceiling": trees.estimate,
 }
 
@@ -41,12 +38,6 @@ CASES: dict[str, Callable[[Namespace], Awaitable[bool]]] = {
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
     cases.add_options(options, CASES, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(64, quick=16))
-    options.add_argument(
-        "--conversations",
-        type=cases.positive,
-        default=SampleSize(16, quick=1),
-        help="for the case `trees` (default: %(default)s)",
-    )
     return options
 
 

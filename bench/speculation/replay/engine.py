@@ -37,7 +37,7 @@ def _token(position: int, rank: int) -> int:
 
 
 def target_engine(recording: Recording, curve: Curve = TARGET_CURVE) -> ReplayTarget:
-    return ReplayTarget(_with_letters(recording).exchanges, StepTimes(curve), _KV_TOKENS, tree_drafts=False)
+    return ReplayTarget(_with_letters(recording).exchanges, StepTimes(curve), _KV_TOKENS)
 
 
 def draft_engine(recording: Recording, clock: StepClock, curve: Curve = DRAFT_CURVE) -> ReplayDraftModel:

@@ -13,9 +13,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from paceline.advisor.measurement.generation import generate
-from paceline.advisor.measurement.scoring import score_draft_model, score_translated_model
+from paceline.advisor.measurement.scoring import open_session, score_draft_model, score_translated_model
+from paceline.drafters.interface import DraftRequest
+from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.interface import RUNNERS_UP, Engine
 from paceline.engine.loader import cache_folder
 from paceline.simulation.recording import Exchange, Prediction
 from paceline.text.codec import TextCodec, vocabularies_differ
@@ -27,6 +30,8 @@ from bench.speculation.pair.workload import Prompt
 MAX_TOKENS = 128
 NUM_RANKS = 20
 _GREEDY = SamplingParams(temperature=0, max_tokens=MAX_TOKENS)
+_MIN_RUNNER_UP = 0.05  # probability; less likely ones get no branch
+_BAN = -100.0
 _FILE = "recording.json"
 
 
@@ -48,7 +53,7 @@ def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt], *, i
     ``is_sampled`` uses the target's own sampling settings instead of greedy decoding.
     """
     key = repr((model, draft_model, MAX_TOKENS, NUM_RANKS, [prompt.text for prompt in prompts]))
-    key += " sampled" if is_sampled else ""
+    key += f" sampled {RUNNERS_UP}" if is_sampled else ""
     folder = cache_folder.cache_root() / "models" / f"recording-{hashlib.sha256(key.encode()).hexdigest()[:16]}"
 
     def build(staging: Path) -> Path:
@@ -73,9 +78,28 @@ def _record(model: str, draft_model: str, prompts: Sequence[Prompt], is_sampled:
     predict = partial(score_draft_model, draft.engine, num_choices=NUM_RANKS)
     if vocabularies_differ(draft.tokenizer_files, target.tokenizer_files):
         translator = Translator(draft.tokenizer_files, target.tokenizer_files)
-        predict = partial(score_translated_model, draft.engine, translator)
+        predict = partial(_score_translated, draft.engine, translator)
     answered = [replace(exchange, output=outputs[index]) for index, exchange in enumerate(exchanges)]
     return [list(map(position_of, predict(exchange), exchange.output)) for exchange in answered]
+
+
+def _score_translated(engine: Engine, translator: Translator, exchange: Exchange) -> list[Prediction]:
+    """A translated draft names only its first choice. Each runner-up is its choice once the better ones are banned."""
+    first_choices = score_translated_model(engine, translator, exchange)
+    drafter = TranslatingDrafter(engine, translator)
+    predictions = []
+    for text_len, first in enumerate(first_choices, len(exchange.prompt)):
+        ranked = dict(zip(first.tokens, first.confidences, strict=True))
+        while 0 < len(ranked) <= RUNNERS_UP and (rest := 1 - sum(ranked.values())) > _MIN_RUNNER_UP:
+            sampling = replace(exchange.sampling, logit_bias=tuple((token, _BAN) for token in sorted(ranked)))
+            open_session(drafter, "runner-up", replace(exchange, sampling=sampling), text_len)
+            (proposal,) = drafter.propose([DraftRequest("runner-up", text_len, 1)])
+            drafter.close("runner-up")
+            if not proposal.tokens or proposal.tokens[0] in ranked:
+                break
+            ranked[proposal.tokens[0]] = min(rest * proposal.confidence[0], *ranked.values())
+        predictions.append(Prediction(tuple(ranked), tuple(ranked.values())))
+    return predictions
 
 
 def position_of(predicted: Prediction, token: int) -> Position:

@@ -158,8 +158,7 @@ class RouterConfig(ServiceConfig):
     """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms. A round in
     which a draft model may prefill on the verifier's processor waits up to five times as long."""
     max_draft_leaves: int = Field(8, ge=0, le=32)
-    """Maximum number of alternative tokens that a draft model adds to a proposal in `auto` mode. 0 disables tree
-    drafts."""
+    """Has no effect. It is accepted so that older configuration files still load."""
     draft_ahead: Literal["auto", "always", "never"] = "auto"
     """Whether draft models keep drafting during verification. `auto` does so unless a draft worker competes with
     the verifier for CPU cores or a GPU."""

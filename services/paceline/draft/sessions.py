@@ -52,7 +52,6 @@ class PendingTask:
             budget_s,
             prices,
             proposer_limits=limits,
-            max_leaves=task.max_leaves,
             max_lookup_tokens=self.max_lookup_tokens,
             load=task.load,
         )

@@ -178,7 +178,7 @@ class ModelDrafter:
             self._draft(list(runs.values()), budget_s)
         proposals = {session_id: run.proposal(self.name, self.model_id) for session_id, run in runs.items()}
         for session_id, run in runs.items():
-            self._prefill_policy.record_drafts(session_id, [draft.token for draft in run.state.length.drafted])
+            self._prefill_policy.record_drafts(session_id, tuple(run.state.length.drafted))
         empty = Proposal((), self.name, self.model_id)
         return [proposals.get(request.session_id, empty) for request in requests]
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import isolation
-from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, PagedEngine, Slice, SliceResult, StepPlan
-from paceline.sampling.alternatives import runners_up_of
+from paceline.engine.interface import DraftSequence, DraftStepper, PagedEngine, Slice, SliceResult, StepPlan
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.length import DraftLength
@@ -59,7 +58,7 @@ class ModelDraft:
 
     @property
     def num_runners_up(self) -> int:
-        return RUNNERS_UP if self.state.length.wants_runners_up and not self.needs_full_sampler else 0
+        return 0
 
     @property
     def max_steps(self) -> int:
@@ -80,7 +79,6 @@ class ModelDraft:
             logits_processors=(logits_processor.row(self.drafts),) if logits_processor and samples else (),
             proposes=sequence.sampling.rejects,
             confidence=samples and not sequence.sampling.rejects,
-            alternatives=1 + self.num_runners_up if samples and self.num_runners_up else 0,
         )
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
@@ -94,13 +92,11 @@ class ModelDraft:
         if NO_TOKEN in result.samples:
             self.stopped = True
         elif result.samples:
-            ranked = step_slice.alternatives and result.distributions
-            runners_up = runners_up_of(result.distributions[0], result.samples[0]) if ranked else ()
-            self.append(result.samples[0], result.confidence, runners_up)
+            self.append(result.samples[0], result.confidence)
             self.append_forced()
 
     def apply_fast_step(self) -> None:
-        self.append(self.sequence.sampled, self.sequence.confidence, self.sequence.runners_up)
+        self.append(self.sequence.sampled, self.sequence.confidence)
 
     def advance(self, rows: int) -> None:
         """Mark the first ``rows`` pending tokens as computed."""
@@ -108,10 +104,10 @@ class ModelDraft:
         del self.sequence.pending[:rows]
         self.sequence.start += rows
 
-    def append(self, token: int, confidence: float | None, runners_up: Sequence[tuple[int, float]] = ()) -> None:
+    def append(self, token: int, confidence: float | None) -> None:
         self.sequence.pending.append(token)
         self.drafts.append(token)
-        self.state.length.add(token, confidence, runners_up)
+        self.state.length.add(token, confidence)
         self.stopped = token in self.ends
 
     def apply_loop(self, tokens: Sequence[int], confidences: Sequence[float]) -> None:

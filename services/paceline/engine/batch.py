@@ -83,8 +83,8 @@ class Batch:
 
     input_ids: Tensor  # int64 [1, N]
     positions: Tensor  # int64 [1, N]
-    slots: Tensor  # int64 [n], each row's slot in the KV cache; for a leaf, its spare one
-    logit_rows: Tensor  # int64: the rows that blocks logits, padded to the row tile
+    slots: Tensor  # int64 [n], each row's slot in the KV cache
+    logit_rows: Tensor  # int64: the rows that need logits, padded to the row tile
     num_logits: int  # before padding
     buckets: tuple[Bucket, ...] = ()
     ragged: Ragged | None = None  # replaces the buckets if the backend is ragged
@@ -110,13 +110,6 @@ class Layout:
             pages = table.session_pages(piece.session_id).pages
             logit_rows += [len(slots) + row for row in piece.logit_rows]
             slots += [pages[pos // PAGE] * PAGE + pos % PAGE for pos in range(piece.start, piece.end)]
-        for piece in plan.slices:
-            if piece.leaves:
-                assert self.ragged, "only ragged backends verify leaves"
-                logit_rows += range(len(slots), len(slots) + len(piece.leaves))
-                slots += table.slots(piece.session_id, piece.end, piece.end + len(piece.leaves))
-                tokens += [leaf.token for leaf in piece.leaves]
-                positions += [piece.first_draft_position + leaf.position for leaf in piece.leaves]
         padding = [0] * (-len(tokens) % self.row_tile)
         return Batch(
             input_ids=self._tensor(tokens + padding)[None],
@@ -132,27 +125,22 @@ class Layout:
     def _state_rows(self, plan: StepPlan, states: StateTable) -> Iterator[StateRows]:
         row = 0
         for piece in plan.slices:
-            assert not piece.leaves, "recurrent layers cannot verify leaves"
             yield StateRows(row, len(piece.tokens), states.update(piece.session_id))
             row += len(piece.tokens)
 
     def _ragged(self, plan: StepPlan, table: BlockTable) -> Ragged:
         tiles: list[list[int]] = []
         pages: list[int] = []
-        leaves: list[tuple[int, int, int]] = []
         row = 0
         for piece in plan.slices:
-            for spare, leaf in enumerate(piece.leaves, piece.end):
-                leaves.append((-spare, piece.first_draft_position + leaf.position, len(pages)))
             # Taller tiles share more of the work on keys and values, and a verify step reads them only once.
             tile = max(self.query_tile, min(MAX_RAGGED_TILE, -(-len(piece.tokens) // self.min_tiles)))
             for offset in range(0, len(piece.tokens), tile):
                 count = min(tile, len(piece.tokens) - offset)
                 tiles.append([row + offset, count, piece.start + offset, len(pages)])
             row += len(piece.tokens)
-            pages += table.session_pages(piece.session_id).pages[: -(-(piece.end + len(piece.leaves)) // PAGE)]
+            pages += table.session_pages(piece.session_id).pages[: -(-piece.end // PAGE)]
             pages += [0] * (-len(pages) % RAGGED_PAGES)
-        tiles += [[leaf_row, *leaf] for leaf_row, leaf in enumerate(leaves, row)]
         return Ragged(self._tensor(tiles), self._tensor(pages))
 
     def _tensor(self, values: list[int] | list[list[int]]) -> Tensor:

@@ -19,12 +19,12 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.logits_processors import RowLogitsProcessor
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Draft, Leaf, SparseDistribution, TokenLogprobs
+from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
 from paceline.types.workers import ComputeResources, HeadInfo
 
-RUNNERS_UP = 3  # per draft token, as candidates for leaves
+RUNNERS_UP = 3  # per draft token, as candidates for branches
 MAX_RUNNERS_UP = 11  # that a DraftStepper can return
 
 
@@ -38,9 +38,7 @@ class Slice:
 
     With recurrent layers, ``start`` may go back only into the previous slice's drafts, or to that slice's own start.
 
-    The last ``samples - 1`` tokens are drafts, and ``leaves`` are alternatives to them, which need ``tree_drafts`` and
-    one more reserved position each. If the first sample that differs from its draft equals a leaf, that leaf takes the
-    draft's place in the KV cache, and the samples end with the one after it.
+    The last ``samples - 1`` tokens are drafts.
     """
 
     session_id: str
@@ -59,7 +57,6 @@ class Slice:
     hidden: bool = False  # return the hidden states in the plan's ``hidden_spec``
     confidence: bool = False  # return the last row's highest probability
     alternatives: int = 0  # return this many of each sampled row's likeliest tokens; see ``sampling.alternatives``
-    leaves: tuple[Leaf, ...] = ()
     logits: bool = False  # return the last sampled row's raw logits
 
     def __post_init__(self) -> None:
@@ -68,7 +65,6 @@ class Slice:
         assert 0 <= self.samples <= len(self.tokens) - len(self.scored), self
         assert len(self.logits_processors) in (0, self.samples), self
         assert not self.drafts or len(self.drafts) < self.samples, self
-        assert not self.leaves or not (self.logits_processors or self.drafts or self.hidden), self
 
     @property
     def end(self) -> int:
@@ -123,12 +119,7 @@ class StepPlan:
 
     @property
     def rows(self) -> int:
-        return sum(len(piece.tokens) + len(piece.leaves) for piece in self.slices)
-
-    @property
-    def leaves(self) -> list[tuple[int, Leaf]]:
-        """All leaves with the index of their slice. Their rows, and their logits, follow those of all slices."""
-        return [(index, leaf) for index, piece in enumerate(self.slices) for leaf in piece.leaves]
+        return sum(len(piece.tokens) for piece in self.slices)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +143,6 @@ class SliceResult:
     hidden: HiddenStates | None = None
     error: Exception | None = None
     confidence: float | None = None
-    accepted_leaf: int | None = None  # its index in the ``leaves`` of the plan that the engine ran
     logits: Tensor | None = None  # [V], on the engine's device
 
 
@@ -168,7 +158,6 @@ class StepResult:
     hidden: tuple[HiddenStates | None, ...] = ()
     errors: tuple[Exception | None, ...] = ()
     confidences: tuple[float | None, ...] = ()
-    accepted_leaves: tuple[int | None, ...] = ()
     logits: tuple[Tensor | None, ...] = ()
 
     @classmethod
@@ -182,7 +171,6 @@ class StepResult:
             hidden=tuple(part.hidden for part in parts),
             errors=tuple(part.error for part in parts),
             confidences=tuple(part.confidence for part in parts),
-            accepted_leaves=tuple(part.accepted_leaf for part in parts),
             logits=tuple(part.logits for part in parts),
         )
 
@@ -196,7 +184,6 @@ class StepResult:
             self.hidden or (None,) * count,
             self.errors or (None,) * count,
             self.confidences or (None,) * count,
-            self.accepted_leaves or (None,) * count,
             self.logits or (None,) * count,
         )
         return [SliceResult(*values) for values in zip(*columns, strict=True)]

@@ -37,16 +37,16 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.state_store import session_bytes, state_bytes
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.attention import AttentionBackend, TreeAttention, use_attention
+from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.linear import Linear
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.projection import Projection, Projector
-from paceline.engine.leaves import draw_with_leaves
 from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.models.layer_sample import only_layers
 from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import COLD_START, TorchOptions, WarmStart, prepare
 from paceline.engine.resources import resources_of
+from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
@@ -57,7 +57,6 @@ _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row
 class _Forward(NamedTuple):
     logits: Tensor
     hidden: tuple[HiddenStates | None, ...]
-    attention: AttentionBackend
 
 
 class TorchEngine:
@@ -124,9 +123,7 @@ class TorchEngine:
             hidden_size=config.hidden_size,
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
-            capabilities=Capabilities(
-                identical_text=options.deterministic, tree_drafts=backend.ragged and not recurrent
-            ),
+            capabilities=Capabilities(identical_text=options.deterministic),
             resources=resources_of(self._device),
             state_sessions=self._table.states.capacity.sessions if self._table.states else None,
         )
@@ -253,23 +250,9 @@ class TorchEngine:
         started = time.perf_counter()
         if plan.hidden_spec is not None:
             self._taps.require(plan.hidden_spec.layers, "layers")
-        logits, hidden, attention = self._run(plan, self._table, self._store)
-        result = draw_with_leaves(plan, logits, self._backend.sampler)
-        for index in result.accepted_leaves:
-            if index is not None:
-                self._accept_leaf(plan, index, attention)
+        logits, hidden = self._run(plan, self._table, self._store)
+        result = draw(plan, logits, self._backend.sampler)
         return replace(result, duration_s=time.perf_counter() - started, hidden=hidden)
-
-    @torch.inference_mode()
-    def _accept_leaf(self, plan: StepPlan, index: int, attention: AttentionBackend) -> None:
-        """Move a leaf's KV entries and context features from its spare position to its own."""
-        assert isinstance(attention, TreeAttention)
-        attention.accept_leaf(index)
-        owner, leaf = plan.leaves[index]
-        piece = plan.slices[owner]
-        slots = self._table.slots(piece.session_id, piece.first_draft_position, piece.end + len(piece.leaves))
-        for features in self._store.features.values():
-            features[slots[leaf.position]] = features[slots[piece.samples - 1 + piece.leaves.index(leaf)]]
 
     def draft_stepper(self, max_rows: int) -> DraftStepper | None:
         fused = self.prepared.fused_model
@@ -357,7 +340,7 @@ class TorchEngine:
                 self._store_features(recorder, batch, store)
                 hidden = recorder.split(plan.hidden_spec, plan.slices) if plan.hidden_spec else ()
         table.commit(plan)
-        return _Forward(logits, hidden, attention)
+        return _Forward(logits, hidden)
 
     def _store_features(self, recorder: StateRecorder, batch: Batch, store: KVStore) -> None:
         for projection in self._projections:

@@ -72,7 +72,6 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         cohorts=config.cohorts,
         affinity=config.affinity,
         draft_ahead=config.draft_ahead,
-        max_draft_leaves=config.max_draft_leaves,
     )
 
 

@@ -21,7 +21,6 @@ from paceline.simulation.events import StepClock
 from paceline.simulation.recording import Exchange, Prediction, Recording
 from paceline.simulation.step_times import StepTimes
 from paceline.speculation.length import DraftLength, LengthPolicy
-from paceline.types.capabilities import Capabilities
 from paceline.types.messages import Proposal, SparseDistribution
 
 _VOCAB_SIZE = 2**31
@@ -31,10 +30,9 @@ _NO_PREDICTION = Prediction((_VOCAB_SIZE - 1,), (0.0,))
 class ReplayEngine(FakeEngine, ABC):
     """Keeps real KV pages and a real prefix cache, but nothing in them."""
 
-    def __init__(self, model_id: str, times: StepTimes, kv_tokens: int, *, tree_drafts: bool = False) -> None:
+    def __init__(self, model_id: str, times: StepTimes, kv_tokens: int) -> None:
         super().__init__(FakeOptions(), kv_tokens=kv_tokens, model_id=model_id)
-        capabilities = Capabilities(tree_drafts=tree_drafts)
-        self._info = replace(self._info, vocab_size=_VOCAB_SIZE, context_length=kv_tokens, capabilities=capabilities)
+        self._info = replace(self._info, vocab_size=_VOCAB_SIZE, context_length=kv_tokens)
         self._times = times
         self._is_real_time = False
 
@@ -60,11 +58,8 @@ class ReplayEngine(FakeEngine, ABC):
         started = time.perf_counter()
         self._table.begin(plan)
         self._table.commit(plan)
-        results, num_leaves = [], 0
-        for piece in plan.slices:
-            results.append(self._replay(piece, num_leaves) if piece.samples else SliceResult(()))
-            num_leaves += len(piece.leaves)
-        sampled_rows = num_leaves + sum(piece.samples for piece in plan.slices)
+        results = [self._replay(piece) if piece.samples else SliceResult(()) for piece in plan.slices]
+        sampled_rows = sum(piece.samples for piece in plan.slices)
         duration_s = self._times.seconds(sampled_rows, len(plan.slices), plan.rows - sampled_rows)
         result = StepResult.of(results, duration_s)
         if self._is_real_time:
@@ -72,23 +67,18 @@ class ReplayEngine(FakeEngine, ABC):
         return result
 
     @abstractmethod
-    def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:
-        """``first_leaf`` is the index of the slice's first leaf among those of the plan."""
+    def _replay(self, piece: Slice) -> SliceResult:
+        """Return the recorded samples of a slice."""
 
 
 class ReplayTarget(ReplayEngine):
-    def __init__(self, exchanges: Sequence[Exchange], times: StepTimes, kv_tokens: int, *, tree_drafts: bool) -> None:
-        super().__init__("target", times, kv_tokens, tree_drafts=tree_drafts)
+    def __init__(self, exchanges: Sequence[Exchange], times: StepTimes, kv_tokens: int) -> None:
+        super().__init__("target", times, kv_tokens)
         self._exchanges = exchanges
 
-    def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:
+    def _replay(self, piece: Slice) -> SliceResult:
         # The padding covers rows beyond the end of the answer, whose samples are never committed.
         expected = self._exchanges[piece.sampling.seed].output[piece.first_noise_position :] + (0,) * piece.samples
-        drafts = piece.tokens[len(piece.tokens) - piece.samples + 1 :]
-        rejected = next((at for at, token in enumerate(drafts) if token != expected[at]), None)
-        for index, leaf in enumerate(piece.leaves, first_leaf):
-            if leaf.position == rejected and leaf.token == expected[leaf.position]:
-                return SliceResult(expected[: leaf.position + 2], accepted_leaf=index)
         return SliceResult(expected[: piece.samples])
 
 
@@ -104,7 +94,7 @@ class ReplayDraftModel(ReplayEngine):
         self._clock.advance(result.duration_s, time.thread_time() - started)
         return result
 
-    def _replay(self, piece: Slice, first_leaf: int) -> SliceResult:
+    def _replay(self, piece: Slice) -> SliceResult:
         answer, first = self._predictions[piece.sampling.seed], piece.first_noise_position
         rows = [answer[position % len(answer)] for position in range(first, first + piece.samples)]
         rows = [row if row.tokens else _NO_PREDICTION for row in rows]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from paceline.speculation.requests import DraftRequest, Guess
-from paceline.speculation.tree import expected_gain
 from paceline.types.messages import Proposal
 
 
@@ -26,6 +25,6 @@ def model_request(request: DraftRequest, max_tokens: int, guess: Guess | None) -
 def better(request: DraftRequest, draft: Proposal, guess: Guess | None) -> Proposal:
     """Return the proposal with the higher expected gain."""
     # A draft drawn for rejection sampling must be verified whatever its tokens are.
-    if guess is None or draft.distributions or expected_gain(draft, request.prices) >= guess.gain:
+    if guess is None or draft.distributions or request.prices.best_prefix(draft.confidence)[1] >= guess.gain:
         return draft
     return guess.proposal.prefix(guess.length)

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
-from paceline.speculation import tree
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.requests import DraftRequest, SessionText
-from paceline.types.messages import Leaf, Proposal
+from paceline.types.messages import Proposal
 
 _EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
 _LEVELS = (0.12, 0.28, 0.43, 0.58, 0.73, 0.86, 0.94, 0.985, 0.7)  # the prior of each; the last is for no confidence
@@ -26,15 +23,8 @@ _LOOKUP_ODDS = (1.0, 2.5, 0.7)  # prior factor on the odds in each of these case
 _PRIORS = tuple(odds * level / (odds * level + 1 - level) for odds in _LOOKUP_ODDS for level in _LEVELS)
 _INITIAL_SHARES = (0.05, 0.1, 0.1, 0.1, 0.1, 0.1, 0.15, 0.3, 0.0)
 _ONLY_UNKNOWN = (0.0,) * _UNKNOWN + (1.0,)
-_MIN_LEAF = 0.02  # confidence; even where rows are free in the kernels, each costs some host time
 _SHARE_RATE = 1 / 64  # per drafted token
 _RECOVERY_RATE = 1 / 256  # per round, towards the initial shares: a model that is not run cannot show that it improved
-
-
-class DraftedToken(NamedTuple):
-    token: int
-    confidence: float | None  # the model's own
-    runners_up: Sequence[tuple[int, float]] = ()  # other tokens, with the model's odds against this one
 
 
 def confidence_level(confidence: float) -> int:
@@ -88,11 +78,7 @@ class DraftLength:
         self._hint = () if self._rejects else request.hint
         self._confidences: list[float] = []
         self._survival = 1.0
-        self.drafted: list[DraftedToken] = []
-
-    @property
-    def wants_runners_up(self) -> bool:
-        return self._request.max_leaves > 0 and not self._rejects
+        self.drafted: list[int] = []
 
     def worth_starting(self, max_tokens: int, *, round_s: float = 0.0, token_s: float = 0.0) -> bool:
         """Whether the model is expected to beat the request's alternative, given its time per round and per token."""
@@ -124,9 +110,9 @@ class DraftLength:
             return max_tokens
         return self._request.prices.best_prefix([self._acceptance.probability(_UNKNOWN)] * max_tokens)[0]
 
-    def add(self, token: int, confidence: float | None, runners_up: Sequence[tuple[int, float]] = ()) -> None:
+    def add(self, token: int, confidence: float | None) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
-        self.drafted.append(DraftedToken(token, confidence, runners_up))
+        self.drafted.append(token)
         level = _UNKNOWN if confidence is None or self._rejects else confidence_level(confidence)
         if level == _UNKNOWN:
             self._initial_shares = _ONLY_UNKNOWN
@@ -143,24 +129,18 @@ class DraftLength:
         self._acceptance.retract(length)
         self._survival = math.prod(self._confidences)
         hint = self._request.hint
-        follows_hint = not self._rejects and hint[:length] == tuple(drafted.token for drafted in self.drafted)
+        follows_hint = not self._rejects and hint[:length] == tuple(self.drafted)
         self._hint = hint[length:] if follows_hint else ()
 
     def trim(self, proposal: Proposal) -> Proposal:
         """Keep the tokens that are worth verifying, and attach calibrated confidences."""
         if proposal.confidence and not self._request.prices.token_s:
             return proposal  # at a fixed K, `paceline eval` measures the calibration of the drafter's own head
-        calibrated = replace(proposal, confidence=tuple(self._confidences), leaves=tuple(self._leaves()))
-        return calibrated if self._rejects else tree.trim(calibrated, self._request.prices, self._request.max_leaves)
-
-    def _leaves(self) -> Iterator[Leaf]:
-        """Divide each token's calibrated chance of rejection among its runners-up, in the model's own proportions."""
-        for position, (_, own, runners_up) in enumerate(self.drafted):
-            if own and runners_up:
-                odds_against = max(1 / own - 1, sum(odds for _, odds in runners_up))
-                for token, odds in runners_up:
-                    if odds and (confidence := (1 - self._confidences[position]) * odds / odds_against) >= _MIN_LEAF:
-                        yield Leaf(position, token, confidence)
+        calibrated = replace(proposal, confidence=tuple(self._confidences))
+        if self._rejects:
+            return calibrated
+        length, _ = self._request.prices.best_prefix(calibrated.confidence)
+        return calibrated.prefix(length)
 
     def _mean_acceptance(self) -> float:
         return sum(share * probability for share, probability in self._level_stats)

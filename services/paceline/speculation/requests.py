@@ -32,7 +32,6 @@ class DraftRequest:
     hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
     alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
-    max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than ``max_tokens``, the limit for confident lookups
     load: VerifierLoad | None = None
 

@@ -55,7 +55,6 @@ class Capabilities:
     # The text is identical whatever the drafts, the batch and the chunking. Otherwise it is lossless up to rounding.
     identical_text: bool = True
     drafts_in_prefill: bool = True  # drafts are verified in the step that prefills their session
-    tree_drafts: bool = False  # the leaves of a proposal are verified
 
     def supports(self, options: Iterable[str]) -> bool:
         return self.unsupported_options.isdisjoint(options)

@@ -195,7 +195,6 @@ class DraftTask:
     trace: Trace = NO_TRACE
     rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
-    max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than max_draft_tokens, the limit for the confident lookups of `auto`
     load: VerifierLoad | None = None  # None = prefill whatever it costs
     tree_interval_us: int = 0  # if set, draft ahead instead of proposing, for steps of about this duration
@@ -235,24 +234,15 @@ class TokenLogprobs:
         assert len(self.top_ids) == len(self.top_logprobs), self
 
 
-class Leaf(NamedTuple):
-    """An alternative to a proposal's token. It follows the tokens before that one, and nothing follows it."""
-
-    position: int  # index of the token that it replaces
-    token: int
-    confidence: float  # estimated acceptance, given that the tokens before it are accepted
-
-
 @static_frozen_dataclass(frozen=True, slots=True)
 class Proposal:
-    """Draft tokens for the positions after the fence's base_len: a chain, which leaves can turn into a tree."""
+    """Draft tokens for the positions after the fence's base_len."""
 
     tokens: tuple[int, ...]
     drafter: str = ""
     proposer_model_id: str = ""
     confidence: tuple[float, ...] = ()  # estimated conditional acceptance, per token, or empty
     distributions: tuple[SparseDistribution, ...] = ()  # rejection mode: what each token was drawn from
-    leaves: tuple[Leaf, ...] = ()  # only with ``confidence``
 
     def __post_init__(self) -> None:
         assert not self.distributions or len(self.distributions) == len(self.tokens)
@@ -262,8 +252,7 @@ class Proposal:
         tokens = self.tokens[:length]
         confidence = self.confidence[:length]
         distributions = self.distributions[:length]
-        leaves = self.leaves and tuple(leaf for leaf in self.leaves if leaf.position < length)
-        return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions, leaves)
+        return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions)
 
 
 EMPTY_PROPOSAL = Proposal(())
@@ -310,7 +299,7 @@ class Verdict:
 
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
-    verify_len: int  # draft tokens verified, not counting leaves
+    verify_len: int  # draft tokens verified
     accepted: int  # draft tokens that the target accepted, including any after a stop condition
     text: str = ""  # text that became final in this round
     finish: Finish | None = None
@@ -320,7 +309,6 @@ class Verdict:
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
-    verified_leaves: int = 0
     tree_id: int = 0  # set if the drafts came from a tree
     tree_proposer: int = 0  # their index in its ``proposers``
 

@@ -191,8 +191,7 @@ class CapturingEngine:
             return self._engine.step(plan)
         assert plan.hidden_spec is None, "the plan already requests hidden states"
         slices = [
-            replace(piece, hidden=True, leaves=()) if wants else piece
-            for piece, wants in zip(plan.slices, captured, strict=True)
+            replace(piece, hidden=True) if wants else piece for piece, wants in zip(plan.slices, captured, strict=True)
         ]
         result = self._engine.step(replace(plan, slices=tuple(slices), hidden_spec=self._wanted))
         for piece, hidden in zip(plan.slices, result.hidden, strict=True):

@@ -13,7 +13,6 @@ from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.tree import RankedTree, rank
 from paceline.text.output_processor import OutputProcessor
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import StepPart
@@ -22,7 +21,6 @@ from paceline.types.messages import (
     HEAD,
     Draft,
     Fence,
-    Leaf,
     PrefixDigest,
     Proposal,
     Resync,
@@ -147,7 +145,6 @@ class PendingRound:
     drafter: str = ""  # GRAMMAR or HEAD, if the drafts are not the proposal's
     chain: Chain = NO_CHAIN  # set if the drafts come from the session's buffer
     max_head_drafts: int = 0
-    tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
     step_s: float = 0.0  # total time in steps
     may_merge: bool = False  # it yields one token and nothing else
@@ -166,11 +163,6 @@ class PendingRound:
     def is_last_on_credit(self) -> bool:
         return self.task.fence.round_id + self.num_held >= self.credit.last_round
 
-    @property
-    def num_nodes(self) -> int:
-        """The number of drafts and leaves."""
-        return len(self.drafts if self.tree is None else self.tree.nodes)
-
     def begin_step(self, now: float) -> None:
         if self.started_s is None:
             self.started_s = now
@@ -186,11 +178,6 @@ class PendingRound:
         """Record that the step verified the head's drafts. The rejected ones never leave the device."""
         self.drafts = (*accepted, *(UNKNOWN_DRAFT,) * (num_drafts - len(accepted)))
         self.drafter = HEAD
-
-    def likeliest(self, num_nodes: int) -> tuple[tuple[int, ...], tuple[Leaf, ...]]:
-        """Return the drafts and leaves that a step with room for ``num_nodes`` verifies."""
-        length, leaves = (num_nodes, ()) if self.tree is None else self.tree.prefix(num_nodes)
-        return self.drafts[:length], leaves
 
     def timing(self, now: float) -> Timing:
         started_s = now if self.started_s is None else self.started_s
@@ -301,9 +288,6 @@ class VerifierSession:
         max_head_drafts = 0
         if info.head is not None:
             max_head_drafts = min(credit.max_head_drafts, max_drafts, self.output.remaining - 1)
-        tree = None
-        if proposal.leaves and task.trimmable and info.capabilities.tree_drafts:
-            tree = self.usable_tree(proposal.prefix(len(drafts)), info, max_drafts)
         may_merge = (
             not proposal.tokens
             and not drafts
@@ -320,7 +304,6 @@ class VerifierSession:
             GRAMMAR if forced else "",
             chain if drafts else NO_CHAIN,
             max_head_drafts,
-            tree,
             may_merge=may_merge,
         )
 
@@ -347,15 +330,6 @@ class VerifierSession:
         drafts = chain.drafts[: max(0, self.output.remaining - 1)]
         return drafts if self.logits_processor is None else drafts[: self.logits_processor.num_valid_tokens(drafts)]
 
-    def usable_tree(self, proposal: Proposal, info: EngineInfo, max_nodes: int) -> RankedTree | None:
-        """Rank a proposal of usable drafts with its leaves, or return None if none can be verified."""
-        sampling = self.ledger.opening.sampling
-        if self.logits_processor is not None or sampling.rejects or sampling.relaxed_acceptance is not None:
-            return None
-        room = min(max_nodes, info.context_length - len(self.ledger.tokens)) - len(proposal.tokens)
-        leaves = [leaf for leaf in proposal.leaves if leaf.token < info.vocab_size][: max(0, room)]
-        return rank(proposal.confidence, leaves) if leaves else None
-
     def grammar_drafts(self, *, max_drafts: int) -> tuple[int, ...]:
         """Return the tokens that the grammar forces next, as drafts for a round that has none."""
         if self.logits_processor is None:
@@ -364,8 +338,6 @@ class VerifierSession:
 
     def draft_offer(self, pending: PendingRound) -> DraftOffer:
         """Describe a round's drafts for the scheduler. Tokens that a grammar forces are always verified."""
-        if pending.tree is not None:
-            return DraftOffer(pending.num_nodes, pending.tree.confidence)
         if pending.from_grammar:
             return DraftOffer(len(pending.drafts), forced=True)
         task = pending.task
@@ -388,13 +360,13 @@ class VerifierSession:
         if self.prompt_logprobs is not None:
             self.prompt_logprobs += to_logprobs(result.scores.prompt)
 
-    def commit(self, pending: PendingRound, num_nodes: int, result: SliceResult, model_id: str) -> Verdict | Resync:
+    def commit(self, pending: PendingRound, num_drafts: int, result: SliceResult, model_id: str) -> Verdict | Resync:
         """Decide acceptance, and commit the target's samples until the output ends or no token is allowed.
 
         Raises the slice's error if that leaves nothing to commit.
         """
-        drafts, leaves = pending.likeliest(num_nodes)
-        agreement = agree(drafts if result.accepted_leaf is None else result.samples[:-1], result.samples)
+        drafts = pending.drafts[:num_drafts]
+        agreement = agree(drafts, result.samples)
         candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NO_TOKEN else agreement.tokens
         if not candidates:
             if result.error is not None:
@@ -410,7 +382,6 @@ class VerifierSession:
             tokens=agreement.tokens[:num_committed],
             sources=agreement.sources[:num_committed],
             verify_len=len(drafts),
-            verified_leaves=len(leaves),
             accepted=agreement.accepted,
             text=text,
             finish=self.output.finish,

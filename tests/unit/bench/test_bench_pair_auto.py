@@ -27,9 +27,9 @@ from bench.speculation.pair.pairs import Pair, print_rates
 from bench.speculation.pair.workload import WARM_UP
 
 
-def test_the_step_curve_counts_leaves_and_leaves_out_prefills() -> None:
-    keys = (names.COMMITTED_POSITIONS, names.VERIFIED, names.LEAVES, names.VERIFY_WAIT_US)
-    rounds = [([0], 0, 0, 9e6), ([1], 0, 0, 1e6), ([2], 3, 0, 2e6), ([3, 4], 1, 2, 3e6), ([5], 2, 1, 8e6)]
+def test_the_step_curve_leaves_out_prefills() -> None:
+    keys = (names.COMMITTED_POSITIONS, names.VERIFIED, names.VERIFY_WAIT_US)
+    rounds = [([0], 0, 9e6), ([1], 0, 1e6), ([2], 3, 2e6), ([3, 4], 3, 3e6), ([5], 3, 8e6)]
     assert measured_curve(dict(zip(keys, values, strict=True)) for values in rounds) == {1: 1, 4: 3}
 
 

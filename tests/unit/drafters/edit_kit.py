@@ -51,7 +51,7 @@ def serve(
         events.append(event)
         times.append(cluster.now)
 
-    verifier = simulated_verifier(ReplayTarget([exchange], steps, 8192, tree_drafts=True), CPU_STEP_TOKENS)
+    verifier = simulated_verifier(ReplayTarget([exchange], steps, 8192), CPU_STEP_TOKENS)
     drafter = create_auto_drafter(make_model and make_model(exchange, clock), NgramDrafter(), PredictionDrafter())
     cluster = VirtualCluster(verifier, simulated_draft_worker(drafter), clock, overheads, on_event, shares_device=True)
     cluster.rounds.steer(Steering(tuple(restrictions)), 0.0)

@@ -54,12 +54,12 @@ def open_session(drafter: ModelDrafter, prompt: Sequence[int], sampling: Samplin
     return session
 
 
-def replay(drafter: ModelDrafter, session: DraftSession, output: Sequence[int], *, max_leaves: int = 0) -> Replay:
+def replay(drafter: ModelDrafter, session: DraftSession, output: Sequence[int]) -> Replay:
     """Draft in rounds of ``K``. They commit no bonus token, so that every position is checked."""
     result = Replay()
     while expected := output[len(result.hits) :][:K]:
         started = time.perf_counter()
-        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), K, max_leaves=max_leaves)])
+        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), K)])
         result.propose_s += time.perf_counter() - started
         result.num_drafted += len(proposal.tokens)
         hits = [drafted == token for drafted, token in zip(proposal.tokens, expected, strict=False)] or [False]

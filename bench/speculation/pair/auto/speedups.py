@@ -108,7 +108,7 @@ async def _ceilings(
     draft_s = sum(result.propose_s for result in replays) / num_drafted
     acceptance = statistics.fmean(hit for result in replays for hit in result.hits)
     print(f"the draft model alone predicts {acceptance:.0%} of the tokens, at {1e3 * draft_s:.1f} ms per draft token")
-    print(f"ceilings from {len(pairs)} outputs: an oracle picks each round's best chain, without lookups or leaves")
+    print(f"ceilings from {len(pairs)} outputs: an oracle picks each round's best chain, without lookups")
     return {
         pair.prompt: curve[1] * ceiling.oracle_rate(result.hits[1:], curve, draft_s)
         for pair, result in zip(pairs, replays, strict=True)

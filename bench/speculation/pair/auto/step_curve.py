@@ -16,7 +16,7 @@ def measured_curve(rounds: Iterable[Mapping[str, Any]]) -> dict[int, float]:
     for attributes in rounds:
         positions = attributes[names.COMMITTED_POSITIONS]
         if positions and positions[0] > 0:  # the first round includes the prefill
-            rows = 1 + attributes[names.VERIFIED] + attributes[names.LEAVES]
+            rows = 1 + attributes[names.VERIFIED]
             waits_s.setdefault(rows, []).append(attributes[names.VERIFY_WAIT_US] / 1e6)
     return {rows: statistics.median(waits_s[rows]) for rows in sorted(waits_s)}
 

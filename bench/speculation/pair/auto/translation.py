@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from paceline.config.router import RouterConfig
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
@@ -97,7 +96,7 @@ def _measure(arguments: Namespace) -> bool:
         for mode, sampling in modes.items():
             session = open_session(drafter, prompt, replace(sampling, max_tokens=len(output)))
             engine.steps_s.clear()
-            result = replay(drafter, session, output, max_leaves=RouterConfig().max_draft_leaves)
+            result = replay(drafter, session, output)
             if not result.num_drafted:
                 raise RuntimeError(f"the draft model proposed nothing after {num_tokens} tokens")
             num_steps, outside_s = len(engine.steps_s), result.propose_s - sum(engine.steps_s)

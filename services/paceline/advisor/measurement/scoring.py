@@ -55,10 +55,8 @@ def score_translated_model(
     session = open_session(drafter, _SESSION, exchange, len(exchange.prompt))
     predictions = []
     for token in exchange.output:
-        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), 1, max_leaves=RUNNERS_UP)])
-        ranked = dict(zip(proposal.tokens, proposal.confidence, strict=True))
-        ranked |= {leaf.token: leaf.confidence for leaf in proposal.leaves}
-        predictions.append(Prediction(tuple(ranked), tuple(round(value, _DIGITS) for value in ranked.values())))
+        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), 1)])
+        predictions.append(Prediction(proposal.tokens, tuple(round(value, _DIGITS) for value in proposal.confidence)))
         session.tokens.append(token)
     drafter.close(_SESSION)
     return predictions

@@ -80,7 +80,7 @@ class _ClosedLoop:
         max_len = max(len(exchange.tokens) for exchange in exchanges) + MAX_DRAFT_TOKENS + 2 * RESERVE_TOKENS
         kv_tokens = 2 * num_streams * max_len  # never the limit; memory is reported separately
         on_gpu, clock = deployment.on_gpu, StepClock()
-        target = ReplayTarget(exchanges, deployment.target_times, kv_tokens, tree_drafts=not on_gpu)
+        target = ReplayTarget(exchanges, deployment.target_times, kv_tokens)
         model: Drafter | None = None
         if drafter is not None and drafter.times is not None:
             if drafter.recording.is_autoregressive:

@@ -54,7 +54,7 @@ class TranslatedDraft(ModelDraft):
 
     def next_slice(self, rows: int) -> Slice:
         piece = super().next_slice(rows)
-        return replace(piece, logits_processors=(), confidence=False, alternatives=0, logits=bool(piece.samples))
+        return replace(piece, logits_processors=(), confidence=False, logits=bool(piece.samples))
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
         super().apply_result(step_slice, replace(result, samples=()))
@@ -120,11 +120,10 @@ class TranslatedDraft(ModelDraft):
         if num_kept < len(self.drafts):
             del self.drafts[num_kept:]
             length.retract(num_kept)
-        has_leaves = length.wants_runners_up and self.state.logits_processor is None
         for index in range(len(self.drafts), min(len(output.tokens), self.max_tokens)):
-            token, confidence, runners_up = output.drafted(index)
+            token = output.tokens[index]
             self.drafts.append(token)
-            length.add(token, confidence, runners_up if has_leaves else ())
+            length.add(token, output.confidence(index))
             if token in self.ends:
                 self.stopped = True
                 break

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from paceline.drafters.translation.spelling import Spelling
-from paceline.engine.interface import RUNNERS_UP
-from paceline.speculation.length import DraftedToken
 
 
 class Decision(NamedTuple):
@@ -54,16 +52,12 @@ class TargetTokens:
             count -= 1
         return count
 
-    def drafted(self, index: int) -> DraftedToken:
-        """Return a token with the probability of all decisions behind it, and its likeliest alternatives."""
-        token, start, end = self.tokens[index], self._ends[index], self._ends[index + 1]
-        confidence = 1.0
-        others: dict[int, float] = {}
+    def confidence(self, index: int) -> float:
+        """Return the probability of all decisions behind a token, plus that of other choices which give it too."""
+        chosen = 1.0
+        by_other_choices = 0.0
         for decision in self._decisions:
-            if start <= decision.offset < end:
-                for other, probability in decision.others.items():
-                    others[other] = others.get(other, 0.0) + confidence * probability
-                confidence *= decision.probability
-        confidence = min(1.0, max(confidence + others.pop(token, 0.0), math.ulp(1.0)))
-        likeliest = sorted(others, key=others.__getitem__, reverse=True)[:RUNNERS_UP]
-        return DraftedToken(token, confidence, [(other, others[other] / confidence) for other in likeliest])
+            if self._ends[index] <= decision.offset < self._ends[index + 1]:
+                by_other_choices += chosen * decision.others.get(self.tokens[index], 0.0)
+                chosen *= decision.probability
+        return min(1.0, max(chosen + by_other_choices, math.ulp(1.0)))

@@ -26,10 +26,9 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceed
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
-from paceline.engine.leaves import draw_with_leaves
+from paceline.engine.step_output import draw
 from paceline.runtime.resources import local_resources
 from paceline.sampling.dense_sampler import sample_dense
-from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 
@@ -137,7 +136,6 @@ class FakeEngine:
             layers=LAYERS,
             hidden_size=HIDDEN_SIZE,
             features=self.states.row_bytes,
-            capabilities=Capabilities(tree_drafts=True),
             resources=local_resources(),  # it sleeps instead of computing
         )
         self._blocks = Blocks(self._table, self, self._info.numerics_class, pages=_BLOCK_PAGES)
@@ -228,12 +226,7 @@ class FakeEngine:
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
-        drawn = draw_with_leaves(plan, logits, sample_dense)
-        for index in drawn.accepted_leaves:
-            if index is not None:
-                owner, leaf = plan.leaves[index]
-                piece = plan.slices[owner]
-                self._write_token(piece.session_id, piece.first_draft_position + leaf.position, leaf.token)
+        drawn = draw(plan, logits, sample_dense)
         if plan.hidden_spec is not None:
             parts = [self.states.hidden(piece, plan.hidden_spec, self.held(piece.session_id)) for piece in plan.slices]
             drawn = replace(drawn, hidden=tuple(parts))
@@ -246,7 +239,7 @@ class FakeEngine:
         """Do nothing: a fake engine cannot break."""
 
     def forward(self, plan: StepPlan) -> Tensor:
-        """Write a plan's tokens and return float32 logits [rows, vocab] for its ``logit_rows`` and leaves."""
+        """Write a plan's tokens and return float32 logits [rows, vocab] for its ``logit_rows``."""
         self._table.begin(plan)
         rows: list[Tensor] = []
         for piece in plan.slices:
@@ -256,13 +249,6 @@ class FakeEngine:
                 self._write_token(piece.session_id, position, token)
             ends = [piece.start + row + 1 for row in piece.logit_rows]
             rows += [self.next_logits(self._read(pages, max(0, end - self.options.order), end)) for end in ends]
-        for owner, leaf in plan.leaves:
-            piece = plan.slices[owner]
-            session, end = self._table.session_pages(piece.session_id), piece.first_draft_position + leaf.position
-            assert piece.end + len(piece.leaves) <= session.reserved, piece
-            rows.append(
-                self.next_logits((*self._read(session.pages, max(0, end - self.options.order), end), leaf.token))
-            )
         self._table.commit(plan)
         return torch.stack(rows) if rows else torch.empty(0, self.options.vocab_size)
 

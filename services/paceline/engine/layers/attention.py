@@ -6,19 +6,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 
 NAME = "paceline"  # the key in transformers' AttentionInterface
-
-
-@runtime_checkable
-class TreeAttention(Protocol):
-    """The attention of a step that can have leaves."""
-
-    def accept_leaf(self, index: int) -> None:
-        """After the step, move the KV entries of one of its leaves into the place of the draft token it replaces."""
 
 
 class AttentionBackend(Protocol):

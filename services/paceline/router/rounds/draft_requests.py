@@ -80,7 +80,6 @@ def request_drafts(
         prices,
         deadline_s=timeout_s * DRAFT_BUDGET_FRACTION,
         load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
-        max_leaves=policy.max_draft_leaves if is_auto and waits and _verifies_trees(session) else 0,
     )
     slot.call.start(task.fence, now, timeout_s, max(max_tokens, max_lookup_tokens))
     return task
@@ -94,7 +93,6 @@ def _task(
     *,
     deadline_s: float = 0.0,
     load: VerifierLoad | None = None,
-    max_leaves: int = 0,
 ) -> DraftTask:
     max_tokens, max_lookup_tokens = lengths
     rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
@@ -111,7 +109,6 @@ def _task(
         proposer_limits=lease.limits.by_proposer,
         trace=session.trace,
         load=load,
-        max_leaves=max_leaves,
     )
 
 
@@ -177,7 +174,3 @@ def _retry_at_prediction(session: Session, controller: SpeculationController) ->
     watch = session.prediction_watch
     if watch is not None and not controller.speculates and watch.reached(session.tokens):
         controller.retry()
-
-
-def _verifies_trees(session: Session) -> bool:
-    return session.model.capabilities.tree_drafts and session.spec.sampling.relaxed_acceptance is None

@@ -235,7 +235,7 @@ class Drafting:
         else:
             drafted = DraftedRound(
                 wait_s=session.times.ready_at - session.times.began_at - slot.prefill_s + cohorts.lockstep_s,
-                verified=verified + verdict.verified_leaves,
+                verified=verified,
                 accepted=accepted,
                 prefill=prefill_state(session, self._state.workers),
                 prefill_s=slot.prefill_s,
@@ -244,9 +244,6 @@ class Drafting:
             session.controller.observe(drafted, cohorts.costs)
         if verified:
             proposal = slot.proposal
-            last = min(accepted, len(verdict.tokens)) - 1
-            if last >= 0 and verdict.tokens[last] != proposal.tokens[last]:  # a leaf, not the chain's token
-                accepted -= 1
             self._calibration[proposal.drafter].add(proposal.confidence, verified, accepted)
 
 

@@ -19,6 +19,5 @@ class RoundPolicy:
     stream_merge_s: float = 0.02  # the longest time that one chunk of a stream covers if rounds are merged
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
-    max_draft_leaves: int = 8
     draft_ahead: AheadMode = "auto"
     max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups

@@ -18,7 +18,6 @@ from paceline.types.messages import (
     Fence,
     Finish,
     FinishReason,
-    Leaf,
     Resync,
     ResyncReason,
     SessionOpen,
@@ -151,21 +150,6 @@ def from_confidence(values: Sequence[float], tokens: Sequence[int], field: str) 
     if not all(0 <= value <= 1 for value in confidence):
         raise InvalidRequest(field, expected="numbers from 0 to 1", got=confidence)
     return confidence
-
-
-def to_leaves(leaves: Sequence[Leaf]) -> list[common_pb2.DraftLeaf]:
-    return [common_pb2.DraftLeaf(position=position, token=token, confidence=value) for position, token, value in leaves]
-
-
-def from_leaves(messages: Sequence[common_pb2.DraftLeaf], confidence: Sequence[float]) -> tuple[Leaf, ...]:
-    """Decode a tree draft's leaves. Raises InvalidRequest if a position or confidence is out of range."""
-    if not messages:
-        return ()
-    leaves = tuple(Leaf(message.position, message.token, message.confidence) for message in messages)
-    for leaf in leaves:
-        require(leaf.position < len(confidence), "leaves.position", "that of a token with a confidence", leaf.position)
-        require(0 <= leaf.confidence <= 1, "leaves.confidence", "a number from 0 to 1", leaf.confidence)
-    return leaves
 
 
 def from_distributions(

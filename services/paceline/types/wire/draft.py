@@ -11,7 +11,6 @@ from paceline.types.wire.common import (
     from_confidence,
     from_distributions,
     from_fence,
-    from_leaves,
     from_resources,
     from_resync,
     from_timing,
@@ -21,7 +20,6 @@ from paceline.types.wire.common import (
     select,
     to_distributions,
     to_fence,
-    to_leaves,
     to_resync,
     to_timing,
     to_trace,
@@ -52,7 +50,6 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.token_us = task.token_us
     message.row_us = task.row_us
     message.rows_us.extend(task.rows_us)
-    message.max_leaves = task.max_leaves
     message.max_lookup_tokens = task.max_lookup_tokens
     message.tree_interval_us = task.tree_interval_us
     if (load := task.load) is not None:
@@ -77,7 +74,6 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         rows_us=tuple(message.rows_us[:]),
         proposer_limits=tuple((limit.model_id, limit.max_draft_tokens) for limit in limits) if limits else (),
         trace=from_trace(message.trace),
-        max_leaves=message.max_leaves,
         load=_from_load(message.load) if message.HasField("load") else None,
         max_lookup_tokens=message.max_lookup_tokens,
         tree_interval_us=message.tree_interval_us,
@@ -112,8 +108,6 @@ def _to_proposal(proposal: Proposal, into: draft_pb2.DraftProposal) -> None:
     into.proposer_model_id = proposal.proposer_model_id
     into.tokens.extend(proposal.tokens)
     into.confidence.extend(proposal.confidence)
-    if proposal.leaves:
-        into.leaves.extend(to_leaves(proposal.leaves))
     if proposal.distributions:
         into.distributions.extend(to_distributions(proposal.distributions))
 
@@ -130,8 +124,7 @@ def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
     tokens = tuple(message.tokens[:])
     confidence = from_confidence(message.confidence, tokens, "proposal.confidence")
     distributions = from_distributions(message.distributions, tokens)
-    leaves = from_leaves(message.leaves, confidence)
-    return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions, leaves)
+    return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
 
 
 def from_drafter(message: draft_pb2.DrafterDescription, *, is_learned: bool = False) -> DrafterInfo:

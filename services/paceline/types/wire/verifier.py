@@ -26,7 +26,6 @@ from paceline.types.wire.common import (
     from_distributions,
     from_fence,
     from_finish,
-    from_leaves,
     from_logprobs,
     from_resources,
     from_resync,
@@ -39,7 +38,6 @@ from paceline.types.wire.common import (
     to_distributions,
     to_fence,
     to_finish,
-    to_leaves,
     to_logprobs,
     to_resync,
     to_timing,
@@ -51,9 +49,9 @@ from paceline.types.workers import CacheTier, HeadInfo, VerifierInfo
 from paceline.v1 import common_pb2, verifier_pb2
 
 _SOURCES = {int(source): source for source in TokenSource}
-_VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
+_VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict, excluding="verified_leaves")
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
-_CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill", "tree_drafts")
+_CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
 _UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
 _PLAIN_SOURCES = (TokenSource.TARGET_ONLY,)
 _verdict_extras = attrgetter(*{*Verdict.__match_args__} - {"tokens", "sources", "text", "verifier_model_id"})
@@ -90,8 +88,6 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
         message.max_merged_rounds = task.max_merged_rounds
     if task.trimmable:
         message.confidence.extend(proposal.confidence)
-        if proposal.leaves:
-            message.leaves.extend(to_leaves(proposal.leaves))
     if proposal.distributions:
         message.distributions.extend(to_distributions(proposal.distributions))
     if trace := to_trace(task.trace):
@@ -105,8 +101,7 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
     tokens = tuple(message.draft_tokens[:])
     distributions = from_distributions(message.distributions, tokens)
     confidence = from_confidence(message.confidence, tokens, "confidence")
-    leaves = from_leaves(message.leaves, confidence)
-    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions, leaves)
+    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
     return VerifyTask(
         from_fence(message.fence),
         proposal,

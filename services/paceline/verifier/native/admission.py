@@ -123,7 +123,7 @@ class KvAdmission:
         num_queued = num_in_flight = 0
         for session in self._running():
             if session.num_uncomputed_tokens == 1 and session.round is not None:
-                num_queued += 1 + session.round.num_nodes
+                num_queued += 1 + len(session.round.drafts)
             elif session.num_uncomputed_tokens == 1 and session.output.finish is None:
                 num_in_flight += session.last_active_s > now - PREEMPT_IDLE_S
         return num_queued, num_in_flight

@@ -132,7 +132,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
                 return None
             if entry is None or entry.round.is_last_on_credit or not self._is_open(entry.session):
                 continuations.append(None)
-            elif piece.leaves or (continuation := self._continuation(entry)) is None:
+            elif (continuation := self._continuation(entry)) is None:
                 return None
             else:
                 continuations.append(continuation)
@@ -337,7 +337,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
     assert session.round is not None
     opening = session.ledger.opening
     start = session.num_computed_tokens
-    drafts, leaves = session.round.likeliest(allocation.num_scheduled_drafts)
+    drafts = session.round.drafts[: allocation.num_scheduled_drafts]
     engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
     # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
     draft_ids = tuple(token if token < vocab_size else 0 for token in drafts)
@@ -356,7 +356,6 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
         scored=_prompt_logprob_targets(session, allocation.num_scheduled_tokens),
         prompt_logprobs=opening.sampling.prompt_logprobs or 0,
         drafts=session.drafts_to_judge(session.round)[: len(drafts)] if engine_judges_drafts else (),
-        leaves=leaves,
     )
 
 

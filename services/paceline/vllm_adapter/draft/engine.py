@@ -28,7 +28,7 @@ _MAX_PROBE_ERROR = 0.2  # relative to the spread of the logits; far above 16-bit
 
 
 class VllmDraftEngine:
-    """Implements ``ForkingEngine`` and ``DraftEngine``, without hidden states, prompt logprobs or leaves."""
+    """Implements ``ForkingEngine`` and ``DraftEngine``, without hidden states or prompt logprobs."""
 
     def __init__(self, core: EngineCore, info: EngineInfo) -> None:
         self.core = core
@@ -73,7 +73,7 @@ class VllmDraftEngine:
         self._table.free(session_id, keep=keep)
 
     def step(self, plan: StepPlan) -> StepResult:
-        assert not any(piece.hidden or piece.scored or piece.leaves for piece in plan.slices), plan
+        assert not any(piece.hidden or piece.scored for piece in plan.slices), plan
         started = time.perf_counter()
         result = draw(plan, self._forward(plan))
         self._runner.wait()  # a prefill samples nothing, and would seem to take no time

@@ -101,8 +101,8 @@ def test_a_merged_token_has_the_probability_of_all_its_parts():
     assert output.extend(b",", Decision(0, 0.9, {})) == 0
     assert output.extend(b"12", Decision(1, 0.5, {})) == 1
     assert output.extend(b"3", Decision(2, 0.8, {ids[b"124"]: 0.2})) == 1
-    assert output.drafted(0) == (ids[b","], 0.9, [])
-    assert output.drafted(1) == (ids[b"123"], 0.4, [(ids[b"124"], 0.25)])
+    assert (output.tokens[0], output.confidence(0)) == (ids[b","], 0.9)
+    assert (output.tokens[1], output.confidence(1)) == (ids[b"123"], 0.4)
 
 
 @pytest.mark.parametrize("target", TEMPLATES)

@@ -188,8 +188,7 @@ def test_a_token_that_the_target_lacks_does_not_get_the_bias_of_its_last_token()
     assert target.spell(propose(drafter, state, 1).tokens) == b"x"
 
 
-def test_runners_up_become_leaves_and_doubt_ends_the_draft(translator):
+def test_doubt_ends_the_draft(translator):
     drafter, target = word_drafter(translator), translator.target
-    proposal = propose(drafter, opened(drafter, target.encode(b"def")), 11, prices=Prices(1.0, (0.1,)), max_leaves=2)
+    proposal = propose(drafter, opened(drafter, target.encode(b"def")), 11, prices=Prices(1.0, (0.1,)))
     assert 1 < len(proposal.tokens) < 6
-    assert [(leaf.position, target.piece(leaf.token)) for leaf in proposal.leaves] == [(0, b" return"), (0, b" end")]

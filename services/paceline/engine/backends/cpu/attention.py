@@ -27,7 +27,6 @@ class NativeAttention:
     def __init__(self, kernels: Kernels, batch: Batch, store: KVStore) -> None:
         assert batch.ragged is not None
         self._attend = kernels.attend
-        self._accept_leaf = kernels.accept_leaf
         self._recur = kernels.recur
         self._batch = batch  # keeps alive the tensors that ``_step`` points into
         self.store = store
@@ -87,13 +86,6 @@ class NativeAttention:
         out = inputs.new_zeros(len(inputs), arguments.outputs)
         self._recur(ctypes.addressof(arguments), self.step_address, inputs.data_ptr(), out.data_ptr())
         return out
-
-    def accept_leaf(self, index: int) -> None:
-        """Implements ``TreeAttention``."""
-        for layer, shape in enumerate(self.store.shapes):
-            arguments = layer_arguments(shape, shape.kv_heads, {})
-            bind_kv(arguments, self.store, layer)
-            self._accept_leaf(ctypes.addressof(arguments), self.step_address, index)
 
     def _run(self, layer: int, arguments: LayerArguments, inputs: InputArguments) -> None:
         bind_kv(arguments, self.store, layer)

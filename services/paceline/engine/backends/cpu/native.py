@@ -213,7 +213,6 @@ class Kernels:
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
         self.recur = _function(library, f"recur_{name}", *[pointer] * 4)
         self.experts = _function(library, f"experts_{name}", *[pointer] * 5, *[long] * 3)
-        self.accept_leaf = _function(library, f"accept_leaf_{name}", pointer, pointer, long)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
         self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)

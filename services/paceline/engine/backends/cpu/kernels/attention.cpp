@@ -2,35 +2,22 @@
 //
 // Each row visits its KV positions in ascending, aligned blocks of 64 with online softmax (Milakov and Gimelshein,
 // arXiv 1805.02867), accumulating in float32. The blocks and the order within them depend only on the row's own span,
-// which makes the kernel batch-invariant. A tile's rows, leaves and query heads share only their loads of K and V.
+// which makes the kernel batch-invariant. A tile's rows and query heads share only their loads of K and V.
 #include "attention_block.h"
 
 namespace {
-
-// One of the last entries of Step::tiles.
-struct Leaf {
-    int64_t row, minus_spare, position, page_table;
-};
 
 // Some query heads of one KV head.
 struct Heads {
     long kv, first, count;
 };
 
-// Writes a tile's rows to their positions, or a leaf's row to its spare position.
 template <class T> void write_tile(const Layer& l, const Step& s, const Inputs& in, const int64_t* tile, long head) {
-    const bool is_leaf = tile[1] < 0;
-    count_work("RoPE and KV write", (l.heads / l.kv_heads + 1) * l.key_dim + l.value_dim, is_leaf ? 1 : tile[1]);
-    for (long r = 0; r < (is_leaf ? 1 : tile[1]); r++) {
-        const long position = is_leaf ? -tile[1] : tile[2] + r;
+    count_work("RoPE and KV write", (l.heads / l.kv_heads + 1) * l.key_dim + l.value_dim, tile[1]);
+    for (long r = 0; r < tile[1]; r++) {
+        const long position = tile[2] + r;
         write_row<T>(l, in, tile[0] + r, s.pages[tile[3] + position / PAGE], position % PAGE, head);
     }
-}
-
-// Copies a leaf's K and V from its spare position to its own, in `page`.
-template <class T> void place_leaf(const Layer& l, const int64_t* pages, const Leaf& leaf, long head, T* page) {
-    const long spare = -leaf.minus_spare;
-    copy_position(l, keys_of<T>(l, pages[spare / PAGE], head), spare % PAGE, page, leaf.position % PAGE);
 }
 
 // Overlaps the cache misses at the start of a decode tile: its rows, which other threads computed, the page that it
@@ -67,11 +54,9 @@ template <class T> struct Tile {
     long row, rows, position;
     const int64_t* pages;
     Heads heads;
-    const Leaf* leaves;  // of the session; they count as further rows
-    long num_leaves;
 
     void attend() const {
-        const long groups = heads.count, count = (rows + num_leaves) * groups;
+        const long groups = heads.count, count = rows * groups;
         const long stride = (l.value_dim + LANES - 1) / LANES * LANES;
         float *sums = aligned_floats<Tile>(count * (stride + BLOCK + 3)), *scores = sums + count * stride;
         float *rescale = scores + count * BLOCK, *max_scores = rescale + count, *totals = max_scores + count;
@@ -80,49 +65,30 @@ template <class T> struct Tile {
         for (long q = 0; q < count; q++) {
             max_scores[q] = l.sinks ? l.sinks[heads.first + q % groups] : -INFINITY;
             totals[q] = l.sinks ? 1.0f : 0.0f;
-            queries[q] = elements(query(row_of(q / groups), heads.first + q % groups), q, count);
+            queries[q] = elements(query(row + q / groups, heads.first + q % groups), q, count);
         }
-        // All rows read the same keys and values in [shared_begin, shared_end).
-        long first = span_begin(0) / BLOCK, last = 0, shared_begin = 0, shared_end = span_end(0);
-        for (long r = 0; r < rows + num_leaves; r++) {
-            first = std::min(first, span_begin(r) / BLOCK), last = std::max(last, position_of(r) / BLOCK);
-            shared_begin = std::max(shared_begin, span_begin(r));
-            if (r >= rows) shared_end = std::min(shared_end, position_of(r));
-        }
+        const long first = span_begin(0) / BLOCK, last = (position + rows - 1) / BLOCK;
+        const long shared_begin = span_begin(rows - 1), shared_end = span_end(0);  // what all rows attend to
         count_work("attention", (last + 1 - first) * BLOCK * (l.key_dim + l.value_dim), count, ANY_THREAD);
         Block<T> next = block(first);
         for (long number = first; number <= last; number++) {
             const Block<T> current = next;
             const long start = number * BLOCK;
             next = block(std::min(number + 1, last));
+            score_block(queries, current, next, count, scores);
             if (shared_begin <= start && start + BLOCK <= shared_end) {
-                score_block(queries, current, next, count, scores);
                 softmax_step<true>(l, count, 0, BLOCK, scores, max_scores, totals, rescale);
                 accumulate_block(sums, stride, rescale, scores, current, next, 0, BLOCK, count);
                 continue;
             }
-            score_block(queries, current, next, rows * groups, scores);
-            for (long r = 0, q = 0; r < rows + num_leaves; r++, q += groups) {
+            for (long r = 0, q = 0; r < rows; r++, q += groups) {
                 const long begin = std::max(0L, span_begin(r) - start), end = std::min(BLOCK, span_end(r) - start);
                 if (begin >= end) continue;
-                const Block<T> own = r < rows ? current : with_leaf(current, number, leaves[r - rows]);
-                if (r >= rows) score_block(queries + q, own, next, groups, scores + q * BLOCK);
                 softmax_step<false>(l, groups, begin, end, scores + q * BLOCK, max_scores + q, totals + q, rescale + q);
-                accumulate_block(sums + q * stride, stride, rescale + q, scores + q * BLOCK, own, next, begin, end, groups);
+                accumulate_block(sums + q * stride, stride, rescale + q, scores + q * BLOCK, current, next, begin, end, groups);
             }
         }
         finish(sums, stride, totals, groups);
-    }
-
-    // A leaf reads a copy of its page with itself in place, so it computes exactly what it would as the end of a chain.
-    Block<T> with_leaf(Block<T> block, long number, const Leaf& leaf) const {
-        if (leaf.position / BLOCK != number) return block;
-        const long page = leaf.position % BLOCK / PAGE, size = PAGE * (l.key_dim + l.value_dim);
-        T* copy = thread_scratch<T>(size);
-        std::copy_n(block.keys[page], size, copy);
-        place_leaf(l, pages, leaf, heads.kv, copy);
-        block.keys[page] = copy, block.values[page] = copy + PAGE * l.key_dim;
-        return block;
     }
 
     Block<T> block(long number) const {
@@ -134,12 +100,9 @@ template <class T> struct Tile {
         return out;
     }
 
-    long row_of(long r) const { return r < rows ? row + r : leaves[r - rows].row; }
-    long position_of(long r) const { return r < rows ? position + r : leaves[r - rows].position; }
-
     // Row r attends to positions [span_begin(r), span_end(r)).
-    long span_end(long r) const { return position_of(l.non_causal ? std::max(r, rows - 1) : r) + 1; }
-    long span_begin(long r) const { return l.window ? std::max(0L, position_of(r) + 1 - l.window) : 0; }
+    long span_end(long r) const { return position + (l.non_causal ? rows : r + 1); }
+    long span_begin(long r) const { return l.window ? std::max(0L, position + r + 1 - l.window) : 0; }
 
     const T* query(long r, long h) const {
         return in.cos ? (const T*)in.rotated + (r * l.heads + h) * l.key_dim
@@ -185,12 +148,12 @@ template <class T> struct Tile {
     }
 
     void finish(float* sums, long stride, const float* total, long groups) const {
-        for (long q = 0; q < (rows + num_leaves) * groups; q++) {
+        for (long q = 0; q < rows * groups; q++) {
             interleave(sums + q * stride, split_dims<T>(l.value_dim));
-            T* out = (T*)in.out + (row_of(q / groups) * l.heads + heads.first + q % groups) * l.value_dim;
+            T* out = (T*)in.out + ((row + q / groups) * l.heads + heads.first + q % groups) * l.value_dim;
             for (long d = 0; d < l.value_dim; d += LANES)
                 store(out + d, l.value_dim - d, load(sums + q * stride + d) / vector(total[q]));
-            if (l.output_gate) apply_gate(row_of(q / groups), heads.first + q % groups, out);
+            if (l.output_gate) apply_gate(row + q / groups, heads.first + q % groups, out);
         }
     }
 
@@ -203,20 +166,6 @@ template <class T> struct Tile {
         }
     }
 };
-
-Step without_leaves(Step s) {
-    while (s.count && s.tiles[4 * s.count - 3] < 0) s.count--;
-    return s;
-}
-
-// The leaves that attend with a tile: those of its session, if it is the session's last tile.
-std::pair<const Leaf*, const Leaf*> leaves_of(const Step& step, long num_tiles, const int64_t* tile) {
-    const Leaf *begin = (const Leaf*)step.tiles + num_tiles, *end = (const Leaf*)step.tiles + step.count;
-    if (tile + 4 != (const int64_t*)begin && tile[4 + 3] == tile[3]) return {end, end};
-    const auto is_own = [&](const Leaf& leaf) { return leaf.page_table == tile[3]; };
-    begin = std::find_if(begin, end, is_own);
-    return {begin, std::find_if_not(begin, end, is_own)};
-}
 
 // Into how many parts to divide the `groups` query heads of each task, if there are too few tasks for the team.
 // Every part reads the keys and values again, which costs about as much as one more head.
@@ -249,23 +198,20 @@ template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, c
     team.wait();
 }
 
-template <class T> void attend(Barrier& team, const Layer& l, const Step& step, const Inputs& in) {
-    const Step s = without_leaves(step);
+template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
     const long groups = l.heads / l.kv_heads, parts = parts_per_task(s.count * l.kv_heads, groups);
     const bool independent_tasks = parts == 1 && one_tile_per_session(s);
-    if (!independent_tasks) write_kv<T>(team, l, step, in);
+    if (!independent_tasks) write_kv<T>(team, l, s, in);
 #pragma omp for schedule(dynamic) nowait
     for (long task = 0; task < s.count * l.kv_heads * parts; task++) {
         const int64_t* tile = s.tiles + 4 * (task / parts / l.kv_heads);
         const long head = task / parts % l.kv_heads;
         const Heads heads = part_of_group(head, groups, task % parts, parts);
-        const auto [leaves, end] = leaves_of(step, s.count, tile);
         if (independent_tasks) {
             prefetch_tile<T>(l, s, in, tile, head);
             write_tile<T>(l, s, in, tile, head);
-            for (const Leaf* leaf = leaves; leaf < end; leaf++) write_tile<T>(l, s, in, (const int64_t*)leaf, head);
         }
-        Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], heads, leaves, end - leaves}.attend();
+        Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], heads}.attend();
     }
     team.wait();
 }
@@ -282,20 +228,9 @@ template <class T> void attend_on_team(const Layer& l, const Step& s, const Inpu
     run_on_team(s.threads, [&](Barrier& team) { attend<T>(team, l, s, in); });
 }
 
-template <class T> void accept_leaf(const Layer& l, const Step& s, long index) {
-    const Leaf& leaf = ((const Leaf*)s.tiles)[without_leaves(s).count + index];
-    const int64_t* pages = s.pages + leaf.page_table;
-    for (long head = 0; head < l.kv_heads; head++)
-        place_leaf(l, pages, leaf, head, keys_of<T>(l, pages[leaf.position / PAGE], head));
-}
-
 }  // namespace
 
 extern "C" {
 void paceline_attend_float32(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<float>(*l, *s, *in); }
 void paceline_attend_bfloat16(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<bf16>(*l, *s, *in); }
-
-// Moves a leaf of a finished step to its position.
-void paceline_accept_leaf_float32(const Layer* l, const Step* s, long index) { accept_leaf<float>(*l, *s, index); }
-void paceline_accept_leaf_bfloat16(const Layer* l, const Step* s, long index) { accept_leaf<bf16>(*l, *s, index); }
 }

@@ -63,11 +63,10 @@ struct StateRows {
 
 // The batch of one step. A tile is consecutive rows of one session: {first row, number of rows, first position, offset
 // of the session's page table in `pages`}. Page tables are padded with page 0 to whole attention blocks.
-// Leaves follow the tiles, as {row, minus the spare position for its keys and values, position, offset of the page table}.
 struct Step {
     const int64_t* tiles;
     const int64_t* pages;
-    long count;  // number of tiles and leaves
+    long count;  // number of tiles
     long threads;
     const StateRows* state_rows;
     long num_state_rows;  // 0 without recurrent layers

@@ -88,12 +88,4 @@ template <class T> void write_row(const Layer& l, const Inputs& in, long row, lo
              (T*)in.rotated + (row * l.heads + q) * l.key_dim);
 }
 
-// Copies one position's K and V. `from` and `to` are the starts of a head's part of a page.
-template <class T> void copy_position(const Layer& l, const T* from, long from_offset, T* to, long to_offset) {
-    const long values = PAGE * l.key_dim;
-    for (long d = 0; d < values; d += UNIT<T> * PAGE)
-        std::copy_n(from + d + from_offset * UNIT<T>, UNIT<T>, to + d + to_offset * UNIT<T>);
-    std::copy_n(from + values + from_offset * l.value_dim, l.value_dim, to + values + to_offset * l.value_dim);
-}
-
 }  // namespace
