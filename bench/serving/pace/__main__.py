@@ -6,6 +6,7 @@ streamed. Compared settings take turns. The cases and their bars:
 
   plain     a fake engine with 8 ms steps, with speculation off and in auto mode on nearly random text. Share of the
             engine's rate at 1, 16 and 64 requests: at least 0.95, 0.9 and 0.8. Accepted draft tokens do not count.
+            With --against, at least as fast as the baseline.
   faults    the same in auto mode, with 2 ms added to each round trip to a worker, or with the draft worker frozen just
             before the requests. At least 0.97 of the undisturbed share.
   router    tokens per CPU second of the router replica at 256 requests: at least 3 times the baseline's.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from argparse import Namespace
+from contextlib import ExitStack
 from functools import partial
-from itertools import count, islice
+from itertools import count, islice, product
 
 from paceline_client import AsyncClient, Speculation
 
@@ -54,15 +55,20 @@ async def _warm_up(*endpoints: Endpoint) -> None:
 async def plain(cluster: RunningCluster, arguments: Namespace) -> bool:
     num_tokens = QUICK_TOKENS if arguments.quick else PLAIN_TOKENS
     print(f"SIMULATED step times; share of the engine's rate, with {num_tokens} tokens per request")
-    endpoint = endpoint_of(cluster)
-    await _warm_up(endpoint)
     met = True
-    for concurrency, bar in MIN_SHARES.items():
-        for speculation in (OFF, AUTO):
+    with ExitStack() as stack:
+        endpoints = {THIS: endpoint_of(cluster)}
+        if arguments.against:
+            endpoints[BASELINE] = endpoint_of(stack.enter_context(paceline_up(arguments.against, UP_OPTIONS)))
+        await _warm_up(*endpoints.values())
+        settings = {name: partial(take_sample, endpoint) for name, endpoint in endpoints.items()}
+        for concurrency, speculation in product(MIN_SHARES, (OFF, AUTO)):
             label = f"concurrency {concurrency}, speculation {speculation.mode}"
             loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats + 1)]
-            figures = await measure_in_turn(label, {"share": partial(take_sample, endpoint)}, loads, engine_share)
-            met &= judge(label, figures["share"], bar)
+            figures = await measure_in_turn(label, settings, loads, engine_share)
+            met &= judge(label, figures[THIS], MIN_SHARES[concurrency])
+            if arguments.against:
+                met &= judge_ratio(f"{label}, this / baseline", figures[THIS], figures[BASELINE], 1.0)
     return met
 
 
