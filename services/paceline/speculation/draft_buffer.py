@@ -27,24 +27,27 @@ NO_CHAIN = Chain()
 class DraftBuffer:
     """``reserve`` may run in an engine's thread while ``replace`` runs in another, so each field changes at once."""
 
-    __slots__ = ("_latest", "_max_drafts", "_reserved", "_vocab_size")
+    __slots__ = ("_exhausted", "_latest", "_max_drafts", "_reserved", "_vocab_size")
 
     def __init__(self, *, max_drafts: int, vocab_size: int) -> None:
         self._max_drafts = max_drafts
         self._vocab_size = vocab_size
         self._latest = 0, DraftTree(0)  # with its id
         self._reserved = 0, NO_CHAIN  # with the length of the text that it continues
+        self._exhausted: DraftTree | None = None  # the text has left all of its paths
 
     def replace(self, tree_id: int, tree: DraftTree) -> None:
         if tree_id >= self._latest[0]:
             self._latest = tree_id, tree
 
     def may_continue(self, text_len: int) -> bool:
-        return self._latest[1].may_continue(text_len)
+        tree = self._latest[1]
+        return tree is not self._exhausted and tree.may_continue(text_len)
 
     def is_growing(self, text_len: int) -> bool:
         """Whether a draft model is extending the tree, so that most rounds will find drafts."""
-        return self._latest[1].draft_step_us > 0 and self.may_continue(text_len)
+        tree = self._latest[1]
+        return tree.draft_step_us > 0 and tree.may_continue(text_len)
 
     def chain(self, text: Sequence[int], sampled: Sequence[int] = ()) -> Chain:
         """Return the drafts for the round after ``text`` and the ``sampled`` tokens, which are not yet part of it."""
@@ -59,20 +62,26 @@ class DraftBuffer:
 
     def _best(self, text: Sequence[int], sampled: Sequence[int]) -> Chain:
         tree_id, tree = self._latest
-        if not tree.may_continue(len(text)):
+        if tree is self._exhausted or not tree.may_continue(len(text)):
             return NO_CHAIN
         committed = [*text[tree.position :], *sampled]
         best = NO_CHAIN
         best_gain = -1.0
+        is_exhausted = True
         for proposer, paths in enumerate(tree.proposers):
             path = paths.after(committed)
-            if not path.tokens or max(path.tokens) >= self._vocab_size:
+            if not path.tokens:
+                continue
+            is_exhausted = False
+            if max(path.tokens) >= self._vocab_size:
                 continue
             max_length = min(paths.max_draft_tokens, self._max_drafts)
             length, gain = _best_prefix(path.confidence[:max_length], tree.row_costs)
             if length and gain > best_gain:
                 best = Chain(path, length, max_length, tree_id, proposer)
                 best_gain = gain
+        if is_exhausted:
+            self._exhausted = tree
         return best
 
 
