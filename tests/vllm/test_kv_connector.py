@@ -91,6 +91,7 @@ async def test_wrong_bytes_under_a_valid_checksum_would_change_the_tokens(target
     assert tokens != expected
 
 
+@pytest.mark.quick
 async def test_a_corrupt_record_is_recomputed_and_replaced(target, redis, stored):
     source, expected = stored
     async with new_verifier(target, redis=redis.url) as second:
@@ -104,7 +105,7 @@ async def test_a_corrupt_record_is_recomputed_and_replaced(target, redis, stored
 
 
 def keys_of(client, source):
-    chain = client.service._executor._kv_connector._new_chain(source.tenant, source.tokens)
+    chain = client.service._executor._kv_connector._new_chain(source, source.tokens)
     chain.update()
     return [link.key for link in chain.keys]
 

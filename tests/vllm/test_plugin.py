@@ -161,13 +161,14 @@ def test_drafts_survive_async_scheduling_chunked_prefill_and_preemption(model, m
             engine.engine_core.shutdown()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("change", "message"),
     [
         ({"speculator_options": {"drafts": ["127.0.0.1:1"], "deadline": 5}}, "deadline: expected a known field"),
         ({"speculator_options": None}, "drafts: expected a value"),
         ({"draft_sample_method": "probabilistic"}, "draft_sample_method: expected greedy"),
-        ({"enable_adaptive_verification": True}, "enable_adaptive_verification: expected it unset"),
+        ({"enable_adaptive_verification": True}, "enable_adaptive_verification: .* leave it out"),
         ({"model": "small"}, "the draft workers load the draft model"),
         ({"target_parallel_config": SimpleNamespace(pipeline_parallel_size=2)}, "pipeline_parallel_size: expected 1"),
     ],
