@@ -14,7 +14,7 @@ from grpc_health.v1 import health
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.status import RETRY_AFTER_KEY, status_of
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, PacelineError, Unauthenticated
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unauthenticated, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -237,7 +237,8 @@ class CallLimiter(grpc.aio.ServerInterceptor):
                 async with asyncio.timeout(self._request_timeout_s):
                     request = await context.read()
             except TimeoutError:
-                raise DeadlineExceeded(f"no request received within {self._request_timeout_s:g} s") from None
+                # This process may be the one that stalled. No work has begun, so the caller can retry.
+                raise Unavailable(f"no request received within {self._request_timeout_s:g} s") from None
             if request is None or request is grpc.aio.EOF:
                 raise InvalidRequest("message", expected="one that can be decoded", got="none, or other bytes")
             return request

@@ -141,7 +141,7 @@ class DeadlineExceeded(PacelineError):
 
 
 class Unavailable(PacelineError):
-    """No worker can serve the request now."""
+    """The request cannot be served now, but a retry may succeed."""
 
     retry_after_s = 0.5
 

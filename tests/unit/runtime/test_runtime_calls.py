@@ -39,10 +39,10 @@ async def test_silent_calls_do_not_block_others() -> None:
             check.cancel()
 
 
-async def test_a_missing_request_times_out() -> None:
+async def test_a_missing_request_times_out_with_a_status_that_clients_retry() -> None:
     async with serving(max_calls=1, request_timeout_s=0.2) as (_, channel):
         call = silent(channel, f"/{NAME}/Describe")
-        assert await bounded(call.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert await bounded(call.code()) is grpc.StatusCode.UNAVAILABLE
         assert (await describe(channel)).incarnation == "i"
 
 
