@@ -1,7 +1,7 @@
 """Turns a cycle's recorded responses into target caches, within the disk limit.
 
-Hidden states are recomputed from tokens. That works for every verifier engine, and costs serving neither its prefix
-cache nor its tree drafts, as live capture would.
+Hidden states are recomputed from tokens. That works for every verifier engine, and does not cost serving its prefix
+cache, as live capture would.
 """
 
 from __future__ import annotations
