@@ -53,7 +53,7 @@ class TargetTokens:
         return count
 
     def confidence(self, index: int) -> float:
-        """Return the probability of all decisions behind a token, plus that of other choices which give it too."""
+        """Return the draft's probability of a target token, summed over its known spellings in draft tokens."""
         chosen = 1.0
         by_other_choices = 0.0
         for decision in self._decisions:
