@@ -16,9 +16,9 @@ from paceline.learner.cycle import run_cycle
 from paceline.learner.loop import Learner
 from paceline.learner.run import Run, caches_by_age
 from paceline.learner.serving import owning
-from paceline.learning.folder import LearningFolder
-from paceline.learning.identity import default_folder
-from paceline.learning.traffic import list_traffic
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.identity import default_folder
+from paceline.learner_store.traffic import list_traffic
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
@@ -27,7 +27,7 @@ from paceline.router.tenants.receipts import Receipt
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Budget
 
-from tests.unit.learning.test_loop import Process
+from tests.unit.learner.test_loop import Process
 from tests.unit.provenance.kit import run
 from tests.waiting import PATIENCE_S
 

@@ -5,13 +5,13 @@ import asyncio
 import httpx
 import pytest
 from paceline.audit.reading import find_responses
-from paceline.learning.folder import LearningFolder
+from paceline.learner_store.folder import LearningFolder
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from tests.acceptance.hostile import tiny_model
 from tests.e2e.hosting import PATIENT
-from tests.unit.learning.draft_models import save_model
+from tests.unit.learner.draft_models import save_model
 from tests.waiting import PATIENCE_S, until
 
 NUM_REQUESTS, NUM_TOKENS = 48, 12

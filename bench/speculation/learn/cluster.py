@@ -12,8 +12,8 @@ from pathlib import Path
 from paceline.datasets import TargetCache
 from paceline.files import completions
 from paceline.learner.data import GENERAL
-from paceline.learning.folder import LearningFolder
-from paceline.learning.traffic import list_traffic
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.traffic import list_traffic
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats

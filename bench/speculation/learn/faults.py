@@ -15,8 +15,8 @@ from pathlib import Path
 
 from paceline.drafters.hidden import checkpoint
 from paceline.learner.run import CycleResult, Run
-from paceline.learning.folder import LearningFolder, checksum
-from paceline.learning.state import Version
+from paceline.learner_store.folder import LearningFolder, checksum
+from paceline.learner_store.state import Version
 from paceline.local.spec import SHIPPED
 
 from bench.lib import stats

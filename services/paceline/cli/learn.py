@@ -10,9 +10,9 @@ import click
 
 from paceline.cli.delegate import exec_module
 from paceline.cli.learning_status import learning_lines
-from paceline.learning.folder import LearningFolder
-from paceline.learning.identity import default_root
-from paceline.learning.state import LearningState
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.identity import default_root
+from paceline.learner_store.state import LearningState
 from paceline.local.spec import SHIPPED
 from paceline.terminal.errors import BadInput, handle_cli_errors
 

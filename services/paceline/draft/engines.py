@@ -13,7 +13,7 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import PagedEngine
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.learning.draft_model import tunable_draft_model
+from paceline.learner_store.draft_model import tunable_draft_model
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
 from paceline.types.capabilities import VLLM

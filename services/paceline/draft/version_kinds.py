@@ -16,7 +16,7 @@ from paceline.draft.room import VersionSize
 from paceline.drafters.selection import checkpoint_kind, draft_weights, drafter_names
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
-from paceline.learning.draft_model import tunable_draft_model
+from paceline.learner_store.draft_model import tunable_draft_model
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import TRAINABLE_DRAFTERS
 

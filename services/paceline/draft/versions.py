@@ -19,8 +19,8 @@ from paceline.draft.merged_copy import delete_abandoned_copies
 from paceline.draft.service import DraftService
 from paceline.draft.version_kinds import Build, HiddenVersions, ModelVersions, expected_size
 from paceline.engine.loader.adapter import is_adapter
-from paceline.learning.folder import LearningFolder, checksum
-from paceline.learning.state import LearningState, Version
+from paceline.learner_store.folder import LearningFolder, checksum
+from paceline.learner_store.state import LearningState, Version
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest, PacelineError
 

@@ -9,7 +9,7 @@ from paceline.config.learner import LearnerConfig
 from paceline.config.loading import load
 from paceline.engine.loader import resolver
 from paceline.learner.serving import serve
-from paceline.learning.identity import identity
+from paceline.learner_store.identity import identity
 from paceline.runtime.command import init_service, report_error
 from paceline.types.errors import PacelineError
 

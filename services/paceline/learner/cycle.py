@@ -16,8 +16,8 @@ from paceline.learner.interface import Training
 from paceline.learner.model_training import ModelTraining
 from paceline.learner.responses import TooFewResponses
 from paceline.learner.run import CacheSummary, CycleResult, Origin, Run, caches_by_age, remove
-from paceline.learning.folder import LearningFolder, checksum
-from paceline.learning.state import LearningState, Version
+from paceline.learner_store.folder import LearningFolder, checksum
+from paceline.learner_store.state import LearningState, Version
 from paceline.runtime.command import report_error
 from paceline.runtime.process import follow_parent
 from paceline.types.errors import PacelineError

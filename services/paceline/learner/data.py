@@ -19,8 +19,8 @@ from paceline.learner import rehearsal, responses
 from paceline.learner.disk import DiskBudget
 from paceline.learner.memory import require_memory
 from paceline.learner.run import Run, caches_by_age
-from paceline.learning.state import LearningState
-from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
+from paceline.learner_store.state import LearningState
+from paceline.learner_store.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.capture.hidden_states import HiddenStateExtractor, SampleTokens
 from paceline.types.errors import InvalidRequest
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from paceline.config.learner import LearnerConfig
 from paceline.learner.run import CacheSummary, Run, caches_by_age
-from paceline.learning.state import MAX_VERSIONS, LearningState
-from paceline.learning.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
+from paceline.learner_store.state import MAX_VERSIONS, LearningState
+from paceline.learner_store.traffic import MAX_OUTPUT_TOKENS, MAX_PROMPT_TOKENS
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _MAX_CYCLES = 32  # whose data is kept

@@ -21,7 +21,7 @@ from paceline.learner import data
 from paceline.learner.interface import Trained
 from paceline.learner.responses import HELD_OUT, TRAINING, TooFewResponses, evaluated, with_replay
 from paceline.learner.run import Run, caches_by_age, remove
-from paceline.learning.state import LearningState
+from paceline.learner_store.state import LearningState
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import has_copyable_layers

@@ -14,9 +14,9 @@ from paceline.config.learner import LearnerConfig
 from paceline.learner.attempts import Attempts
 from paceline.learner.responses import Census
 from paceline.learner.run import CycleResult, Origin, Run, caches_by_age, remove
-from paceline.learning.folder import LearningFolder, checkpoint_files, checksum
-from paceline.learning.state import HEARTBEAT_S, LearningState
-from paceline.learning.traffic import MAX_FILES, TrafficFile, list_traffic
+from paceline.learner_store.folder import LearningFolder, checkpoint_files, checksum
+from paceline.learner_store.state import HEARTBEAT_S, LearningState
+from paceline.learner_store.traffic import MAX_FILES, TrafficFile, list_traffic
 from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)

@@ -25,7 +25,7 @@ from paceline.learner.interface import Trained
 from paceline.learner.memory import require_memory
 from paceline.learner.responses import HELD_OUT, MAX_EVALUATED, TRAINING, evaluated
 from paceline.learner.run import Run, caches_by_age
-from paceline.learning.state import LearningState
+from paceline.learner_store.state import LearningState
 from paceline.text.codec import token_table
 from paceline.training.adaptation.evaluation import fit_temperature, measure, predict
 from paceline.training.adaptation.examples import Example, ExampleBuilder

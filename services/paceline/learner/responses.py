@@ -11,8 +11,8 @@ from typing import TypeVar
 from paceline.files import completions
 from paceline.files.completions import CapturedCompletion
 from paceline.learner.run import CacheSummary
-from paceline.learning.state import LearningState
-from paceline.learning.traffic import TrafficFile, list_traffic
+from paceline.learner_store.state import LearningState
+from paceline.learner_store.traffic import TrafficFile, list_traffic
 from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")

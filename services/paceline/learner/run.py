@@ -8,8 +8,8 @@ from typing import ClassVar, Self
 
 from paceline.config.base import StrictConfig
 from paceline.files.atomic import write_atomically
-from paceline.learning.folder import LearningFolder
-from paceline.learning.state import Version
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.state import Version
 
 
 class RunRecord(StrictConfig):

@@ -19,9 +19,9 @@ from typing import BinaryIO
 from paceline.config.learner import LearnerConfig
 from paceline.learner.loop import NO_TENANTS, Learner
 from paceline.learner.run import Run, remove
-from paceline.learning.folder import PRIVATE, LearningFolder
-from paceline.learning.identity import identity
-from paceline.learning.state import LearningState
+from paceline.learner_store.folder import PRIVATE, LearningFolder
+from paceline.learner_store.identity import identity
+from paceline.learner_store.state import LearningState
 from paceline.runtime.compute import limit_openmp_spinning
 from paceline.runtime.interpreter import module_command
 from paceline.runtime.process import announce, handled_signals

@@ -9,9 +9,9 @@ from typing import Any, cast
 from paceline.config.learner import LearnerConfig
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.loader.adapter import is_adapter
-from paceline.learning.draft_model import tunable_draft_model
-from paceline.learning.folder import LearningFolder
-from paceline.learning.identity import default_folder
+from paceline.learner_store.draft_model import tunable_draft_model
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.identity import default_folder
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
 from paceline.types.errors import InvalidRequest

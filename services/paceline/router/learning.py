@@ -13,9 +13,9 @@ from typing import Any
 
 from paceline.files.completions import CapturedCompletion
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.learning import traffic
-from paceline.learning.folder import LearningFolder
-from paceline.learning.state import LearningState
+from paceline.learner_store import traffic
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.state import LearningState
 from paceline.router.guardrail_monitor import SYNC_TIMEOUT_S, GuardrailMonitor
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.speculation.steering import ANY

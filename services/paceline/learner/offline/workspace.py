@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paceline.config.base import StrictConfig
 from paceline.files.atomic import write_atomically
-from paceline.learning.folder import PRIVATE
+from paceline.learner_store.folder import PRIVATE
 from paceline.training.capture.conversations import Conversation
 from paceline.types.errors import Unavailable
 

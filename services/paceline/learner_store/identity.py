@@ -11,7 +11,7 @@ from pathlib import Path
 from paceline.config.learner import LearnerConfig
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.loader import cache_folder, resolver
-from paceline.learning.folder import checksum
+from paceline.learner_store.folder import checksum
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import TRAINABLE_DRAFTERS
 

@@ -9,10 +9,10 @@ from paceline.learner.loop import NO_TENANTS, Learner
 from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import CacheSummary, CycleResult, Origin, Run
 from paceline.learner.serving import owning
-from paceline.learning.folder import LearningFolder, checksum
+from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.types.errors import InvalidRequest, Unavailable
 
-from tests.unit.learning.kit import prompts, record, states, version
+from tests.unit.learner.kit import prompts, record, states, version
 
 
 @dataclass

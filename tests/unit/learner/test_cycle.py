@@ -14,12 +14,12 @@ from paceline.learner.cycle import baselines_of, judge, run_cycle
 from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import CacheSummary, Run
 from paceline.learner.serving import owning
-from paceline.learning.folder import LearningFolder
-from paceline.learning.state import LearningState
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.state import LearningState
 from paceline.types.errors import InvalidRequest
 
 from tests.acceptance.hostile import tiny_model
-from tests.unit.learning.kit import prompts, record, version
+from tests.unit.learner.kit import prompts, record, version
 
 NEW_TOKEN, SECRET_TOKEN = 30_000, 30_001  # beyond the draft vocabulary
 

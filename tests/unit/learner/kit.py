@@ -4,8 +4,8 @@ from itertools import count, islice
 
 from paceline.files.completions import CapturedCompletion
 from paceline.learner.responses import split_of
-from paceline.learning.state import Version
-from paceline.learning.traffic import write_traffic
+from paceline.learner_store.state import Version
+from paceline.learner_store.traffic import write_traffic
 
 
 def version(number, state="canary", tenants=("a",), checksum=""):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paceline.files.completions import CapturedCompletion, CompletionLog
-from paceline.learning.folder import PRIVATE
+from paceline.learner_store.folder import PRIVATE
 
 MAX_PROMPT_TOKENS = MAX_OUTPUT_TOKENS = 1024
 MAX_FILES = 8192

@@ -7,12 +7,12 @@ from paceline.learner.cycle import run_cycle
 from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import CacheSummary, Origin, Run
 from paceline.learner.serving import owning
-from paceline.learning.folder import LearningFolder
+from paceline.learner_store.folder import LearningFolder
 from paceline.local.learning import learning_defaults
 from paceline.local.spec import ClusterSpec, Configurations
 
-from tests.unit.learning.draft_models import publish, save_model, save_random_adapter
-from tests.unit.learning.kit import prompts, record
+from tests.unit.learner.draft_models import publish, save_model, save_random_adapter
+from tests.unit.learner.kit import prompts, record
 
 ANSWER, OTHER_ANSWER, SECRET = (50, 51) * 5, (60, 61) * 5, (70,) * 10
 

@@ -14,7 +14,7 @@ from paceline.draft.service import DraftService
 from paceline.draft.versions import VersionLoader
 from paceline.draft.worker import DraftWorker
 from paceline.engine.loader.merge import merge_adapter
-from paceline.learning.folder import LearningFolder, checksum
+from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.training.adaptation.model import AdaptedModel
 from paceline.types.params import SamplingParams
 from tokenizers import Tokenizer
@@ -22,7 +22,7 @@ from tokenizers import Tokenizer
 from tests.congruence.engine_tiny import tiny_model
 from tests.unit.draft.draft_kit import INCARNATION, opening, task
 from tests.unit.drafters.translation.kit import tokenizer_files
-from tests.unit.learning.kit import version
+from tests.unit.learner.kit import version
 from tests.waiting import until
 
 SHAPE = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}

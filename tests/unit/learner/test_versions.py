@@ -5,11 +5,11 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.guardrails.readings import Reading
 from paceline.guardrails.trial import VersionTrial
-from paceline.learning.folder import LearningFolder
-from paceline.learning.state import LearningState
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.state import LearningState
 from paceline.speculation.steering import Scope, VersionOffer
 
-from tests.unit.learning.kit import states, version
+from tests.unit.learner.kit import states, version
 
 STATE = LearningState(
     model_id="m",

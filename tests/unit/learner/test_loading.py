@@ -18,11 +18,11 @@ from paceline.draft.room import VersionSize
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.torch_engine import TorchEngine
-from paceline.learning.folder import LearningFolder
+from paceline.learner_store.folder import LearningFolder
 from paceline.types.errors import Unavailable
 
 from tests.unit.drafters.hidden_folder import demo_drafter
-from tests.unit.learning.draft_models import (
+from tests.unit.learner.draft_models import (
     check_a_version_comes_and_goes,
     count_instances,
     following,

@@ -5,14 +5,14 @@ import sys
 
 import pytest
 from paceline.files import completions
-from paceline.learning.folder import LearningFolder
-from paceline.learning.state import LearningState
-from paceline.learning.traffic import list_traffic, prune_traffic, shortened
+from paceline.learner_store.folder import LearningFolder
+from paceline.learner_store.state import LearningState
+from paceline.learner_store.traffic import list_traffic, prune_traffic, shortened
 from paceline.types.capabilities import Capabilities
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import REPLAY_OF, Resume
 
-from tests.unit.learning.kit import record
+from tests.unit.learner.kit import record
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
 

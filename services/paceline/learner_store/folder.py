@@ -12,7 +12,7 @@ from pathlib import Path
 from paceline.config.loading import parse
 from paceline.files.atomic import write_atomically
 from paceline.guardrails.state import TrialState
-from paceline.learning.state import LearningState
+from paceline.learner_store.state import LearningState
 from paceline.types.errors import InvalidRequest
 
 PRIVATE = 0o700  # the folders hold users' text
