@@ -23,7 +23,7 @@ from paceline.router.tenants.auth import OPEN, Keys
 from paceline.runtime import trust
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import Connect
-from paceline.runtime.worker import WorkerService
+from paceline.runtime.worker.service import WorkerService
 from paceline.verifier import assembly as verifying
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient

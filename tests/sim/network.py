@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from paceline.runtime.worker import RouterStream, Streams
+from paceline.runtime.worker.streams import RouterStream, Streams
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 
 from tests.sim.workers import SimDraft, SimVerifier

@@ -25,7 +25,7 @@ from paceline.redis_client.client import RedisClient
 from paceline.runtime.ports import authority, is_everywhere
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
-from paceline.runtime.worker import WorkerService
+from paceline.runtime.worker.service import WorkerService
 from paceline.types.workers import MAX_MEMBERS, CacheTier, Member, Side
 
 log = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from paceline.config.draft import DraftConfig
 from paceline.runtime import command
-from paceline.runtime.worker import run
+from paceline.runtime.worker.lifecycle import run
 
 DESCRIPTION = "A draft worker: proposes tokens for many sessions at once."
 

@@ -25,7 +25,7 @@ from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
 from paceline.runtime.server import MAX_MESSAGE_BYTES
-from paceline.runtime.worker import Runner
+from paceline.runtime.worker.service import Runner
 from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest

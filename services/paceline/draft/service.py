@@ -22,7 +22,8 @@ from paceline.drafters.interface import AheadResult, Drafter
 from paceline.runtime.calls import Context
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService, reading
+from paceline.runtime.worker.service import Runner, WorkerService
+from paceline.runtime.worker.streams import RouterStream, Streams, reading
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun

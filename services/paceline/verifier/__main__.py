@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from paceline.config.verifier import VerifierConfig
 from paceline.runtime import command
-from paceline.runtime.worker import run
+from paceline.runtime.worker.lifecycle import run
 
 DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the target model and commits the output."
 

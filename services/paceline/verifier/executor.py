@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from paceline.runtime.trust import Connect
-from paceline.runtime.worker import Runner
+from paceline.runtime.worker.service import Runner
 from paceline.types.messages import SessionOpen
 from paceline.verifier.feature_sender import FeatureSender
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange

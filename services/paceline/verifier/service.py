@@ -17,7 +17,8 @@ from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.calls import Context
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import OPEN, Connect
-from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, WorkerService
+from paceline.runtime.worker.service import HOUSEKEEPING_S, WorkerService
+from paceline.runtime.worker.streams import RouterStream
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import StepRun

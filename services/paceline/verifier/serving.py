@@ -13,7 +13,7 @@ from paceline.runtime.compute import ComputeThread
 from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
 from paceline.runtime.reminders import Reminders
-from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
+from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans

@@ -11,7 +11,7 @@ from typing import Any
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import MAX_MESSAGE_BYTES
-from paceline.runtime.worker import RouterStream, Streams
+from paceline.runtime.worker.streams import RouterStream, Streams
 from paceline.types import wire
 from paceline.types.errors import Overloaded
 from paceline.types.messages import Resync, ResyncReason, StepReport, VerifyResult

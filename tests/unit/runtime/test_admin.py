@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 from paceline.drafters.ngram import NgramDrafter
-from paceline.runtime.admin import admin_app
 from paceline.runtime.trust import OPEN, Trust
+from paceline.runtime.worker.admin import admin_app
 
 from tests.unit.draft.draft_kit import opening
 from tests.unit.draft.draft_service_kit import Cluster, served

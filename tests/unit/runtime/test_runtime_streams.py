@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.runtime.worker import RouterStream, reading
+from paceline.runtime.worker.streams import RouterStream, reading
 from paceline.types.errors import InvalidRequest, Overloaded
 
 from tests.waiting import PATIENCE_S

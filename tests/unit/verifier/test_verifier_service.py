@@ -12,7 +12,7 @@ from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import ChainedKey, TieredCache
-from paceline.runtime.worker import DRAIN_SESSION_TTL_S
+from paceline.runtime.worker.service import DRAIN_SESSION_TTL_S
 from paceline.types import wire
 from paceline.types.facts import StepRun
 from paceline.types.messages import (

@@ -10,7 +10,7 @@ from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.runtime.ports import Reservation
 from paceline.runtime.trust import OPEN
-from paceline.runtime.worker import create_worker_server
+from paceline.runtime.worker.lifecycle import create_worker_server
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import Side, VerifierInfo
 from paceline.v1 import common_pb2 as common

@@ -8,7 +8,7 @@ from functools import partial
 
 from paceline.engine.round_engine import BatchResult, RoundBatch, RoundEngine
 from paceline.runtime.trust import Connect
-from paceline.runtime.worker import Runner
+from paceline.runtime.worker.service import Runner
 from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor

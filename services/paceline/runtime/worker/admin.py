@@ -26,7 +26,7 @@ from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import authority, is_loopback, shared_socket
 from paceline.runtime.trust import Trust, is_token, metrics_token
-from paceline.runtime.worker import WorkerService
+from paceline.runtime.worker.service import WorkerService
 from paceline.types.errors import DeadlineExceeded, InvalidRequest
 
 MAX_CONNECTIONS = 256

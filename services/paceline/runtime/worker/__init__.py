@@ -1,0 +1,1 @@
+"""Code shared by draft workers and verifiers."""
