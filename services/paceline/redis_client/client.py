@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby, islice
 from typing import Any, Literal
 
 from redis.asyncio import Redis, RedisCluster
@@ -178,6 +179,17 @@ class RedisClient:
                 replies[index] = reply
         return replies
 
+    async def execute_in_order(self, sequences: Sequence[Sequence[Command]]) -> list[list[Any]]:
+        """Like ``execute``, but the commands of each sequence take effect in their order, whatever their keys.
+
+        A Cluster orders only the commands of one key. There, a sequence takes a round trip for each change of key, and
+        ends at its first failure.
+        """
+        if self.is_cluster:
+            return await asyncio.gather(*map(self._execute_key_by_key, sequences))
+        replies = iter(await self.execute([command for sequence in sequences for command in sequence]))
+        return [list(islice(replies, len(sequence))) for sequence in sequences]
+
     async def execute_bulk(
         self, direction: Literal["read", "write"], key: bytes, command: Sequence[Buffer]
     ) -> Buffer | None:
@@ -200,6 +212,14 @@ class RedisClient:
         for threads in self._threads.values():
             await asyncio.to_thread(threads.shutdown)
         await self._replace_client(None, {})
+
+    async def _execute_key_by_key(self, commands: Sequence[Command]) -> list[Any]:
+        replies: list[Any] = []
+        for _, same_key in groupby(commands, key=lambda command: command[1]):
+            replies += await self.execute(list(same_key))
+            if None in replies:
+                break
+        return replies + [None] * (len(commands) - len(replies))
 
     def _shard_for(self, key: bytes) -> Shard | None:
         if self._closed.is_set() or not isinstance(self._redis, RedisCluster):

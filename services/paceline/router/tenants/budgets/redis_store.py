@@ -8,7 +8,7 @@ from typing import Any
 from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
 from paceline.router.shared_state import cluster_trusts, redis_url
-from paceline.router.tenants.budgets.stores import RETENTION_S, Counters, is_counter
+from paceline.router.tenants.budgets.stores import RETENTION_S, Account, Counters, is_counter
 
 NAMESPACE_VARIABLE = "PACELINE_BUDGET_NAMESPACE"
 
@@ -35,20 +35,35 @@ class RedisCounters:
 
     async def exchange(self, counters: Counters, now: float) -> Counters | None:
         await self._client.start()
-        keys = {account: self._prefix + f":{account.tenant}:{account.period}".encode() for account in counters}
-        commands: list[Command] = []
-        # A month's charge is written before, and read after, the day's record that its reservation has ended.
-        for account, values in reversed(list(counters.items())):
-            if values:
-                scores = (part for name, value in values.items() for part in (value, name))
-                commands += [("ZADD", keys[account], "GT", *scores), ("EXPIRE", keys[account], RETENTION_S)]
-        replies = await self._client.execute([*commands, *(("ZRANGE", k, 0, -1, "WITHSCORES") for k in keys.values())])
-        if None in replies:
-            return None
-        return {account: _parse(reply) for account, reply in zip(keys, replies[len(commands) :], strict=True)}
+        by_tenant: dict[str, list[Account]] = {}
+        for account in counters:
+            by_tenant.setdefault(account.tenant, []).append(account)
+        sequences = [self._commands(accounts, counters) for accounts in by_tenant.values()]
+        held: dict[Account, dict[str, int]] = {}
+        for accounts, replies in zip(by_tenant.values(), await self._client.execute_in_order(sequences), strict=True):
+            if None in replies:
+                return None
+            held.update(zip(accounts, map(_parse, replies[-len(accounts) :]), strict=True))
+        return held
 
     async def close(self) -> None:
         await self._client.close()
+
+    def _commands(self, accounts: list[Account], counters: Counters) -> list[Command]:
+        """Write and then read one tenant's accounts, of which the day's is the first.
+
+        A month's charge is written before, and read after, the day's record that its reservation has ended.
+        """
+        commands: list[Command] = []
+        for account in reversed(accounts):
+            if values := counters[account]:
+                scores = (part for name, value in values.items() for part in (value, name))
+                commands.append(("ZADD", self._key(account), "GT", *scores))
+                commands.append(("EXPIRE", self._key(account), RETENTION_S))
+        return commands + [("ZRANGE", self._key(account), 0, -1, "WITHSCORES") for account in accounts]
+
+    def _key(self, account: Account) -> bytes:
+        return self._prefix + f":{account.tenant}:{account.period}".encode()
 
 
 def _parse(reply: list[Any]) -> dict[str, int]:
