@@ -15,7 +15,8 @@ from typing import Protocol, TypeVar
 
 from paceline.audit.resumes import RESUME_WINDOW_S
 from paceline.redis_client.client import RedisClient
-from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile, file_name
+from paceline.router.tenants.host_files import file_name
+from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
-from urllib.parse import quote
 
+from paceline.router.tenants.host_files import CORRUPT_MARK, PART_SUFFIXES, delete_abandoned
 from paceline.runtime.bounded_thread import BoundedThread
 from paceline.runtime.reloader import file_signature
 
@@ -21,7 +21,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-CORRUPT_MARK = ".corrupt-"  # in the name of a file that was set aside
 FILE_ERRORS = (OSError, ValueError, sqlite3.Error)
 _LOCK_RETRY_S = 0.01
 # The statements are fixed, so all but the first two mean a damaged header or another program's schema.
@@ -34,13 +33,8 @@ _CORRUPTION_CODES = {
 }
 
 
-def file_name(stem: str, host: str) -> str:
-    """``host`` gives this machine a file of its own, because SQLite's write-ahead log does not work over a network."""
-    return f"{stem}.{quote(host, safe='')}.sqlite" if host else f"{stem}.sqlite"
-
-
 class SqliteFile:
-    """Opened on first use, in a thread of its own.
+    """Opened on first use, in a thread of its own. The files that other hosts have abandoned are deleted then.
 
     Args:
         schema: a script that creates whatever is missing.
@@ -118,21 +112,25 @@ class SqliteFile:
                 self._set_aside("only its write-ahead log is left")
             elif not self._wal.exists() and Path(f"{self._path}-shm").exists():
                 self._set_aside("its write-ahead log was deleted")
+            previous = self._signature
+            # Compared before disconnecting, because a new file can then get a deleted one's inode.
+            if file_signature(str(self._path))[:1] != previous[:1]:
+                self._on_new_file()
             self._disconnect()
             database = self._database = sqlite3.connect(self._path, self._timeout_s)
-            previous, self._signature = self._signature, file_signature(str(self._path))
-            if previous[:1] != self._signature[:1]:
-                self._on_new_file()
+            self._signature = file_signature(str(self._path))
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("PRAGMA synchronous = NORMAL")  # with WAL, a commit needs no fsync to be safe
             database.executescript(self._schema)
             self._signature = file_signature(str(self._path))
+        if not previous:
+            delete_abandoned(self._path)
         return database
 
     def _set_aside(self, reason: str) -> None:
         """Needs the lock. Open connections stay with the old files, so they cannot harm the new ones."""
         kept = self._path.with_suffix(f"{CORRUPT_MARK}{time.time_ns()}.sqlite")
-        for suffix in ("-shm", "-wal", ""):
+        for suffix in PART_SUFFIXES:
             part = Path(f"{self._path}{suffix}")
             with suppress(FileNotFoundError):
                 if self._keep_corrupt:

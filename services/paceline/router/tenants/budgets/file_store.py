@@ -16,13 +16,15 @@ from functools import partial
 from pathlib import Path
 
 from paceline.router.tenants.budgets.stores import RETENTION_S, Counters, is_counter
-from paceline.router.tenants.sqlite_file import CORRUPT_MARK, FILE_ERRORS, SqliteFile, file_name
+from paceline.router.tenants.host_files import CORRUPT_MARK, file_name, other_files
+from paceline.router.tenants.sqlite_file import FILE_ERRORS, SqliteFile
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.reloader import file_signature
 
 log = logging.getLogger(__name__)
 
 MERGE_INTERVAL_S = 10.0  # between searches for changes in the folder's other files
+MAX_MERGES = 16  # files per exchange, which has a deadline
 _STEM = "budgets-v1"
 _CREATE = (
     "CREATE TABLE IF NOT EXISTS counters (tenant TEXT, period TEXT, name TEXT, value INTEGER, expires_at REAL, "
@@ -49,7 +51,8 @@ class SqliteCounters:
         self._warn = RateLimitedLogger(log)
         # The rest is used only by the file's thread.
         self._merged: dict[Path, tuple[int, ...]] = {}  # signatures of the other files
-        self._merged_at = -math.inf
+        self._changed: list[Path] = []  # still to merge
+        self._searched_at = -math.inf
 
     async def exchange(self, counters: Counters, now: float) -> Counters | None:
         try:
@@ -62,8 +65,10 @@ class SqliteCounters:
         await self._file.close()
 
     def _exchange(self, counters: Counters, now: float, database: sqlite3.Connection) -> Counters:
-        if abs(now - self._merged_at) >= MERGE_INTERVAL_S:
-            self._merge_other_files(database, {account.period for account in counters}, now)
+        if not self._changed and abs(now - self._searched_at) >= MERGE_INTERVAL_S:
+            self._find_changed_files()
+            self._searched_at = now
+        self._merge_changed_files(database, {account.period for account in counters}, now)
         for account, values in counters.items():
             if values:
                 database.executemany(_MERGE, [(*account, *item, now + RETENTION_S) for item in values.items()])
@@ -73,24 +78,34 @@ class SqliteCounters:
             raise ValueError("a row is not a counter")
         return held
 
-    def _merge_other_files(self, database: sqlite3.Connection, periods: Collection[str], now: float) -> None:
-        paths = sorted(set(self._path.parent.glob(f"{_STEM}*.sqlite")) - {self._path})
-        self.corrupt_files = [str(path) for path in paths if CORRUPT_MARK in path.name]
-        for path in paths:
-            signature = file_signature(str(path)) + file_signature(f"{path}-wal")
-            if signature != self._merged.get(path):
-                try:
-                    rows = [(*row, now + RETENTION_S) for row in _readable_rows(path, periods)]
-                except OSError as error:
-                    self._warn("cannot read the budget usage in %s: %r", path, error)
-                    continue
-                with database:
-                    database.executemany(_MERGE, rows)
-                self._merged[path] = signature
-        self._merged_at = now
+    def _find_changed_files(self) -> None:
+        paths = other_files(self._path)
+        self.corrupt_files = sorted(str(path) for path in paths if CORRUPT_MARK in path.name)
+        self._merged = {path: self._merged[path] for path in paths if path in self._merged}
+        self._changed = [path for path in paths if _signature(path) != self._merged.get(path)]
+
+    def _merge_changed_files(self, database: sqlite3.Connection, periods: Collection[str], now: float) -> None:
+        """The newest go first, since they hold what their hosts have merged from the older ones."""
+        for path in self._changed[:MAX_MERGES]:
+            signature = _signature(path)
+            try:
+                rows = [(*row, now + RETENTION_S) for row in _readable_rows(path, periods)]
+            except OSError as error:
+                self._warn("cannot read the budget usage in %s: %r", path, error)
+                continue
+            with database:
+                database.executemany(_MERGE, rows)
+            self._merged[path] = signature
+        del self._changed[:MAX_MERGES]
 
     def _forget_merges(self) -> None:
-        self._merged, self._merged_at = {}, -math.inf
+        self._merged = {}
+        self._changed = []
+        self._searched_at = -math.inf
+
+
+def _signature(path: Path) -> tuple[int, ...]:
+    return file_signature(str(path)) + file_signature(f"{path}-wal")
 
 
 def _readable_rows(path: Path, periods: Collection[str]) -> Iterator[tuple[str, str, str, int]]:
