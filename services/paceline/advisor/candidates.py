@@ -12,7 +12,7 @@ from typing import cast
 
 from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Method, SkippedCandidate, Target
 from paceline.drafters.hidden.loading import read_projector
-from paceline.drafters.selection import checkpoint_kind
+from paceline.drafters.selection import checkpoint_kind, default_draft_weights
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, footprint
@@ -62,7 +62,9 @@ class ModelFiles:
         model = self._located.get(candidate.model)
         if model is None:
             return _NO_FOOTPRINT
-        return footprint(model, _DTYPE, "" if on_gpu or model.is_block_quantised else "int8")
+        if model.is_block_quantised:
+            return footprint(model, _DTYPE)
+        return footprint(model, _DTYPE, default_draft_weights("cuda" if on_gpu else "cpu", _DTYPE))
 
 
 def given_candidates(draft_models: Sequence[str], checkpoints: Sequence[str]) -> list[DrafterOption]:

@@ -18,7 +18,13 @@ from paceline.drafters.hidden.mtp import config as mtp
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.drafters.selection import auto_model, default_drafter, draft_window_tokens, drafter_names
+from paceline.drafters.selection import (
+    auto_model,
+    default_draft_weights,
+    default_drafter,
+    draft_window_tokens,
+    drafter_names,
+)
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -308,9 +314,9 @@ def _build_mtp(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     head, model = mtp.read_config(folder), resolver.LocalModel(folder, folder.resolve().name)
     dtype, device = _dtype_and_device(config)
     _set_hidden_threads(config, model)
-    can_quantise = device.type == "cpu" and settings.dtype == "bfloat16" and not model.is_block_quantised
-    int8 = config.auto_weights and can_quantise
-    options = TorchOptions(settings.context_tokens, device=settings.device, weights="int8" if int8 else "")
+    may_quantise = config.auto_weights and not model.is_block_quantised
+    weights = default_draft_weights(device.type, settings.dtype) if may_quantise else ""
+    options = TorchOptions(settings.context_tokens, device=settings.device, weights=weights)
     model_id = f"{resolver.parse(settings.target).model_id if settings.target else model.model_id}-{mtp.MTP}"
     loaded = load_head(folder, model_id, dtype, options)
     progress(f"drafter {mtp.MTP}: the head in {folder}, up to {head.draft_tokens} tokens, backend {loaded.backend}")

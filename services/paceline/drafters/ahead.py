@@ -185,16 +185,5 @@ class AheadDrafting:
 
 def _slice(session: FollowedSession, branch: Branch) -> Slice:
     sequence = branch.sequence
-    processor = session.state.logits_processor
-    return Slice(
-        sequence.session_id,
-        sequence.start,
-        tuple(sequence.pending),
-        1,
-        sequence.sampling,
-        sequence.prompt_len,
-        sequence.choice,
-        logits_processors=(processor.row(branch.tokens),) if processor else (),
-        confidence=True,
-        alternatives=1 + sequence.num_runners_up if sequence.num_runners_up else 0,
-    )
+    rows = len(sequence.pending)
+    return session.state.step_slice(sequence, branch.tokens, rows, samples=True, num_runners_up=sequence.num_runners_up)

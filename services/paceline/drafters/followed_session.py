@@ -115,7 +115,7 @@ class FollowedSession:
         session = self.state.session
         run = host.prepare(self.state, self._text_len)
         if run is None:
-            # An attempt in a full KV cache drops all other trees, so the next one waits for a renewal.
+            # An attempt reads the whole text, which is too slow to repeat in every step. Wait for a renewal.
             self._may_plant = host.is_prefilling(session.session_id)
             return
         self.state.update_processor(host.processors, self._text_len)

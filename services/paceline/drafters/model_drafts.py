@@ -29,6 +29,25 @@ class ModelSession:
     def update_processor(self, processors: DraftProcessors, text_len: int) -> None:
         self.logits_processor = processors.at(self.session, self.logits_processor, text_len)
 
+    def step_slice(
+        self, sequence: DraftSequence, drafts: Sequence[int], rows: int, *, samples: bool, num_runners_up: int = 0
+    ) -> Slice:
+        """Return the first ``rows`` pending tokens of a sequence that continues the text with ``drafts``."""
+        processor = self.logits_processor
+        return Slice(
+            session_id=sequence.session_id,
+            start=sequence.start,
+            tokens=tuple(sequence.pending[:rows]),
+            samples=int(samples),
+            sampling=sequence.sampling,
+            prompt_len=sequence.prompt_len,
+            choice=sequence.choice,
+            logits_processors=(processor.row(drafts),) if processor and samples else (),
+            proposes=sequence.sampling.rejects,
+            confidence=samples and not sequence.sampling.rejects,
+            alternatives=1 + num_runners_up if num_runners_up else 0,
+        )
+
 
 @dataclass(slots=True)
 class ModelDraft:
@@ -65,21 +84,8 @@ class ModelDraft:
         return self.max_tokens
 
     def next_slice(self, rows: int) -> Slice:
-        sequence = self.sequence
-        logits_processor = self.state.logits_processor
-        samples = self.active and rows >= len(sequence.pending)
-        return Slice(
-            session_id=sequence.session_id,
-            start=sequence.start,
-            tokens=tuple(sequence.pending[:rows]),
-            samples=int(samples),
-            sampling=sequence.sampling,
-            prompt_len=sequence.prompt_len,
-            choice=sequence.choice,
-            logits_processors=(logits_processor.row(self.drafts),) if logits_processor and samples else (),
-            proposes=sequence.sampling.rejects,
-            confidence=samples and not sequence.sampling.rejects,
-        )
+        samples = self.active and rows >= len(self.sequence.pending)
+        return self.state.step_slice(self.sequence, self.drafts, rows, samples=samples)
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
         if result.error is not None:

@@ -58,12 +58,15 @@ def draft_window_tokens(config: DraftConfig) -> int:
 
 
 def draft_weights(config: DraftConfig) -> str:
-    """The draft model's quantisation scheme, or empty for none.
-
-    int8 halves the bytes that a step reads and hardly changes acceptance. Only the CPU kernels multiply it directly.
-    """
+    """The draft model's quantisation scheme, or empty for none."""
     engine = config.engine
     if engine is None:
         return ""
-    suitable = (engine.device, engine.dtype) == ("cpu", "bfloat16") and not resolver.is_fake(engine.model)
-    return engine.weights or ("int8" if config.auto_weights and suitable else "")
+    if engine.weights or not config.auto_weights or resolver.is_fake(engine.model):
+        return engine.weights
+    return default_draft_weights(engine.device, engine.dtype)
+
+
+def default_draft_weights(device: str, dtype: str) -> str:
+    """int8 halves the bytes that a step reads and hardly changes acceptance. Only CPU kernels multiply it directly."""
+    return "int8" if device == "cpu" and dtype == "bfloat16" else ""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
+from paceline.speculation.pricing import FREE, Prices
 from paceline.types.draft_tree import FRACTIONS, DraftTree
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal
 
@@ -76,7 +78,7 @@ class DraftBuffer:
             if max(path.tokens) >= self._vocab_size:
                 continue
             max_length = min(paths.max_draft_tokens, self._max_drafts)
-            length, gain = _best_prefix(path.confidence[:max_length], tree.row_costs)
+            length, gain = _prices(tree.row_costs).best_prefix(path.confidence[:max_length])
             if length and gain > best_gain:
                 best = Chain(path, length, max_length, tree_id, proposer)
                 best_gain = gain
@@ -85,17 +87,7 @@ class DraftBuffer:
         return best
 
 
-def _best_prefix(confidences: Sequence[float], row_costs: bytes) -> tuple[int, float]:
-    """``Prices.best_prefix`` for packed costs. It runs between two steps, so it makes no calls per token."""
-    costs = row_costs.ljust(len(confidences), row_costs[-1:] or b"\0")
-    best_length = 0
-    best_gain = 0.0
-    survival = 1.0
-    gain = 0.0
-    for position, confidence in enumerate(confidences):
-        survival *= confidence
-        gain += survival - FRACTIONS[costs[position]]
-        if gain >= best_gain:
-            best_length = position + 1
-            best_gain = gain
-    return best_length, best_gain
+@lru_cache(maxsize=256)  # the trees of one verifier share their costs
+def _prices(row_costs: bytes) -> Prices:
+    """Unpack a tree's costs, whose unit of time is one token."""
+    return Prices(1.0, tuple(FRACTIONS[cost] for cost in row_costs)) if row_costs else FREE

@@ -5,6 +5,7 @@ Time is spent on drafts only where it is expected to commit more tokens than it 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -37,13 +38,21 @@ class Prices:
         Args:
             confidences: for each token, the probability that it is accepted if all before it are.
         """
-        best_length, best_gain = 0, 0.0
-        survival, gain = 1.0, 0.0
+        # Verifiers run this between two steps, so it makes no calls per token.
+        rows_s = self.rows_s
+        num_priced = len(rows_s)
+        token_s = self.token_s or math.inf
+        best_length = 0
+        best_gain = 0.0
+        survival = 1.0
+        gain = 0.0
         for position, confidence in enumerate(confidences):
+            row_s = rows_s[position if position < num_priced else -1]
             survival *= confidence
-            gain += survival - self.row_cost(position)
+            gain += survival - row_s / token_s
             if gain >= best_gain:
-                best_length, best_gain = position + 1, gain
+                best_length = position + 1
+                best_gain = gain
         return best_length, best_gain
 
 

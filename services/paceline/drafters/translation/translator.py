@@ -45,7 +45,7 @@ class Translator:
             for end in accumulate(lengths[:-1]):
                 completions[piece[:end]].append(token)
         self.completions = dict(completions)
-        self.first_target_index = np.array(self.first_target_tokens)
+        self.first_target_index = np.array(self.first_target_tokens)  # the list is faster for single tokens
 
     def draft_text(self, target_tokens: Sequence[int]) -> bytes:
         """Return the bytes that target tokens add to the draft model's text."""
