@@ -10,7 +10,7 @@ applications:
     deployments:
       - name: router
         autoscaling_config: {min_replicas: 2, max_replicas: 8}
-        user_config:  # any router setting of docs/configuration.md; a change takes effect without a restart
+        user_config:  # any router setting; a change takes effect without a restart
           http_host: ${NODE_IP}
           grpc_host: ${NODE_IP}
           api_keys_file: ${API_KEYS_FILE}

@@ -11,8 +11,8 @@ image:
   # Names of image pull Secrets.
   pullSecrets: []
 
-# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md. For GPUs,
-# set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args.
+# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/advanced-settings.md. For
+# GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args.
 verifiers: {"main": {}}
 
 # Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or `draftModel`.
@@ -168,7 +168,7 @@ router:
   guardrails: {}
   # The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart.
   routes: {}
-  # Any router setting of docs/configuration.md. Overrides what the chart sets.
+  # Any router setting of docs/advanced-settings.md. Overrides what the chart sets.
   config: {}
 
 autoscaler:
@@ -221,7 +221,7 @@ learn:
   # Container resources other than the device. The low CPU request makes training yield to serving. Memory defaults to
   # the verifier pool's.
   resources: {"requests": {"cpu": "100m"}}
-  # Any learner setting of docs/configuration.md, such as `tenants`. Overrides what the chart sets.
+  # Any learner setting of docs/advanced-settings.md, such as `tenants`. Overrides what the chart sets.
   config: {}
 
 # How routers discover workers.

@@ -68,10 +68,10 @@ class EngineConfig(StrictConfig):
     """cpu, cuda or cuda:N. On a GPU the native engine is a slow reference implementation."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads per step. By default the physical cores within the CPU quota, or fewer for a small model.
-    Part of the numerics class, unless the kernels run the whole model."""
+    It can change the rounding, and so the numerics class, of a model that runs partly in torch."""
     kv_tokens: int | None = Field(None, ge=16)
     """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536.
-    On a CPU that limit is for every 16 threads, unless the context is longer than it."""
+    On a CPU, 32 threads double that limit and 48 triple it, unless the model's context exceeds 65,536."""
     kv_memory_fraction: float | None = Field(None, gt=0, le=1)
     """Without `kv_tokens`: the KV cache's share of the memory left after weights and other caches. By default 0.5 on a
     CPU and 0.8 on a GPU."""
@@ -82,7 +82,7 @@ class EngineConfig(StrictConfig):
     resolve differently. Part of the numerics class."""
     numerics: Literal["auto", "amx", "native", "portable"] = "auto"
     """`portable` is bitwise identical on every CPU that has kernels. `native` is faster on CPUs with bfloat16
-    instructions, and `amx` uses the tiles of Xeons. `auto` is the last of these that works.
+    instructions, and `amx` uses the tiles of Xeons. `auto` tries `amx`, then `native`, then `portable`.
     Part of the numerics class."""
     row_tile: int | None = Field(None, ge=1, le=256)
     """Rows per matmul tile. The default depends on the device. Part of the numerics class."""

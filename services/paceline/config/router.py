@@ -116,7 +116,7 @@ class RouterConfig(ServiceConfig):
     """Maximum running requests per router. Tenants share them fairly, subject to the verifiers' KV cache capacity."""
     max_waiting: int = Field(256, ge=0)
     """Maximum queued requests per router; further ones fail with RESOURCE_EXHAUSTED. Tenants share the queue by weight.
-    It can hold up to twice as many while the backlog of a tenant that had it to itself drains."""
+    If one tenant has filled it, others still get their share, up to twice this number in all."""
     tenant_max_sessions: int | None = Field(None, ge=1)
     """Maximum running requests per tenant, unless the keys file sets one. Null means no limit."""
     tenant_max_waiting: int | None = Field(None, ge=0)

@@ -1,4 +1,4 @@
-"""The lookup that drafts from a request's predicted output. ``rounds.prediction`` finds the place in it."""
+"""The lookup that drafts from a request's predicted output. ``speculation.prediction`` finds the place in it."""
 
 from __future__ import annotations
 
