@@ -10,8 +10,6 @@ a paired bootstrap over the prompts. The cases:
   routing   cost and score of the built-in classifier's choice between --small-model and --model, beside each alone and
             random routing at equal cost. An answer costs its prompt and output tokens times the model's parameters.
             Classifiers and thresholds are cross-validated; the intervals leave out the variance of training. No bar.
-  failover  every verifier of --model gets SIGKILL under load, and restarts later. Bars: --small-model answers all new
-            requests, which are marked, and traffic returns.
 
 Without --prompts, the problems are generated arithmetic. --quick cuts answers too short for meaningful scores.
 """
@@ -31,16 +29,15 @@ from paceline.types.errors import InvalidRequest
 from bench.lib import machine, stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
-from bench.quality import failover, routing, table
+from bench.quality import routing, table
 from bench.quality.generation import collect_answers
 from bench.quality.problems import Problem, generated_problems, read_problems
-from bench.quality.routed_cluster import NUM_PRIMARIES, routed_cluster
 from bench.quality.store import Answer, AnswerStore
 from bench.quality.timing import time_variants
 from bench.quality.variants import Deployment, Variant, table_variants
 from bench.speculation.pair.cases import positive
 
-CASES = ("table", "routing", "failover")
+CASES = ("table", "routing")
 
 
 def parser() -> ArgumentParser:
@@ -61,8 +58,6 @@ def parser() -> ArgumentParser:
         ("--k", 3, "draft tokens per round"),
         ("--timed-prompts", SampleSize(6, quick=stats.MIN_REPEATS), "prompts to time"),
         ("--timed-tokens", SampleSize(64, quick=8), "output tokens of a timed response"),
-        ("--requests", SampleSize(8, quick=2), "requests to the primary before and after the outage"),
-        ("--outage-s", SampleSize(20, quick=2), "seconds from the kill until the verifiers are started again"),
     ):
         add(name, type=positive, default=default, metavar="N", help=f"{meaning} (default: %(default)s)")
     return options
@@ -106,14 +101,12 @@ async def measure(problems: Sequence[Problem], arguments: Namespace) -> bool:
         needed |= {"plain": rows["plain"], "small": Variant(Deployment(arguments.small_model))}
     source = arguments.prompts.name if arguments.prompts else "generated arithmetic"
     print(f"\n{len(problems)} prompts of {source}, greedy, at most {arguments.max_tokens} tokens")
-    answers = await scored_answers(needed, questions, arguments) if needed else {}
+    answers = await scored_answers(needed, questions, arguments)
     met = True
     if "table" in arguments.cases:
         met &= await table_case(problems, rows, answers, arguments)
     if "routing" in arguments.cases:
         routing_case(problems, answers, arguments)
-    if "failover" in arguments.cases:
-        met &= await failover_case(questions, arguments)
     return met
 
 
@@ -141,15 +134,6 @@ def routing_case(problems: Sequence[Problem], answers: table.Answers, arguments:
         print(f"{size}: {Path(model).name}, {num_parameters / 1e6:.0f} M parameters, {num_cut_off} answers cut off")
         outcomes.append(routing.Outcomes.of(problems, own, num_parameters))
     routing.print_routing([problem.question for problem in problems], *outcomes)
-
-
-async def failover_case(questions: Sequence[str], arguments: Namespace) -> bool:
-    primary, fallback = Path(arguments.model).name, Path(arguments.small_model).name
-    print(f"\ncase failover: {NUM_PRIMARIES} verifiers of {primary}, with {fallback} as the fallback")
-    print(f"{failover.NUM_STREAMS} streams x {failover.MAX_TOKENS} tokens; restart after {arguments.outage_s} s")
-    async with routed_cluster(arguments.model, arguments.small_model, arguments.outage_s) as cluster:
-        outage = await failover.run_outage(cluster, questions, arguments.requests)
-    return outage.judge()
 
 
 def main() -> int:

@@ -22,17 +22,12 @@ class RequestFailed(RuntimeError):
 
 @dataclass(slots=True)
 class Reply:
-    """A response, which is partial if its request failed."""
-
     stream: Response = field(default_factory=lambda: Response(time.perf_counter()))
     text: str = ""
-    model: str = ""
-    headers: Mapping[str, str] = field(default_factory=dict)
     finish_reason: str = ""
     record: dict[str, Any] = field(default_factory=dict)  # the response's `paceline` object
 
     def add(self, chunk: Mapping[str, Any]) -> None:
-        self.model = chunk["model"]
         self.record = chunk.get("paceline", self.record)
         self.stream.prompt_tokens += chunk.get("prompt_token_ids", [])
         for choice in chunk["choices"]:
@@ -47,11 +42,9 @@ class Client:
         self._http = http
         self._model = model
 
-    async def ask(
-        self, question: str, max_tokens: int, options: Mapping[str, object], reply: Reply | None = None
-    ) -> Reply:
-        """Stream an answer, into ``reply`` if the caller needs to watch it. Raises RequestFailed."""
-        reply = reply or Reply()
+    async def ask(self, question: str, max_tokens: int, options: Mapping[str, object]) -> Reply:
+        """Stream an answer. Raises RequestFailed."""
+        reply = Reply()
         body = {
             "model": self._model,
             "messages": [{"role": "user", "content": question}],
@@ -63,7 +56,6 @@ class Client:
             **options,
         }
         async with self._http.stream("POST", "/v1/chat/completions", json=body) as response:
-            reply.headers = response.headers
             if response.is_error:
                 raise RequestFailed(f"HTTP {response.status_code}: {(await response.aread()).decode()}")
             async for line in response.aiter_lines():
@@ -79,7 +71,7 @@ class Client:
 
 @asynccontextmanager
 async def connect(url: str, model: str) -> AsyncIterator[Client]:
-    """Yield a client that asks for ``model``, which may be a route."""
+    """Yield a client that asks for ``model``."""
     # Without keep-alive, no request can race with the server closing an idle connection.
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
     async with httpx.AsyncClient(base_url=url, timeout=_TIMEOUT_S, limits=limits, trust_env=False) as http:

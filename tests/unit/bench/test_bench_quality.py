@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,9 +15,7 @@ from bench.quality import table
 from bench.quality.bootstrap import bootstrap, mean
 from bench.quality.client import Reply
 from bench.quality.cross_validation import EASY, HARD, NUM_FOLDS, folds, route_held_out
-from bench.quality.outage import Attempt, Outage
 from bench.quality.problems import Problem, generated_problems, read_problems
-from bench.quality.routed_cluster import ALIAS
 from bench.quality.routing import Outcomes, against_random, routed, verdict
 from bench.quality.store import Answer, AnswerStore
 from bench.quality.variants import Deployment, Variant, table_variants
@@ -157,34 +154,3 @@ def test_the_labels_of_a_fold_do_not_affect_its_routing() -> None:
     shares = (0.25, 0.5, 0.75)
     first, second = route_held_out(examples, shares), route_held_out(flipped, shares)
     assert all(first[share][index] == second[share][index] for share in shares for index in held_out)
-
-
-def attempt(sent_at: float, model: str, *, marked: bool = False, error: str = "") -> Attempt:
-    headers = {"x-paceline-route": ALIAS, **({"x-paceline-fallback": "unavailable"} if marked else {})}
-    failed = [{"model": "large", "reason": "unavailable"}] if marked else []
-    reply = Reply(
-        Response(sent_at, [sent_at + 0.5]), model=model, headers=headers, record={"route": {"failed": failed}}
-    )
-    return Attempt(reply, error, ended_at=sent_at + 1)
-
-
-@pytest.mark.parametrize(
-    ("new", "met"),
-    [
-        ([attempt(11, "small", marked=True), attempt(21, "large")], True),
-        ([attempt(11, "small"), attempt(21, "large")], False),
-        ([attempt(11, "small", marked=True), attempt(12, "", error="HTTP 503"), attempt(21, "large")], False),
-        ([attempt(11, "small", marked=True), attempt(12, "large"), attempt(21, "large")], False),
-        ([attempt(11, "small", marked=True), attempt(21, "large", marked=True)], False),
-        ([attempt(11, "small", marked=True), attempt(21, "large"), attempt(22, "small", marked=True)], False),
-        ([attempt(11, "small", marked=True)], False),
-        ([attempt(21, "large")], False),
-    ],
-)
-def test_an_outage_passes_only_with_marked_fallbacks_and_a_lasting_return(new: list[Attempt], met: bool) -> None:
-    earlier = [attempt(0, "large"), attempt(9.4, "large", error="the stream failed")]
-    assert Outage("large", "small", [*earlier, *new], killed_at=10, ready_at=20).judge() is met
-
-
-def test_an_outage_without_load_fails() -> None:
-    assert not Outage("large", "small", [], killed_at=10, ready_at=math.inf).judge()
