@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.native_peers.everyday.server import PeerServer, request_fields
-from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP, SERVER, Project
+from bench.native_peers.everyday.server import PeerServer, request_fields, server_command
+from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP, Project
 
 _CONTEXT_TOKENS = 1024
 _NO_FLASH_ATTENTION = ("--flash-attn", "off")
@@ -13,17 +13,11 @@ _REPACK = ("--run-time-repack",)
 
 
 def peer_settings(file: Path, threads: int) -> list[PeerServer]:
-    def defaults(project: Project, *options: str) -> PeerServer:
-        command = [project.program(SERVER), "--model", str(file), *options]
-        command += ["--threads", str(threads)]
-        command += ["--parallel", "1"]
-        command += ["--ctx-size", str(_CONTEXT_TOKENS)]
-        command += ["--cache-ram", "0"]
-        return PeerServer(
-            project.origin(), project.name, tuple(command), request_fields({"temperature": 0, "top_k": 1})
-        )
+    def defaults(project: Project) -> PeerServer:
+        command = (*server_command(project, threads, _CONTEXT_TOKENS), "--model", str(file))
+        return PeerServer(project.origin(), project.name, command, request_fields({"temperature": 0, "top_k": 1}))
 
-    original, fork = defaults(LLAMA_CPP, "--fit", "off", "--offline"), defaults(IK_LLAMA_CPP)
+    original, fork = defaults(LLAMA_CPP), defaults(IK_LLAMA_CPP)
     return [
         original,
         original.with_options("flash attention off", _NO_FLASH_ATTENTION),

@@ -11,9 +11,9 @@ from paceline.runtime.resources import available_cpus
 
 from bench.everyday.options import BF16, Q4_K_M, gguf_file
 from bench.lib import machine
-from bench.native_peers.everyday.server import PeerServer, request_fields
+from bench.native_peers.everyday.server import PeerServer, request_fields, server_command
 from bench.native_peers.llama_cpp.gguf_files import converted
-from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP, SERVER, Project
+from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP, Project
 from bench.speculation.pair.auto.draft_replay import load_codec
 
 Stage = Mapping[str, Sequence[str]]
@@ -38,7 +38,7 @@ def _llama_cpp(arguments: Namespace, weights: str) -> ChatPeer:
         draft = ("--spec-type", "draft-simple", "--spec-draft-model", gguf_file(arguments, Q4_K_M))
         for length in (3, 7):
             drafters[f"Q4_K_M draft of {length} tokens"] = (*draft, "--spec-draft-n-max", str(length))
-    return ChatPeer(_defaults(LLAMA_CPP, arguments, weights, "--fit", "off", "--offline"), [_ATTENTION, drafters])
+    return ChatPeer(_defaults(LLAMA_CPP, arguments, weights), [_ATTENTION, drafters])
 
 
 def _ik_llama_cpp(arguments: Namespace, weights: str) -> ChatPeer:
@@ -52,12 +52,8 @@ def _ik_llama_cpp(arguments: Namespace, weights: str) -> ChatPeer:
     return ChatPeer(_defaults(IK_LLAMA_CPP, arguments, weights), [layout, _ATTENTION, drafters])
 
 
-def _defaults(project: Project, arguments: Namespace, weights: str, *options: str) -> list[PeerServer]:
-    command = [project.program(SERVER), "--jinja", *options]
-    command += ["--threads", str(len(available_cpus()))]
-    command += ["--parallel", "1"]
-    command += ["--ctx-size", str(_MAX_PROMPT_TOKENS + arguments.max_tokens)]
-    command += ["--cache-ram", "0"]
+def _defaults(project: Project, arguments: Namespace, weights: str) -> list[PeerServer]:
+    command = [*server_command(project, len(available_cpus()), _MAX_PROMPT_TOKENS + arguments.max_tokens), "--jinja"]
     fields = request_fields(load_codec(arguments.model).sampling)
     return [
         PeerServer(project.origin(), name.upper(), (*command, "--model", gguf_file(arguments, name)), fields)

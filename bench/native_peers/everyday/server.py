@@ -11,6 +11,7 @@ from paceline.runtime.reloader import file_signature
 
 from bench.everyday.client import Endpoint, connect
 from bench.lib.ports import LOOPBACK, free_port
+from bench.native_peers.llama_cpp.programs import LLAMA_CPP, SERVER, Project
 from bench.native_peers.llama_cpp.server import wait_until_loaded
 from bench.native_peers.peer import peer_process
 
@@ -37,6 +38,18 @@ class PeerServer:
         async with peer_process(command, logs_to_stdout=True) as process, connect(f"http://{LOOPBACK}:{port}") as http:
             await wait_until_loaded(process, http)
             yield Endpoint(http, f"{self.build}; {self.setting}", self.fields, watched_pids=(process.pid,))
+
+
+def server_command(project: Project, threads: int, context_tokens: int) -> list[str]:
+    """Return the command of a server with one slot and no prompt cache, without its model."""
+    command = [project.program(SERVER)]
+    command += ["--threads", str(threads)]
+    command += ["--parallel", "1"]
+    command += ["--ctx-size", str(context_tokens)]
+    command += ["--cache-ram", "0"]
+    if project is LLAMA_CPP:  # its fork lacks these options
+        command += ["--fit", "off", "--offline"]
+    return command
 
 
 def request_fields(sampling: Mapping[str, float]) -> dict[str, object]:
