@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.lib import report
-from bench.speculation.pair import sibling
 from bench.speculation.pair.auto import scenario as auto
 from bench.speculation.pair.everyday import command as everyday
 from bench.speculation.pair.runner import run_scenario
@@ -16,8 +15,8 @@ from bench.speculation.pair.runner import run_scenario
 def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
     if auto.FLAG in argv:
         return run_scenario(auto.SCENARIO, auto.parse_command(argv), argv, results)
-    if sibling.FLAG in argv:
-        return run_scenario(sibling.SCENARIO, sibling.parse_command(argv), argv, results)
+    if "--sibling" in argv:
+        raise SystemExit("--sibling is now --auto with --model and --draft-model; `load` measures several streams.")
     return everyday.main(argv, results)
 
 

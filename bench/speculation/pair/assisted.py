@@ -22,10 +22,10 @@ from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.testbed import Testbed
 
 
-async def compare_with_transformers(bed: Testbed, *, stop_cluster: bool = False) -> bool:
+async def compare_with_transformers(bed: Testbed) -> bool:
     """transformers runs in its own process, which keeps its memory and thread pool out of later cases.
 
-    The engines take turns. For a target too large to load twice, ``stop_cluster`` runs Paceline first and ends it.
+    The target may be too large to load twice, so Paceline runs first and is then stopped.
     """
     if (draft := bed.draft_config.loaded_engine) is None:
         return stats.bars({"the cluster has a draft model": False})
@@ -36,20 +36,16 @@ async def compare_with_transformers(bed: Testbed, *, stop_cluster: bool = False)
     drafts = {"transformers plain": None, "transformers assisted": draft.model}
     rates: dict[str, list[float]] = {side: [] for side in (*drafts, "Paceline")}
     inputs = [(await bed.client.complete(prompt, PLAIN, 1)).prompt_tokens for prompt in bed.few_prompts]
-    if stop_cluster:
-        for prompt in bed.few_prompts:
-            rates["Paceline"].append((await bed.client.complete(prompt, DEFAULT, bed.short_tokens)).rate)
-        await bed.cluster.stop()
-        print("Paceline ran first, and was stopped to free its memory")
+    for prompt in bed.few_prompts:
+        rates["Paceline"].append((await bed.client.complete(prompt, DEFAULT, bed.short_tokens)).rate)
+    await bed.cluster.stop()
+    print("Paceline ran first, and was stopped to free its memory")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         log_progress("loading transformers")
         await asyncio.wrap_future(pool.submit(generate, draft.model, inputs[0], 3))
         for turn, (prompt, ids) in enumerate(zip(bed.few_prompts, inputs, strict=True)):
-            for side in alternating(turn, drafts if stop_cluster else rates):
-                if side in drafts:
-                    response = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
-                else:
-                    response = await bed.client.complete(prompt, DEFAULT, bed.short_tokens)
+            for side in alternating(turn, drafts):
+                response = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
                 rates[side].append(response.rate)
                 log_progress(f"{prompt.kind}: {side} {response.rate:.1f} tokens/s")
         peak = peak_mb(pool.submit(os.getpid).result())

@@ -22,7 +22,6 @@ _COUNTERS = (
     "rounds", "committed_tokens", "drafted_tokens", "verified_tokens", "missed_drafts", "draft_wait_us",
     "verify_wait_us",
 )  # fmt: skip
-_SETTLING_ROUNDS = 2
 _ENDLESS = 1024  # output tokens of a stream that is cancelled
 _STEP_SPREAD_S = 0.03  # the chunks of one step arrive within this time
 
@@ -114,21 +113,6 @@ class Client:
             response.counters = await self._counters() - first
         return response
 
-    async def steady_rounds(self, prompt: Prompt, k: int, rounds: int, drafter: str = "model") -> Counter[str]:
-        """Return the router's counters over rounds at a fixed K, excluding the prefill and the shortened last round."""
-        last = _SETTLING_ROUNDS + rounds
-        num_rounds = 0
-        before = Counter[str]()
-        chunks = self._stream(prompt, fixed(k, drafter), 2 * last * (k + 1), {"ignore_eos": True})
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                num_rounds += bool(_tokens(chunk))
-                if num_rounds == _SETTLING_ROUNDS:
-                    before = await self._counters()
-                elif num_rounds == last:
-                    return await self._counters() - before
-        raise RuntimeError(f"expected {last} rounds, got {num_rounds}")
-
     async def steady_rate(
         self, prompts: Sequence[Prompt], speculation: Speculation, tokens_per_stream: int
     ) -> tuple[float, list[list[int]]]:
@@ -162,16 +146,6 @@ class Client:
 
     async def status(self) -> Any:
         return (await self._http.get("/internal/status")).raise_for_status().json()
-
-    async def draft_hits(self, prompt: Prompt, max_tokens: int, temperature: float) -> list[bool]:
-        """Return one flag per output token, which is False if the draft model proposed a different token."""
-        options = {"temperature": temperature, "stream_options": {"include_provenance": True}}
-        return [
-            source != "corrected"
-            async for chunk in self._stream(prompt, fixed(7), max_tokens, options)
-            for choice in chunk["choices"]
-            for source in choice.get("provenance", {}).get("sources", [])
-        ]
 
     async def _counters(self) -> Counter[str]:
         status = await self.status()

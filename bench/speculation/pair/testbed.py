@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import statistics
 import tempfile
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import httpx
@@ -30,26 +29,12 @@ _TIMEOUT_S = 600.0
 _MAX_SHORT_TOKENS = 32
 
 
-@dataclass(frozen=True, slots=True)
-class CostCurvePlan:
-    """The samples of the verify cost curve."""
-
-    ks: tuple[int, ...]
-    num_rounds: int  # per K and pass
-    num_passes: int
-
-
-_FULL_CURVE = CostCurvePlan(ks=(0, 1, 2, 3, 4, 5, 7, 11), num_rounds=4, num_passes=2)
-_QUICK_CURVE = CostCurvePlan(ks=(0, 5, 7), num_rounds=2, num_passes=1)  # 5 and 7 reach the ceiling's minimum row counts
-
-
 class Testbed:
-    """One running cluster. ``target`` is its name, such as ``bf16``, ``int8`` or ``demo``."""
+    """One running cluster."""
 
     def __init__(
-        self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace, *, thinking: bool | None = None
+        self, cluster: LocalCluster, client: Client, arguments: Namespace, *, thinking: bool | None = None
     ) -> None:
-        self.target = target
         self.cluster = cluster
         self.client = client
         self.arguments = arguments
@@ -58,9 +43,6 @@ class Testbed:
         self.few_prompts = self.one_per_kind[:1] if arguments.quick else self.one_per_kind[::2]  # for slow cases
         self.max_tokens: int = arguments.max_tokens
         self.short_tokens = min(_MAX_SHORT_TOKENS, self.max_tokens)
-        self._pairs: dict[tuple[Prompt, float], Pair] = {}
-        self._hits: dict[tuple[Prompt, float], list[bool]] = {}
-        self._verify_costs: dict[int, float] = {}
 
     def engine_config(self, service: str) -> Any:
         """Return the engine section of the configuration that a worker was started with."""
@@ -70,43 +52,16 @@ class Testbed:
     def draft_config(self) -> DraftConfig:
         return load(DraftConfig, str(self.cluster.log_dir / "draft-0.yaml"))
 
-    async def pair(self, prompt: Prompt, temperature: float = 0.0) -> Pair:
-        """Measure plain and default decoding of a prompt. The result is cached."""
-        key = prompt, temperature
-        if key not in self._pairs:
-            responses = {
-                side: await self.client.complete(
-                    prompt, speculation, self.max_tokens, counters=True, temperature=temperature
-                )
-                for side, speculation in alternating(len(self._pairs), SIDES.items())
-            }
-            self._pairs[key] = Pair(prompt, **responses)
-            log_pair(f"{self.prompts.index(prompt) + 1}/{len(self.prompts)}", self._pairs[key])
-        return self._pairs[key]
-
-    async def draft_hits(self, prompt: Prompt, temperature: float) -> list[bool]:
-        """Return the cached result of ``Client.draft_hits``."""
-        key = prompt, temperature
-        if key not in self._hits:
-            log_progress(f"draft agreement for the ceiling: {prompt.kind}")
-            self._hits[key] = await self.client.draft_hits(prompt, self.max_tokens, temperature)
-        return self._hits[key]
-
-    async def verify_costs(self) -> dict[int, float]:
-        """Measure the router's verify wait in seconds by number of rows (draft tokens + 1). The result is cached."""
-        if not self._verify_costs:
-            plan = _QUICK_CURVE if self.arguments.quick else _FULL_CURVE
-            drafter = "dspark" if self.target == "demo" else "model"
-            waits_s: dict[int, list[float]] = {}
-            for turn in range(plan.num_passes):
-                log_progress(f"verify cost curve, pass {turn + 1} of {plan.num_passes}")
-                for k in alternating(turn, plan.ks):
-                    window = await self.client.steady_rounds(WARM_UP, k, plan.num_rounds, drafter)
-                    # A late or shortened draft would mix steps of different sizes.
-                    if window["rounds"] and window["verified_tokens"] == k * window["rounds"]:
-                        waits_s.setdefault(k + 1, []).append(window["verify_wait_us"] / window["rounds"] / 1e6)
-            self._verify_costs = {rows: statistics.fmean(waits_s[rows]) for rows in sorted(waits_s)}
-        return self._verify_costs
+    async def pair(self, prompt: Prompt) -> Pair:
+        """Measure plain and default decoding of one of ``prompts``."""
+        turn = self.prompts.index(prompt)
+        responses = {
+            side: await self.client.complete(prompt, speculation, self.max_tokens, counters=True)
+            for side, speculation in alternating(turn, SIDES.items())
+        }
+        pair = Pair(prompt, **responses)
+        log_pair(f"{turn + 1}/{len(self.prompts)}", pair)
+        return pair
 
 
 @asynccontextmanager
@@ -130,12 +85,14 @@ async def start_cluster(spec: ClusterSpec) -> AsyncIterator[tuple[LocalCluster, 
 async def start_testbed(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
     """Start and warm up a cluster."""
     log_progress(f"starting the {target} cluster")
-    spec = ClusterSpec(settings=tuple(arguments.set))
-    if target != "demo":
-        weights = target if target in QUANTISED else None
-        spec = replace(spec, model=arguments.model, draft_model=arguments.draft_model, weights=weights)
+    spec = ClusterSpec(
+        model=arguments.model,
+        draft_model=arguments.draft_model,
+        weights=target if target in QUANTISED else None,
+        settings=tuple(arguments.set),
+    )
     async with start_cluster(spec) as (cluster, client):
-        bed = Testbed(target, cluster, client, arguments)
+        bed = Testbed(cluster, client, arguments)
         for speculation in SIDES.values():
             await client.complete(WARM_UP, speculation, bed.short_tokens)
         yield bed

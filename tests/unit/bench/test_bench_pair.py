@@ -11,7 +11,7 @@ from bench.lib.arguments import prompts
 from bench.lib.stats import alternating
 from bench.speculation.pair import workload
 from bench.speculation.pair.__main__ import main
-from bench.speculation.pair.ceiling import near_ceiling, oracle_rate
+from bench.speculation.pair.ceiling import oracle_rate
 from bench.speculation.pair.client import Response, decode_rate
 from bench.speculation.pair.pairs import check_identical
 
@@ -43,12 +43,6 @@ def test_the_oracle_takes_the_cheapest_rounds(
     assert oracle_rate([hit == "1" for hit in hits], costs, draft_s) == pytest.approx(len(hits) / seconds)
 
 
-def test_a_miss_is_excused_only_close_to_a_ceiling_below_the_bar() -> None:
-    assert near_ceiling(1.9, ceiling=2.0, bar=2.2)
-    assert not near_ceiling(1.7, ceiling=2.0, bar=2.2)
-    assert not near_ceiling(2.15, ceiling=2.25, bar=2.2)
-
-
 def test_changed_missing_and_absent_tokens_fail() -> None:
     plain = Response(0, tokens=[1, 2])
     assert check_identical([(plain, Response(0, tokens=[1, 2]))])
@@ -74,13 +68,14 @@ def test_long_prompts_differ_from_the_first_word() -> None:
 @pytest.mark.parametrize("option", ["--cases=nothing", "--per-kind=0", "--per-kind=5", "--prompts=nowhere"])
 def test_bad_options_are_refused(option: str) -> None:
     with pytest.raises(SystemExit, match="2"):
-        main(["--sibling", option])
+        main(["--auto", option])
 
 
 def test_a_crash_fails_its_case_and_keeps_the_others(tmp_path: Path) -> None:
-    kept = report.report_path("pair_demo", tmp_path)
+    kept = report.report_path("pair_auto_int4", tmp_path)
     kept.write_text("earlier")
-    assert main(["--sibling", "--check", "--report", "--cases=greedy,long", "--set=router.unknown=1"], tmp_path) == 1
+    options = ["--auto", "--check", "--report", "--cases=greedy,edit", "--model=fake:", "--set=router.unknown=1"]
+    assert main(options, tmp_path) == 1
     assert kept.read_text() == "earlier"
-    for name in ("greedy", "long"):
-        assert "InvalidRequest MISSED" in report.report_path(f"pair_{name}", tmp_path).read_text()
+    for name in ("greedy", "edit"):
+        assert "InvalidRequest MISSED" in report.report_path(f"pair_auto_{name}", tmp_path).read_text()

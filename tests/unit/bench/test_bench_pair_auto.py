@@ -16,7 +16,7 @@ from paceline.types.params import SamplingParams
 from bench.lib import report
 from bench.lib.arguments import PROMPTS, prompts
 from bench.speculation.pair.__main__ import main
-from bench.speculation.pair.auto import edit, speedups
+from bench.speculation.pair.auto import speedups
 from bench.speculation.pair.auto.draft_replay import load_drafter, open_session, replay
 from bench.speculation.pair.auto.scenario import parse_command
 from bench.speculation.pair.auto.step_curve import extended, measured_curve
@@ -56,7 +56,7 @@ def test_a_replay_misses_exactly_where_the_output_departs_from_the_draft_model(t
 
 @pytest.mark.parametrize(
     ("bar", "limit", "verdict", "last"),
-    [(1.8, 4, "met", "within reach"), (3, 2.1, "MISSED", "0.952 met"), (3, 2.5, "MISSED", "0.8 MISSED")],
+    [(1.8, 4, "met", "within reach"), (3, 2.1, "MISSED", "0.95 of it reached; the bar is out of reach")],
 )
 def test_every_speedup_has_its_ceiling_and_a_miss_stays_a_miss(
     bar: float, limit: float, verdict: str, last: str, capsys: pytest.CaptureFixture[str]
@@ -66,11 +66,6 @@ def test_every_speedup_has_its_ceiling_and_a_miss_stays_a_miss(
     printed = capsys.readouterr().out
     assert printed.endswith(f"{last}\n")
     assert f": 2 {verdict}\n  ceiling {limit}," in printed
-
-
-def test_an_edit_passes_by_its_speedup_or_by_its_share_of_the_ceiling() -> None:
-    cases = [(5, 20), (4.8, 5.5), (4.8, 6), (4.8, None)]
-    assert [edit.judge("speedup", *case) for case in cases] == [True, True, False, False]
 
 
 def test_whole_requests_are_compared_only_if_cached_alike(capsys: pytest.CaptureFixture[str]) -> None:

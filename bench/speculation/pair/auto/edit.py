@@ -15,7 +15,6 @@ from bench.speculation.pair.pairs import Pair, check_identical, log_pair, log_pr
 from bench.speculation.pair.workload import Prompt
 
 BAR = 5.0
-SHARE_BAR = 0.85
 _SPARE_TOKENS = 32  # for the edit and the code fence
 
 
@@ -51,14 +50,7 @@ async def edit_file(bed: AutoTestbed) -> bool:
     for name, pair in (("without prediction", without_prediction), ("with prediction", with_prediction)):
         print(f"{name}:")
         print_rates([pair])
-        met &= judge(f"speedup {name}", pair.speedup, limit)
+        met &= stats.at_least(f"speedup {name}", pair.speedup, BAR)
+        if limit is not None:
+            ceiling.print_ceiling(pair.speedup, limit, BAR)
     return met
-
-
-def judge(name: str, speedup: float, limit: float | None) -> bool:
-    """Either bar suffices: the speedup itself, or its share of the ceiling ``limit``."""
-    met = stats.at_least(name, speedup, BAR)
-    if limit is None:
-        return met
-    ceiling.print_ceiling(speedup, limit, BAR)
-    return met or stats.at_least("share of the ceiling", speedup / limit, SHARE_BAR)

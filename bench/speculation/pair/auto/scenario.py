@@ -1,4 +1,4 @@
-"""Measures the speedup of a target that has no small sibling, when no draft model is named.
+"""Measures the speedup of short answers by kind of text. By default, Paceline chooses the draft model.
 
 Requests are streamed over HTTP with default settings, except that the continuation drafter is off. They are greedy,
 with thinking off. A speedup is the ratio of decode rates, which exclude the first chunk, in pairs of
@@ -8,7 +8,7 @@ model does not. The cases and their bars:
   translation   its share of the draft's time, without the target's weights: at most 5 %
   greedy        bf16 target: a median speedup of at least 2.2, and 1.3 on each kind of prompt
   chinese       text that the draft model hardly knows: at least 0.97
-  edit          a small edit to a file, with and without `prediction`: at least 5, or 0.85 of the ceiling
+  edit          a small edit to a file, with and without `prediction`: at least 5
   first_token   time to first token after a long uncached prompt: at most 1.05 times plain decoding's
   transformers  transformers' plain and assisted generation with the same two models: no bar
   w8a8, int4    quantised target: at least 1.8 and 1.4
@@ -17,8 +17,7 @@ model does not. The cases and their bars:
 The cases from greedy to transformers share a cluster. No token may differ from plain decoding.
 
 Each speedup is printed with its ceiling, which costs no steps of the target: step times come from the router's traces
-of the case's own rounds, and the draft model replays the outputs alone. Where the ceiling is below a missed bar, the
-report also says whether 0.9 of it was reached, but the case still fails. --report stores each case as pair_auto_CASE as
+of the case's own rounds, and the draft model replays the outputs alone. --report stores each case as pair_auto_CASE as
 soon as it ends.
 """
 
@@ -48,7 +47,7 @@ SCENARIO: Scenario[AutoTestbed] = Scenario(
             "chinese": speedups.chinese,
             "edit": edit_file,
             "first_token": first_token,
-            "transformers": partial(compare_with_transformers, stop_cluster=True),
+            "transformers": compare_with_transformers,
         },
         "w8a8": {"w8a8": partial(speedups.greedy, bar=1.8)},
         "int4": {"int4": partial(speedups.greedy, bar=1.4)},

@@ -51,10 +51,7 @@ def judge(name: str, pairs: Sequence[Pair], bar: float, ceilings: Mapping[Prompt
         return met
     reached = statistics.median(speedups)
     limit = statistics.median(ceilings[pair.prompt] for pair in pairs if pair.prompt in ceilings)
-    if met:
-        ceiling.print_ceiling(reached, limit, bar)
-    else:
-        ceiling.near_ceiling(reached, limit, bar)
+    ceiling.print_ceiling(reached, limit, bar)
     return met
 
 

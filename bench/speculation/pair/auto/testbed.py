@@ -36,9 +36,9 @@ class AutoTestbed(Testbed):
     """Its prompts turn thinking off."""
 
     def __init__(
-        self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace, collector: ThreadedCollector
+        self, cluster: LocalCluster, client: Client, arguments: Namespace, collector: ThreadedCollector
     ) -> None:
-        super().__init__(target, cluster, client, arguments, thinking=False)
+        super().__init__(cluster, client, arguments, thinking=False)
         self.texts = texts_folder(arguments)
         self._collector = collector
         self._prefill_row_s = math.inf
@@ -72,7 +72,7 @@ async def start_auto_testbed(target: str, arguments: Namespace) -> AsyncIterator
             settings=(*(() if arguments.no_ceiling else tracing), *arguments.set),
         )
         async with start_cluster(spec) as (cluster, client):
-            bed = AutoTestbed(target, cluster, client, arguments, collector)
+            bed = AutoTestbed(cluster, client, arguments, collector)
             warm_up = replace(WARM_UP, thinking=False)
             await bed.prefill(warm_up)
             await client.complete(warm_up, DEFAULT, bed.short_tokens)

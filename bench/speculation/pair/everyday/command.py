@@ -16,8 +16,7 @@ No token may differ from plain decoding. A full run takes hours on two cores. Ev
 same command resumes a killed run, and further measures or conversations add only the requests that are missing.
 --report stores each case as pair_everyday_CASE.
 
---auto measures greedy decoding by kind of text, and --sibling a target with a draft of its own family. Each has its own
---help.
+--auto measures greedy decoding by kind of text, and has its own --help.
 """
 
 from __future__ import annotations
