@@ -188,11 +188,9 @@ async def check_lookups(client: RedisClient) -> bool:
             # The client turns failures into misses, which are cheap and would meet the bar.
             assert result == expected, f"{name}: the lookup missed stored blocks"
         round_trips = (client.counts.round_trips - round_trips_before) / NUM_LOOKUPS
-        label = (
-            f"{name} of {LOOKUP_BLOCKS} blocks in at most {MAX_ROUND_TRIPS} round trips and {MAX_LOOKUP_CPU_MS:g} ms "
-            f"of CPU: {round_trips:g} and {stats.spread(cpu_ms)}"
-        )
-        met &= stats.bars({label: round_trips <= MAX_ROUND_TRIPS and statistics.median(cpu_ms) <= MAX_LOOKUP_CPU_MS})
+        label = f"{name} of {LOOKUP_BLOCKS} blocks"
+        met &= stats.at_most(f"{label}, round trips", round_trips, MAX_ROUND_TRIPS)
+        met &= stats.at_most(f"{label}, median CPU ms", statistics.median(cpu_ms), MAX_LOOKUP_CPU_MS)
     return met
 
 

@@ -68,7 +68,7 @@ async def check_growth(cluster: LocalCluster, client: AsyncClient, arguments: ar
             rss_bytes[number] = verifier.memory_info().rss
             print(f"verifier's resident set after {number} requests: {rss_bytes[number] / 2**20:.1f} MiB", flush=True)
     growth = rss_bytes[arguments.requests] / rss_bytes[arguments.early] - 1
-    return stats.bars({f"resident set grows by at most {MAX_GROWTH:.0%}: {growth:+.2%}": growth <= MAX_GROWTH})
+    return stats.at_most("relative growth of the resident set", growth, MAX_GROWTH)
 
 
 async def measure_shared_prefix(client: AsyncClient, num_pairs: int) -> None:

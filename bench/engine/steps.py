@@ -48,7 +48,7 @@ from bench.lib import stats
 from bench.lib.arguments import SampleSize, parse, parser
 from bench.lib.machine import TORCH, forced_kernels
 from bench.lib.progress import track
-from bench.lib.report import header, save_if_requested
+from bench.lib.report import header, reporting
 
 GREEDY = SamplingParams(temperature=0)
 DTYPE = torch.bfloat16
@@ -221,7 +221,7 @@ def main() -> int:
     arguments = parse(options, "engine", sys.argv[1:])
     by_format = arguments.formats is not None
     arguments.model = arguments.model or (formats.DEFAULT_MODEL if by_format else resolver.DEMO)
-    with save_if_requested("engine_formats" if by_format else "engine", arguments):
+    with reporting("engine_formats" if by_format else "engine", arguments):
         print(header("engine", sys.argv[1:], arguments.threads), flush=True)
         met = formats.FormatBenchmark(arguments).run() if by_format else StepBenchmark(arguments).run()
     return 0 if met or not arguments.check else 1

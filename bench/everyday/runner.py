@@ -26,7 +26,7 @@ def run_cases(run: str, cases: Mapping[str, Case], arguments: Namespace, argv: S
     crashed: list[str] = []
     for name, case in cases.items():
         print()
-        with continuing(name, crashed), report.save_if_requested(f"{run}_everyday_{name}", arguments, results):
+        with continuing(name, crashed), report.reporting(f"{run}_everyday_{name}", arguments, results):
             print(f"{report.header(run, argv)}\n\ncase {name}, {Path(arguments.model).name}")
             print(f"{arguments.conversations} conversations x up to {arguments.max_tokens} tokens", flush=True)
             passed[name] = asyncio.run(_run_case(case, store))

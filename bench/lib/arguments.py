@@ -32,7 +32,7 @@ class SampleSize:
 def base_parser(doc: str | None) -> argparse.ArgumentParser:
     """Return a parser with the options of every run. Parse with ``parse``."""
     options = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--check", action="store_true", help="exit with status 1 if a bar is missed")
+    options.add_argument("--check", action="store_true", help="exit with status 1 on a regression or a wrong result")
     # A quick run must not replace a stored report.
     mode = options.add_mutually_exclusive_group()
     mode.add_argument("--quick", action="store_true", help="run every case with fewer samples, in about three minutes")

@@ -12,12 +12,12 @@ import io
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TextIO
 
 from bench import catalogue
-from bench.lib import machine
+from bench.lib import limits, machine
 from bench.lib.arguments import parse
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -30,14 +30,17 @@ def benchmark_run(
     """Parse the arguments, print the header, and run the block. ``argv`` is the run's name and its arguments."""
     name, *given = argv or [_running_name(), *sys.argv[1:]]
     arguments = parse(options, name, given)
-    with save_if_requested(name, arguments, results):
+    with reporting(name, arguments, results):
         print(header(name, given, getattr(arguments, "threads", None)), flush=True)
         yield arguments
 
 
-def save_if_requested(name: str, arguments: Namespace, results: Path = RESULTS) -> AbstractContextManager[None]:
-    """With ``--report``, save the block's output as the report ``name``."""
-    return tee_stdout(report_path(name, results)) if arguments.report else nullcontext()
+@contextmanager
+def reporting(name: str, arguments: Namespace, results: Path = RESULTS) -> Iterator[None]:
+    """Judge the block's figures by the limits of the report ``name``. With ``--report``, store its output as that."""
+    own_limits = limits.Limits(limits.by_report().get(name, {}), enforced=not arguments.quick)
+    with limits.applying(own_limits), tee_stdout(report_path(name, results)) if arguments.report else nullcontext():
+        yield
 
 
 def _running_name() -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 import statistics
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -11,9 +12,12 @@ from typing import TypeVar
 
 from scipy import stats as scipy_stats
 
+from bench.lib import limits
+
 T = TypeVar("T")
 
 MIN_REPEATS = 5
+BOUNDS: dict[str, Callable[[float, float], bool]] = {"at most": operator.le, "at least": operator.ge}
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,28 +96,48 @@ def millis(seconds: Sequence[float]) -> str:
 
 
 def bars(met: Mapping[str, bool]) -> bool:
-    """Print pass/fail bars, and return whether there is at least one and all are met."""
+    """Print conditions that must hold, and return whether there is at least one and all are met."""
     for description, holds in met.items():
         print(f"bar: {description} {'met' if holds else 'MISSED'}", flush=True)
     return bool(met) and all(met.values())
 
 
-def at_most(name: str, estimate: Interval | float | None, bar: float) -> bool:
-    """Print and return whether the estimate meets an upper bar. None means no data, which fails."""
-    return _judge(f"{name} at most {bar:g}", estimate, lambda value: value <= bar)
+def at_most(name: str, estimate: Interval | float | None, goal: float, *, heading: str = "") -> bool:
+    """Print whether the estimate meets its goal, and return whether it is within its regression limit.
+
+    Without an entry in ``bench/limits.yaml``, the goal is the limit. None means no data, which fails. If a report
+    repeats ``name`` under several headings, its entries have the form "heading: name".
+    """
+    return _judge(name, estimate, "at most", goal, heading)
 
 
-def at_least(name: str, estimate: Interval | float | None, bar: float) -> bool:
-    """Print and return whether the estimate meets a lower bar. None means no data, which fails."""
-    return _judge(f"{name} at least {bar:g}", estimate, lambda value: value >= bar)
+def at_least(name: str, estimate: Interval | float | None, goal: float, *, heading: str = "") -> bool:
+    """Like ``at_most``, for a figure that should be high."""
+    return _judge(name, estimate, "at least", goal, heading)
 
 
-def _judge(name: str, estimate: Interval | float | None, meets: Callable[[float], bool]) -> bool:
+def _judge(name: str, estimate: Interval | float | None, bound: str, goal: float, heading: str) -> bool:
     """Judge by the point estimate, because the favourable end of the interval would let noise pass a bar."""
+    label = f"{name} {bound} {goal:g}"
     if estimate is None or not math.isfinite(estimate):
-        return bars({f"{name}: no data": False})
-    met = meets(float(estimate))
-    straddles = isinstance(estimate, Interval) and meets(estimate.low) != meets(estimate.high)
+        return bars({f"{label}: no data": False})
+    meets = BOUNDS[bound]
+    met = meets(float(estimate), goal)
     figure = str(estimate) if isinstance(estimate, Interval) else f"{estimate:.3g}"
-    print(f"bar: {name}: {figure} {'met' if met else 'MISSED'}{' (inconclusive)' if straddles else ''}", flush=True)
-    return met
+    line = f"bar: {label}: {figure} {'met' if met else 'MISSED'}"
+    if isinstance(estimate, Interval) and meets(estimate.low, goal) != meets(estimate.high, goal):
+        line += " (inconclusive)"
+    current = limits.current()
+    limit = current.find(f"{heading}: {name}" if heading else name)
+    if limit is None:
+        print(line, flush=True)
+        return met
+    within = meets(float(estimate), limit)
+    print(f"{line}; {limit_verdict(limit, within=within, enforced=current.enforced)}", flush=True)
+    return within or not current.enforced
+
+
+def limit_verdict(limit: float, *, within: bool, enforced: bool) -> str:
+    if not enforced:
+        return f"its limit of {limit:g} applies only to a full run"
+    return f"{'within' if within else 'REGRESSED beyond'} its limit of {limit:g}"

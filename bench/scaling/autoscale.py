@@ -150,10 +150,9 @@ def report(case: Case, results: dict[str, Result], *, inside: bool) -> bool:
         print(f"  {scaler:16}{result.setting:24}{result.attainment:10.2f}{result.gpu_hours:11.2f}")
     ours = results["Paceline"]
     deficit, cost_ratio = results["best HPA"].attainment - ours.attainment, ours.gpu_hours / results["fixed"].gpu_hours
-    met = stats.at_most("points below the best HPA", deficit, MAX_DEFICIT_POINTS)
-    met &= stats.at_most(
-        "cost relative to fixed", cost_ratio, MAX_DAILY_COST_RATIO if case.is_daily else MAX_COST_RATIO
-    )
+    met = stats.at_most("points below the best HPA", deficit, MAX_DEFICIT_POINTS, heading=case.name)
+    cost_goal = MAX_DAILY_COST_RATIO if case.is_daily else MAX_COST_RATIO
+    met &= stats.at_most("cost relative to fixed", cost_ratio, cost_goal, heading=case.name)
     return met and (inside or stats.bars({"the best HPA lies inside its grid:": False}))
 
 
@@ -176,7 +175,7 @@ def main() -> int:
             for case, (results, inside) in zip(selected, comparisons, strict=True):
                 num_met += report(case, results, inside=inside)
                 step()
-        print(f"all bars are met in {num_met} of {len(selected)} scenarios")
+        print(f"{num_met} of {len(selected)} scenarios are within their limits")
     return 0 if num_met == len(selected) or not arguments.check else 1
 
 

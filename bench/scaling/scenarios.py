@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +41,8 @@ def cases(traces: Sequence[Path], *, tuning: bool, num_seeds: int) -> Iterator[C
     slow_day = {"rate": 10, "duration_s": SLOW_DAY_S, "shape": _daily_cycle(SLOW_DAY_S)}
     yield Case("a day in two hours", _scenario(seeds[0], slow_day), is_daily=True)
     hour = next((trace for trace in traces if read_trace(trace).duration_s >= 1.9 * HALF_HOUR_S), None)
-    yield from _variations(hour, seed=0 if tuning else 1, start_s=0 if tuning else HALF_HOUR_S)
+    for case in _variations(hour, seed=0 if tuning else 1, start_s=0 if tuning else HALF_HOUR_S):
+        yield case if hour else replace(case, name=f"{case.name}, no trace")  # other traffic has other limits
     for trace in traces:
         yield Case(f"all of {trace.name}", _scenario(seeds[0], {"trace": str(trace)}))
     for name, bursts in BURSTS.items():

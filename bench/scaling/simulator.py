@@ -75,12 +75,10 @@ FLUID_FIGURES = ("tokens_per_s", "sessions", "itl_p50_ms", "verifiers_busy_%", "
 
 
 def check_close(name: str, estimate: float, reference: float, tolerance: float | None) -> bool:
-    """Print an estimate's relative error, and return whether it is within the tolerance, if there is one."""
+    """Print an estimate's relative error, and judge it if there is a tolerance."""
     error = estimate / reference - 1
-    met = tolerance is None or abs(error) <= tolerance
-    bar = "" if tolerance is None else f"; bar: within {tolerance:.0%} {'met' if met else 'MISSED'}"
-    print(f"  {name}: {estimate:.5g} against {reference:.5g}, {error:+.1%}{bar}", flush=True)
-    return met
+    print(f"  {name}: {estimate:.5g} against {reference:.5g}, {error:+.1%}", flush=True)
+    return tolerance is None or stats.at_most(f"{name}, relative error", abs(error), tolerance)
 
 
 async def check_real_cluster(name: str, sizes: Sizes) -> bool:
@@ -102,8 +100,9 @@ async def check_real_cluster(name: str, sizes: Sizes) -> bool:
             real_itl_ms = statistics.median(1e3 * (times[-1] - times[0]) / (tokens - 1) for times in round_times)
             prompt_lens = [completion.prompt_tokens for completion in completions]
             throughput, itl_ms = simulate_load(profile, prompt_lens, concurrency, tokens)
-            met &= check_close(f"concurrency {concurrency}, tokens/s", throughput, real_throughput, tolerance)
-            met &= check_close(f"concurrency {concurrency}, median ITL in ms", itl_ms, real_itl_ms, tolerance)
+            label = f"{name}, concurrency {concurrency}"
+            met &= check_close(f"{label}, tokens/s", throughput, real_throughput, tolerance)
+            met &= check_close(f"{label}, median ITL in ms", itl_ms, real_itl_ms, tolerance)
     return met
 
 

@@ -11,6 +11,7 @@ from statistics import median
 from paceline.text.tools.formats import FORMATS
 from paceline.text.tools.parser import ToolCallParser
 
+from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from tests.unit.text.tool_samples import SAMPLES, TOOLS
@@ -52,8 +53,8 @@ def main():
                 worst = max(worst, ratio)
                 cells.append(f"{1e3 * median(long_s for _, long_s in pairs):6.0f} ms {ratio:5.1f}")
             print(f"{family:13}", *cells)
-        print(f"largest ratio: {worst:.1f} (at most {MAX_RATIO})")
-    return int(arguments.check and worst > MAX_RATIO)
+        met = stats.at_most("largest ratio", worst, MAX_RATIO)
+    return int(arguments.check and not met)
 
 
 if __name__ == "__main__":

@@ -58,13 +58,14 @@ def speedups(kernels: native.Kernels, weights: str, step: str) -> dict[str, dict
 
 
 def report(kernels: native.Kernels, weights: str, step: str) -> bool:
-    print(f"\n{weights}, {step}, {STEPS[step][0]}-row step")
+    heading = f"{weights}, {step}, {STEPS[step][0]}-row step"
+    print(f"\n{heading}")
     results = speedups(kernels, weights, step)
     for name, by_cores in results.items():
         print(f"  {name + ':':19}", ", ".join(f"{cores} cores {speedup:4.1f}" for cores, speedup in by_cores.items()))
     met = True
     for cores, bar in BARS.items():
-        met &= stats.at_least(f"calculated speedup on {cores} cores", results[WHOLE_STEP][cores], bar)
+        met &= stats.at_least(f"calculated speedup on {cores} cores", results[WHOLE_STEP][cores], bar, heading=heading)
     return met
 
 

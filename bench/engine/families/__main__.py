@@ -27,7 +27,7 @@ from bench.lib.arguments import NO_PREFIX_CACHING, base_parser, parse
 from bench.lib.checkout import paceline_up
 from bench.lib.idle_memory import resident_bytes
 from bench.lib.machine import ROOT
-from bench.lib.report import header, save_if_requested
+from bench.lib.report import header, reporting
 from bench.native_peers.everyday.server import PeerServer
 from bench.native_peers.llama_cpp.programs import IK_LLAMA_CPP, LLAMA_CPP
 
@@ -113,7 +113,7 @@ def main() -> int:
     options.add_argument("--repeats", type=int, default=5, help="of each case (default: 5)")
     arguments, met = parse(options, "families", sys.argv[1:]), []
     for model in arguments.models:
-        with save_if_requested(f"families_{machine.slug(model).replace('-', '_')}", arguments):
+        with reporting(f"families_{machine.slug(model).replace('-', '_')}", arguments):
             print(header("families", sys.argv[1:], arguments.threads))
             for project in (LLAMA_CPP, IK_LLAMA_CPP):
                 print(f"{project.name}: {project.origin()}")

@@ -70,7 +70,7 @@ async def run(arguments: Namespace, header: str) -> dict[str, bool]:
         cluster = None
         for case in arguments.cases:
             print()
-            with report.save_if_requested(f"pace_{case}", arguments):
+            with report.reporting(f"pace_{case}", arguments):
                 print(f"{header}\n\ncase {case}", flush=True)
                 if case in FAKE_CASES:
                     cluster = cluster or stack.enter_context(paceline_up(ROOT, fake.UP_OPTIONS))

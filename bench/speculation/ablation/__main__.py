@@ -1,6 +1,7 @@
 """Replaces each part of the speculation policy with a trivial alternative, in virtual time on a recorded pair.
 
-A part must gain 2 %, as the geometric mean over the texts, at some load with CPU or GPU step times.
+A figure is the geometric mean over the texts. Each part should gain 2 % at its best load, with CPU or GPU step times,
+and lose at most 2 % at its worst.
 Drafting ahead is off, because it is charged real host time and the results would vary.
 """
 
@@ -20,13 +21,15 @@ from bench.speculation.ablation.variants import ABLATIONS
 from bench.speculation.pair import cases, workload
 from bench.speculation.replay.recording import Recording, load_recording, recording_file
 
-BAR = 1.02
+BEST_LOAD_BAR = 1.02
+WORST_LOAD_BAR = 0.98
 _CASES = ("simulated",)
 
 
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
-    cases.add_options(options, _CASES, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(128, quick=32))
+    cases.add_options(options, _CASES, per_kind=SampleSize(2, quick=1), max_tokens=SampleSize(128, quick=32))
+    options.set_defaults(model="HuggingFaceTB/SmolLM2-360M-Instruct")
     return options
 
 
@@ -45,15 +48,20 @@ def measure(recording: Recording) -> bool:
                 ratios = [seconds[without].result() / seconds[with_part].result() for seconds in by_text.values()]
                 gains[part].append(geometric_mean(ratios))
                 print(f"  {part}: {gains[part][-1]:.3f} ({', '.join(f'{ratio:.3f}' for ratio in ratios)})", flush=True)
-    met = [stats.at_least(f"{part}, at its best load", max(means), BAR) for part, means in gains.items()]
+    met = [judge(part, by_load) for part, by_load in gains.items()]
     return all(met)
+
+
+def judge(part: str, gains_by_load: list[float]) -> bool:
+    met = stats.at_least(f"{part}, at its best load", max(gains_by_load), BEST_LOAD_BAR)
+    return stats.at_least(f"{part}, at its worst load", min(gains_by_load), WORST_LOAD_BAR) and met
 
 
 def main(argv: list[str]) -> int:
     arguments = cases.parse_options("ablation", parser(), _CASES, argv)
     prompts = workload.load(arguments.prompts, arguments.per_kind)
     recording = load_recording(recording_file(arguments.model, arguments.draft_model, prompts))
-    with report.save_if_requested("ablation", arguments):
+    with report.reporting("ablation", arguments):
         print(report.header("ablation", argv))
         passed = measure([output[: arguments.max_tokens] for output in recording])
     return cases.exit_status({"simulated": passed}, check=arguments.check)

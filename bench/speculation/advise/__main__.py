@@ -205,7 +205,7 @@ def main(argv: Sequence[str]) -> int:
     passed = {}
     for name in arguments.cases:
         # Each case has its own report, so that one can be repeated without the others.
-        with report.save_if_requested(f"advise_{name}", arguments):
+        with report.reporting(f"advise_{name}", arguments):
             print(
                 f"{report.header('advise', argv)}\n\ncase {name}: {len(split.advised)} prompts advised on", flush=True
             )

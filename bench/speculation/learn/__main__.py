@@ -15,7 +15,7 @@ import asyncio
 import sys
 
 from bench.lib.arguments import SampleSize, base_parser, parse
-from bench.lib.report import header, save_if_requested
+from bench.lib.report import header, reporting
 from bench.speculation.learn import faults, shift
 
 CASES = {"faults": faults.run, "shift": shift.run}
@@ -35,7 +35,7 @@ def main() -> int:
     arguments = parse(options, "learn", sys.argv[1:])
     met = []
     for name in arguments.cases:
-        with save_if_requested(f"learn_{name}", arguments):
+        with reporting(f"learn_{name}", arguments):
             print(header("learn", sys.argv[1:]), flush=True)
             met.append(asyncio.run(CASES[name](arguments)))
     return 0 if all(met) or not arguments.check else 1

@@ -97,7 +97,7 @@ async def main(argv: list[str]) -> int:
     for case in arguments.cases:
         name = f"load_{case}" if case in _GRIDS else whole_requests.report_name(arguments)
         print()
-        with report.save_if_requested(name, arguments):
+        with report.reporting(name, arguments):
             print(f"{report.header('load', argv)}\n\ncase {case}", flush=True)
             passed[case] = await (run_grid(case) if case in _GRIDS else whole_requests.measure(arguments))
     return cases.exit_status(passed, check=arguments.check)

@@ -76,7 +76,7 @@ async def run(
     passed = {}
     for case in arguments.cases:
         print()
-        with report.save_if_requested(f"{name}_{case}", arguments):
+        with report.reporting(f"{name}_{case}", arguments):
             print(f"{report.header(name, argv)}\n\ncase {case}", flush=True)
             passed[case] = await cases[case](arguments)
     return exit_status(passed, check=arguments.check)

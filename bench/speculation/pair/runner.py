@@ -74,7 +74,7 @@ def run_scenario(scenario: Scenario[Bed], arguments: Namespace, argv: Sequence[s
             return
         started = time.monotonic()
         print()
-        with report.save_if_requested(f"{scenario.report_prefix}_{name}", arguments, results):
+        with report.reporting(f"{scenario.report_prefix}_{name}", arguments, results):
             print(f"{header}\n\ncase {name}, {place}", flush=True)
             try:
                 passed[name] = await case()

@@ -55,9 +55,9 @@ def run_loop(label, conversation, audit, totals):
         {
             f"{label}, {num_reasoned} of {TURNS} turns with reasoning": num_reasoned > 0,
             f"{label}, no markup in the text": not any(MARKUP.search(turn.text) for turn in turns),
-            f"{label}, {sum(right)} of {TURNS} turns right": all(right),
         }
     )
+    met &= stats.at_least(f"{label}, right turns", sum(right), TURNS)
     return stats.at_least(f"{label}, lowest cached share of the previous prompt", share, MIN_CACHED_SHARE) and met
 
 

@@ -24,7 +24,7 @@ import sys
 from pathlib import Path
 
 from bench.lib.arguments import base_parser, parse
-from bench.lib.report import header, save_if_requested
+from bench.lib.report import header, reporting
 from tests.acceptance.agents.isolation import enter_namespace
 from tests.acceptance.agents.programs import AGENTS, OPENCODE, Agent
 from tests.acceptance.agents.real_model import FIRST_TURN_FACTOR, Options, converse
@@ -85,7 +85,7 @@ def main() -> int:
     arguments = parse(options, NAME, sys.argv[1:])
     agents = chosen_agents(options, arguments)
     enter_namespace()
-    with save_if_requested(f"{NAME}_real_model" if arguments.model else NAME, arguments):
+    with reporting(f"{NAME}_real_model" if arguments.model else NAME, arguments):
         print(header(NAME, sys.argv[1:]), flush=True)
         met = asyncio.run(measure(agents, arguments))
     return 0 if met else 1

@@ -151,9 +151,7 @@ def check_canary_latency(during_hostile_s: Sequence[float], during_valid_s: Sequ
             f"median {1e3 * statistics.median(latencies_s):.1f} ms, p99 {1e3 * p99(latencies_s):.1f} ms"
         )
     ratio = p99(during_hostile_s) / p99(during_valid_s)
-    return stats.bars(
-        {f"canary p99, hostile relative to valid, at most {P99_RATIO_BAR:g}: {ratio:.2f}": ratio <= P99_RATIO_BAR}
-    )
+    return stats.at_most("canary p99, hostile relative to valid,", ratio, P99_RATIO_BAR)
 
 
 def p99(values: Sequence[float]) -> float:

@@ -1,0 +1,456 @@
+# Regression limits, by report and by a figure's label. The first pattern that matches applies, in the direction of the
+# figure's goal. Only the limit decides --check. It fits the command in the report's first line; --quick ignores it.
+#
+# A limit starts from the worst figure in the last report of each processor, including those in git's history, unless
+# the workload or the mechanism has changed since. It adds a margin for noise, and is rounded outwards:
+#
+#   none    counts of right answers
+#   2 %     deterministic figures, or one point if they are differences of percentages
+#   5 %     sizes, times corrected for drift, and figures that the processor changes only slightly
+#   15 %    ratios of times, or less if that is 5 % beyond the worse end of their interval
+#   50 %    tail latencies, errors of estimates, and the memory of small processes
+#   100 %   absolute times, and the time of a cache hit as a share of a prefill
+#
+# A figure without an entry must meet its goal. Those are correctness conditions, promised bounds such as the time of a
+# failover, and figures that no report has. Tighten a limit when you store a better report. Another kind of processor
+# can exceed a limit without any change in the code; `python -m bench compare` does not depend on the processor.
+
+ablation:
+  "all deciders, against K = 4, at its best load": 1.16
+  "all deciders, against K = 4, at its worst load": 1.02
+  "controller, against always waiting, at its best load": 1.08
+  "controller, against always waiting, at its worst load": 0.93
+  "draft length, against 4 tokens, at its best load": 1.06
+  "draft length, against 4 tokens, at its worst load": 0.95
+  "prefill policy, against prefilling at once, at its best load": 1.08
+  "prefill policy, against prefilling at once, at its worst load": 0.97
+  "choice of proposer, against the model alone, at its best load": 1.13
+  "choice of proposer, against the model alone, at its worst load": 1
+
+advise_demo:
+  "*, error": 0.26
+  "*, recommendation *": 0.82
+
+advise_large:
+  "*, error": 0.13
+  "*, recommendation *": 0.85
+
+advise_small:
+  "*, error": 0.26
+  "*, recommendation *": 0.77
+
+advise_time:
+  "the whole command *": 2.03
+
+agent_loop:
+  "*, right turns": 3
+  "*, lowest cached share *": 0.92
+
+ahead_pinned:
+  "hit rate, greedy": 0.52
+  "hit rate at *": 0.46
+  "speedup over *": 0.87
+
+ahead_shared:
+  "speedup over *": 0.86
+
+ahead_simulated:
+  "speedup over serial without *": 1.28
+  "speedup over *": 1.34
+
+audit:
+  "token rate, *": 7.53
+  "look-up time, *": 1.01
+  "CPU time per token, *": 1.1
+  "CPU time per token at *": 1.13
+  "latency if *": 1.16
+
+autoscale:
+  "a day in two hours: points below the best HPA": 0.9
+  "a day in two hours: cost relative to fixed": 0.88
+  "unmodified load: points below the best HPA": 1.8
+  "unmodified load: cost relative to fixed": 0.88
+  "a day in half an hour: points below the best HPA": 1.3
+  "a day in half an hour: cost relative to fixed": 0.82
+  "a spike, 3 times for 5 minutes: points below the best HPA": 21.8
+  "a spike, 3 times for 5 minutes: cost relative to fixed": 0.94
+  "acceptance 0.1 for 10 minutes: points below the best HPA": -3.2
+  "acceptance 0.1 for 10 minutes: cost relative to fixed": 0.88
+  "no draft pool for 10 minutes: points below the best HPA": -3.3
+  "no draft pool for 10 minutes: cost relative to fixed": 1.04
+  "all of azure-2023-conversation.csv: points below the best HPA": 1.4
+  "all of azure-2023-conversation.csv: cost relative to fixed": 1.1
+  "all of mooncake-synthetic.jsonl: points below the best HPA": -1.2
+  "all of mooncake-synthetic.jsonl: cost relative to fixed": 1.18
+  "equal bursts, seed 3: points below the best HPA": -44.2
+  "equal bursts, seed 3: cost relative to fixed": 1.08
+  "equal bursts, seed 4: points below the best HPA": -48.6
+  "equal bursts, seed 4: cost relative to fixed": 1.17
+  "uneven bursts, seed 3: points below the best HPA": -8.2
+  "uneven bursts, seed 3: cost relative to fixed": 1.24
+  "uneven bursts, seed 4: points below the best HPA": -12.5
+  "uneven bursts, seed 4: cost relative to fixed": 1.17
+  "long bursts, seed 3: points below the best HPA": -65.9
+  "long bursts, seed 3: cost relative to fixed": 1.24
+  "long bursts, seed 4: points below the best HPA": -68
+  "long bursts, seed 4: cost relative to fixed": 1.21
+
+cache:
+  "* 1 MiB, *": 0.66
+  "* 4 MiB, paceline, sealed, *": 1.3
+  "* 4 MiB, *": 1.77
+  "longest prefix *, median CPU ms": 2.96
+  "locations *, median CPU ms": 7.32
+
+cache_scale:
+  "folder recovery, *": 13
+  "folder *": 1.2
+  "index *": 1.1
+  "Redis bytes *": 112
+  "verifier's peak memory *": 194
+  "opening a target cache *": 13.5
+  "choosing and reading *": 3.15
+
+cache_trace:
+  "trace alone, points over the LRU": 1.8
+  "trace with one-off prompts, points over the LRU": 15
+  "documents alone, points over the LRU": 3.5
+  "documents with one-off prompts, points over the LRU": 17.2
+  "conversations alone, points over the LRU": -1.9
+  "conversations with one-off prompts, points over the LRU": 17.6
+
+continuation:
+  "exact repeats *": 2.94
+  "near repeats *": 1.31
+  "unseen prompts, *": 0.88
+
+cores:
+  "bf16, decoding, 1-row step: calculated speedup on 16 cores": 14.7
+  "bf16, decoding, 1-row step: calculated speedup on 64 cores": 44.6
+  "bf16, verification, 5-row step: calculated speedup on 16 cores": 15
+  "bf16, verification, 5-row step: calculated speedup on 64 cores": 48.5
+  "bf16, prefill, 128-row step: calculated speedup on 16 cores": 15.5
+  "bf16, prefill, 128-row step: calculated speedup on 64 cores": 60.6
+  "Q4_K_M, decoding, 1-row step: calculated speedup on 16 cores": 14
+  "Q4_K_M, decoding, 1-row step: calculated speedup on 64 cores": 36.5
+  "Q4_K_M, verification, 5-row step: calculated speedup on 16 cores": 14.9
+  "Q4_K_M, verification, 5-row step: calculated speedup on 64 cores": 43.7
+  "Q4_K_M, prefill, 128-row step: calculated speedup on 16 cores": 15.6
+  "Q4_K_M, prefill, 128-row step: calculated speedup on 64 cores": 60
+
+delivery:
+  "greedy, 8 ms steps, 1 at a time, speed relative to in-engine drafting": 1.18
+  "greedy, 8 ms steps, 16 at a time, speed relative to in-engine drafting": 0.95
+  "greedy, 8 ms steps, 64 at a time, speed relative to in-engine drafting": 0.91
+  "greedy, 25 ms steps, 1 at a time, speed relative to in-engine drafting": 1.3
+  "greedy, 25 ms steps, 16 at a time, speed relative to in-engine drafting": 1.15
+  "greedy, 25 ms steps, 64 at a time, speed relative to in-engine drafting": 1
+
+drift:
+  "drafter off: *": 0.86
+
+engine:
+  "*, matmuls of 1 rows *": 1.34
+  "avx2, matmuls of 64 rows *": 1.64
+  "avx2, matmuls of 4 rows *": 1.73
+  "avx2, matmuls *": 2.53
+  "*, matmuls of 16 rows *": 1.82
+  "*, matmuls of 64 rows *": 1.5
+  "*, matmuls *": 1.48
+  "* at 256, step / floor": 1.44
+  "* at 2048, step / floor": 1.94
+
+engine_formats:
+  "bf16, 1-row step / floor": 1.1
+  "bf16, 8-row step / floor": 1.15
+  "bf16, 16-row step / floor": 1.49
+  "Q8_0, 1-row step / floor": 1.04
+  "Q8_0, 8-row step / floor": 1.35
+  "Q8_0, 16-row step / floor": 1.93
+  # From Q4_0, the worst of the measured formats.
+  "*, 1-row step / floor": 1.07
+  "*, 8-row step / floor": 2.09
+  "*, 16-row step / floor": 2.28
+
+fairness:
+  "tool*, p99 gap / alone": 3.87
+  "responses, p99 gap / alone": 4.08
+  "*, p99 gap / alone": 2.82
+  "CPU ms of any rejection": 1.18
+  "p99 wall-clock *": 1.16
+  "goodput / capacity": 0.85
+
+families_gemma_4_e4b:
+  "*, decoding, *": 1.98
+  "*, prefill, *": 1.23
+  "*, idle memory *": 0.59
+
+families_gpt_oss_20b:
+  "*, decoding, *": 1.7
+  "*, prefill, *": 3.21
+  "*, idle memory *": 0.82
+
+families_qwen3_5_35b_a3b:
+  "*, decoding, *": 1.51
+  "*, prefill, *": 1.89
+  "*, idle memory *": 0.91
+
+families_qwen3_5_4b:
+  "*, decoding, *": 1.58
+  "*, prefill, *": 2.42
+  "*, idle memory *": 1.01
+
+gguf_families:
+  "qwen3_5_moe, Q4_K_M, *": 0.2
+  "qwen3_next, Q4_K_M, *": 0.13
+  "gpt_oss, Q4_K_M, *": 0.8
+  "qwen3_next, share of equal *": 0.8
+
+learn_shift:
+  "accepted length *": 1.52
+  "served speed *": 1.34
+  "share of accepted length *": 0.91
+  "share of speed *": 0.87
+
+load_real:
+  "calibration error, *": 0.033
+  "* best fixed K (*": 0.78
+  "1 streams, * plain": 2.34
+  "2 streams, * plain": 1.92
+  "4 streams, * plain": 1.69
+  "8 streams, * plain": 1.28
+  "16 streams, * plain": 0.85
+  "32 streams, * plain": 0.87
+
+load_simulated:
+  "calibration error, *": 0.047
+  "scheduling time *": 0.0083
+  "1 streams, * plain": 2.38
+  "1 streams, * best fixed K *": 1.18
+  "2 streams, * plain": 2.34
+  "2 streams, * best fixed K *": 1.18
+  "4 streams, * plain": 2.29
+  "4 streams, * best fixed K *": 1.15
+  "8 streams, * plain": 2.21
+  "8 streams, * best fixed K *": 1.13
+  "16 streams, * plain": 2.08
+  "16 streams, * best fixed K *": 1.09
+  "32 streams, * plain": 1.72
+  "32 streams, * best fixed K *": 1
+  "64 streams, * plain": 1.37
+  "64 streams, * best fixed K *": 0.97
+  "128 streams, * plain": 1.09
+  "128 streams, * best fixed K *": 0.97
+  "256 streams, * plain": 0.98
+  "256 streams, * best fixed K *": 0.97
+  "highest ratio *": 1.18
+
+load_smollm2_360m_instruct_w8a8:
+  "1 streams, *": 0.92
+  "4 streams, *": 0.91
+  "16 streams, *": 0.92
+  "32 streams, *": 0.88
+  "control, *": 0.011
+
+load_smollm3_3b:
+  "1 streams, *": 1.29
+  "4 streams, *": 0.95
+  "16 streams, *": 0.95
+  "32 streams, *": 0.95
+
+native_peers_16bit:
+  "idle verifier's MB *": 609
+  "short prefill * llama.cpp's": 1.12
+  "long prefill * llama.cpp's*": 1.36
+  "short prefill * OpenVINO's": 0.89
+  "long prefill * OpenVINO's*": 0.8
+  "plain decoding *": 1.1
+  "default decoding *": 2.31
+  "our long prefill *": 0.58
+  "gain after *": 0.56
+
+native_peers_8bit:
+  "idle verifier's MB *": 598
+  "short prefill * llama.cpp's": 3.4
+  "long prefill * llama.cpp's*": 2.71
+  "short prefill * OpenVINO's": 0.96
+  "long prefill * OpenVINO's*": 1.02
+  "plain decoding *": 1.11
+  "default decoding *": 2.77
+  "our long prefill *": 0.61
+  "gain after *": 0.57
+
+native_peers_4bit:
+  "idle verifier's MB *": 560
+  "short prefill * llama.cpp's": 1.9
+  "long prefill * llama.cpp's*": 1.38
+  "short prefill * OpenVINO's": 1.07
+  "long prefill * OpenVINO's*": 1.02
+  "plain decoding *": 1.02
+  "default decoding *": 1.79
+  "our long prefill *": 0.49
+  "gain after *": 0.73
+
+native_peers_demo:
+  "idle verifier's MB *": 540
+  "plain decoding *": 0.69
+
+native_peers_everyday_q4_k_m:
+  "speed as a multiple *": 1.38
+
+own_head:
+  "sampled, speed *": 1.02
+  "greedy, speed *": 1.32
+  "time of a round *": 1.08
+
+pace_faults:
+  "concurrency 1, *": 0.94
+  "concurrency 16, *": 0.9
+  "concurrency 64, *": 0.89
+
+pace_plain:
+  "*, this / baseline, *": 0.86
+  "concurrency 1, speculation off, *": 0.88
+  "concurrency 1, speculation auto, *": 0.79
+  "concurrency 16, speculation off, *": 0.65
+  "concurrency 16, speculation auto, *": 0.68
+  "concurrency 64, speculation off, *": 0.42
+  "concurrency 64, speculation auto, *": 0.36
+
+pace_replayed:
+  "concurrency 1, * in-engine *": 0.73
+  "concurrency 16, * in-engine *": 0.34
+  "concurrency 1, * baseline, *": 1.26
+  "concurrency 16, * baseline, *": 0.9
+
+pair_auto_chinese:
+  "median speedup": 1.19
+
+pair_auto_edit:
+  "speedup without prediction": 5.72
+  "speedup with prediction": 5.71
+
+pair_auto_first_token:
+  "time to first token *": 1.13
+
+pair_auto_greedy:
+  "median speedup": 2.06
+  "median speedup on chat": 2.01
+  "median speedup on code": 2.33
+  "median speedup on json": 2.29
+  "median speedup on math": 2.21
+  "median speedup on stories": 1.78
+
+pair_auto_int4:
+  "median speedup": 1.5
+
+pair_auto_translation:
+  "* at 500 tokens": 5.32
+  "* at 5000 tokens": 2.7
+
+pair_auto_unrelated:
+  "median speedup": 1.24
+
+pair_auto_w8a8:
+  "median speedup": 1.78
+
+pair_everyday_adapted_20_minutes_q4_k_m:
+  "accepted length *": 1.02
+
+pair_everyday_bf16: &bf16
+  "2 rows *": 1.24
+  "3 rows *": 1.41
+  "4 rows *": 1.41
+  "median speedup": 1.31
+  "speedup of the slowest *": 0.94
+  "speed as a multiple of the release's": 0.96
+  "accepted length *": 1.07  # from Q4_K_M
+
+pair_everyday_bf16_avx2: *bf16
+
+pair_everyday_q4_k_m: &q4_k_m
+  "2 rows *": 1.33
+  "3 rows *": 1.51
+  "4 rows *": 1.54
+  "median speedup": 1.07
+  "speedup of the slowest *": 0.78
+  "speed as a multiple of the release's": 1.06
+  "accepted length *": 1.07
+
+pair_everyday_q4_k_m_avx2: *q4_k_m
+
+pair_everyday_smollm2_360m_instruct_bf16:
+  "accepted length *": 0.98
+
+prefixes:
+  "slow *": 1.21
+  "memory *": 0.021
+  "redis *": 0.074
+  "folder *": 0.1
+  "cached *": 0.058
+
+pressure:
+  "throughput, *": 0.86
+  "p99 ITL *": 2.37
+  "mean TTFT *": 0.69
+
+quantised_experts:
+  "memory read relative to active weights": 1.05
+
+quantised_memory:
+  "peak *": 1.33
+
+quantised_q4_0:
+  "16 streams *": 3.4
+
+quantised_q4_k_m:
+  "16 streams *": 3.06
+
+quantised_q8_0:
+  "16 streams *": 3.78
+
+quantised_quality:
+  "mean KL divergence of int8": 0.0075
+  "mean KL divergence of w8a8": 0.0049
+  "mean KL divergence of Q8_0": 0.0045
+  "that of int4 *": 0.93
+
+quantised_self:
+  "speedup over plain decoding": 1.48
+
+readers:
+  "seconds to refuse *": 2.64
+  "time for ten times *": 15
+
+segments:
+  "*peak memory*": 103
+
+simulator:
+  "seconds to simulate *": 34
+  "demo, *": 0.2
+
+speedup:
+  "median speedup over plain decoding": 1.22
+  "speedup on the worst prompt": 0.87
+  "τ of *, mean over sets": 1.79
+  "τ of *, minimum over sets": 1.51
+  "tokens per target step *": 1.98
+
+start:
+  "first start, *": 0.29
+  "later start, *": 0.76
+  "*longest silence in seconds": 5.75
+  "disk of the target, *": 1.08
+  "MB of an idle verifier *": 572
+  "decoding speed, *": 1.13
+  "large file, time per GB *": 0.55
+  "large file, peak GB *": 2.54
+
+tool_scaling:
+  "largest ratio": 11.5
+
+vllm_pace:
+  "1 at a time, *": 0.93
+  "16 at a time, *": 0.87
+  "64 at a time, unstreamed, *": 0.62
+  "64 at a time, streamed, *": 0.4
