@@ -9,12 +9,13 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from bench.catalogue import GROUPS, RUNS, Run
+from bench.catalogue import GROUPS, RUNS, SUCCESSORS, Run
 
 USAGE = """\
 Usage: python -m bench NAME [--quick] [--check] [--report] [--help]
        python -m bench all [--quick] [--check] [--report]
 
+A missed goal is printed as MISSED. --check fails only on a wrong result, or beyond a limit of bench/limits.yaml.
 --quick runs every case with fewer samples. `all` skips the runs that need a make target."""
 
 
@@ -55,6 +56,9 @@ def main(arguments: Sequence[str]) -> int:
             print(USAGE, file=sys.stderr)
             return 2
         return run_all({name: run for name, run in RUNS.items() if run.make_target is None}, options)
+    if name in SUCCESSORS:
+        print(f"{name!r} is now `python -m bench {SUCCESSORS[name]}`.", file=sys.stderr)
+        return main([*SUCCESSORS[name].split(), *options])
     if name not in RUNS:
         hint = "".join(f" Did you mean {match!r}?" for match in difflib.get_close_matches(name, RUNS, n=1))
         print(f"Unknown benchmark {name!r}.{hint} `python -m bench` lists them.", file=sys.stderr)

@@ -14,6 +14,9 @@ class Run:
 
 
 GROUPS: dict[str, dict[str, Run]] = {
+    "Regressions": {
+        "compare": Run("bench.compare", "Kernels, router and whole requests against the last release, in 20 minutes"),
+    },
     "Speculation": {
         "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
         "delivery": Run("bench.speculation.delivery", "Separate draft workers against in-engine drafting, simulated"),
@@ -22,11 +25,9 @@ GROUPS: dict[str, dict[str, Run]] = {
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
         "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
-        "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
         "training": Run("bench.speculation.training", "Drafter training: gain, resumption and corrupt data"),
         "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
-        "from_nothing": Run("bench.speculation.from_nothing", "Accepted length of a drafter trained from scratch"),
     },
     "Engine": {
         "engine": Run("bench.engine.steps", "Matmul and step times against the machine's roofline"),
@@ -39,16 +40,13 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "Serving": {
         "native_peers": Run("bench.native_peers", "Speed beside llama.cpp, ik_llama.cpp and OpenVINO", "bench-peers"),
-        "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
-        "router_cpu": Run("bench.serving.router_cpu", "Router CPU time per token, against another checkout"),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
-        "metrics": Run("bench.serving.metrics", "CPU overhead of Prometheus metrics"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
         "readers": Run("bench.readers", "Fuzzing, limits and scaling of the YAML, prompt and trace readers"),
         "start": Run("bench.serving.start", "Start-up time, disk and memory, against 0.3.0", "bench-start"),
-        "quality": Run("bench.quality", "Task score of lossy settings and of routing, and fallback under load"),
+        "quality": Run("bench.quality", "Task score of lossy settings and of routing"),
     },
     "vLLM engine": {
         "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
@@ -96,6 +94,13 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
+SUCCESSORS = {  # of the runs that were folded into others
+    "from_nothing": "training --from-scratch",
+    "metrics": "audit --only cost",
+    "peers": "native_peers --plain --cases demo",
+    "quick": "pace --cases overhead",
+    "router_cpu": "compare --cases router",
+}
 
 
 def name_of(module: str) -> str:

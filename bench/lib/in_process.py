@@ -1,20 +1,15 @@
-"""Baselines that run in the benchmark's own process: transformers, and a standalone Paceline engine."""
+"""transformers as a baseline in the benchmark's own process."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
 
-from paceline.engine.assembly import EngineSpec, load_engine
-from paceline.engine.interface import Engine
 from paceline.runtime.compute import ComputeThread
 
 from bench.lib.progress import track
 from bench.lib.reference import Reference
-from bench.lib.replay import Replay, replay
 
-KV_TOKENS = 4096
 TRIALS = 3
 BFLOAT16 = "bfloat16"
 DTYPES = (BFLOAT16, "float32")
@@ -48,28 +43,10 @@ class HuggingFace:
         summary = ", ".join(f"{dtype} {max(measured):.3g}" for dtype, measured in speeds.items())
         print(f"transformers generate, batch size {len(prompts)}: {summary} tokens/s; using {self.dtype}", flush=True)
 
-    async def greedy(self, prompt: Prompt, max_tokens: int, **options: Any) -> tuple[list[int], float]:
-        return await self._thread.run(partial(self._references[self.dtype].greedy, prompt, max_tokens, **options))
+    async def greedy(self, prompt: Prompt, max_tokens: int) -> tuple[list[int], float]:
+        return await self._thread.run(partial(self._references[self.dtype].greedy, prompt, max_tokens))
 
     async def batched(self, prompts: Sequence[Prompt], tokens: int) -> float:
         """Return the throughput of batched ``generate`` in tokens/s, with ``tokens`` output tokens per prompt."""
         seconds = await self._thread.run(partial(self._references[self.dtype].batch_seconds, prompts, tokens))
         return len(prompts) * tokens / seconds
-
-
-class InProcess(HuggingFace):
-    """transformers and a standalone engine on the same compute thread, both in bfloat16."""
-
-    def __init__(self, thread: ComputeThread, reference: Reference, engine: Engine) -> None:
-        super().__init__(thread, {BFLOAT16: reference})
-        self._engine = engine
-
-    @classmethod
-    async def load(cls, model: str, threads: int) -> InProcess:
-        thread = ComputeThread("bench")
-        spec = EngineSpec(model=model, threads=threads, kv_tokens=KV_TOKENS)
-        engine = (await thread.run(partial(load_engine, spec))).engine
-        return cls(thread, await thread.run(partial(Reference, model, BFLOAT16, threads)), engine)
-
-    async def replay(self, prompt: Sequence[int], output: Sequence[int]) -> Replay:
-        return await self._thread.run(partial(replay, self._engine, tuple(prompt), tuple(output)))

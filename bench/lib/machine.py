@@ -69,14 +69,14 @@ def slug(text: str) -> str:
 
 def commit() -> str:
     """Return the checked-out commit, with a note if any file other than a report has uncommitted changes."""
-    head = _git("rev-parse", "--short=12", "HEAD")
+    head = git("rev-parse", "--short=12", "HEAD")
     if head is None:
         return "unknown"
-    changed = _git("status", "--porcelain", "--", ".", ":!bench/results")
+    changed = git("status", "--porcelain", "--", ".", ":!bench/results")
     return f"{head} with changes" if changed else head
 
 
-def _git(*arguments: str) -> str | None:
+def git(*arguments: str) -> str | None:
     """Return git's output, or None if git or the repository is missing."""
     try:
         result = subprocess.run(

@@ -14,9 +14,13 @@ LINE_INTERVAL_S = 10.0
 _STARTED_AT = time.monotonic()
 
 
+def elapsed_minutes() -> float:
+    return (time.monotonic() - _STARTED_AT) / 60
+
+
 def log_elapsed(line: str) -> None:
     """Print a line with the minutes since the run started."""
-    print(f"  [{(time.monotonic() - _STARTED_AT) / 60:.1f} min] {line}", file=sys.stderr, flush=True)
+    print(f"  [{elapsed_minutes():.1f} min] {line}", file=sys.stderr, flush=True)
 
 
 @contextmanager

@@ -22,12 +22,12 @@ class Reference:
         self._model = model.eval()
 
     @torch.inference_mode()
-    def greedy(self, prompt: Sequence[int], max_tokens: int, **options: Any) -> tuple[list[int], float]:
+    def greedy(self, prompt: Sequence[int], max_tokens: int) -> tuple[list[int], float]:
         """Return the output tokens of greedy ``generate`` and its duration in seconds."""
         ids = torch.tensor([list(prompt)])
         started = time.perf_counter()
         output = self._model.generate(
-            ids, attention_mask=torch.ones_like(ids), max_new_tokens=max_tokens, do_sample=False, **options
+            ids, attention_mask=torch.ones_like(ids), max_new_tokens=max_tokens, do_sample=False
         )
         return output[0, len(prompt) :].tolist(), time.perf_counter() - started
 

@@ -9,13 +9,11 @@ streamed. Compared settings take turns. The cases and their bars:
             With --against, at least as fast as the baseline.
   faults    the same in auto mode, with 2 ms added to each round trip to a worker, or with the draft worker frozen just
             before the requests. At least 0.97 of the undisturbed share.
-  router    tokens per CPU second of the router replica at 256 requests: at least 3 times the baseline's.
   replayed  engines that replay a recorded pair at 8 ms per target step and 1.5 ms per draft step, against the computed
             rate of drafting inside the engine at its best K. At least 1 at 1 request, and 0.85 at 16. With --against,
             at least 1.1 and 1.2 times the baseline, which is assumed to be release 0.3.0.
-  real      the demo model at 1 and 16 requests: at least as fast as the baseline.
-
-`router` and `real` need --against, and their bars assume a checkout of 58cdeba4.
+  overhead  the demo model's time per round in each service. A served step takes at most 1.25 times a standalone one,
+            and with 16 requests a message carries at least 8 sessions.
 """
 
 from __future__ import annotations
@@ -31,13 +29,13 @@ from bench.lib import report
 from bench.lib.arguments import SampleSize, base_parser, parse
 from bench.lib.checkout import add_against_option, paceline_up
 from bench.lib.machine import ROOT
-from bench.serving.pace import fake, real, replayed
+from bench.serving.pace import fake, overhead, replayed
 from bench.speculation.pair.cases import exit_status, positive
 
-FAKE_CASES = {"plain": fake.plain, "faults": fake.faults, "router": fake.router}  # they share one cluster
-OTHER_CASES = {"replayed": replayed.measure, "real": real.measure}
+FAKE_CASES = {"plain": fake.plain, "faults": fake.faults}  # they share one cluster
+OTHER_CASES = {"replayed": replayed.measure, "overhead": overhead.measure}
 CASES = (*FAKE_CASES, *OTHER_CASES)
-NEED_BASELINE = ("router", "real")
+MOVED_TO_COMPARE = {"router": "router", "real": "requests"}
 
 
 def parser() -> ArgumentParser:
@@ -54,13 +52,12 @@ def parser() -> ArgumentParser:
 def parse_options(argv: Sequence[str]) -> Namespace:
     options = parser()
     arguments = parse(options, "pace", argv)
-    available = [case for case in CASES if arguments.against or case not in NEED_BASELINE]
     for case in arguments.cases or ():
+        if case in MOVED_TO_COMPARE:
+            options.error(f"case {case} is now `python -m bench compare --cases {MOVED_TO_COMPARE[case]}`")
         if case not in CASES:
             options.error(f"unknown case {case!r}; expected some of {', '.join(CASES)}")
-        if case not in available:
-            options.error(f"case {case} needs --against")
-    arguments.cases = [case for case in available if case in (arguments.cases or CASES)]
+    arguments.cases = [case for case in CASES if case in (arguments.cases or CASES)]
     return arguments
 
 
@@ -85,8 +82,6 @@ def main(argv: Sequence[str]) -> int:
     arguments = parse_options(argv)
     gc.freeze()  # scanning the imported modules would stall the client
     passed = asyncio.run(run(arguments, report.header("pace", argv)))
-    if not arguments.against:
-        print(f"\nnot measured without --against: {', '.join(NEED_BASELINE)}")
     return exit_status(passed, check=arguments.check)
 
 

@@ -26,8 +26,6 @@ MIN_SHARES = {1: 0.95, 16: 0.9, 64: 0.8}  # by concurrency
 ROUND_TRIP_S = 0.002
 MIN_FAULT_RATIO = 0.97
 RECOVERY_TIMEOUT_S = 60.0
-ROUTER_CONCURRENCY = 256
-MIN_ROUTER_RATIO = 3.0
 _SEEDS = count()
 
 
@@ -112,20 +110,3 @@ async def _until_drafting(endpoint: Endpoint) -> None:
             response = await client.generate(prompt, max_tokens=8, speculation=speculation)
             if response.speculation.drafted_tokens and not response.speculation.missed_drafts:
                 return
-
-
-def _router_rate(sample: Sample) -> float:
-    return sample.num_tokens / sample.cpu_s["router"] / 1e3
-
-
-async def router(cluster: RunningCluster, arguments: Namespace) -> bool:
-    num_tokens = QUICK_TOKENS if arguments.quick else PAIRED_TOKENS
-    print(f"thousands of tokens per CPU second of the router replica, with {num_tokens} tokens per request")
-    label = f"concurrency {ROUTER_CONCURRENCY}, speculation auto"
-    with paceline_up(arguments.against, UP_OPTIONS) as baseline:
-        endpoints = {THIS: endpoint_of(cluster), BASELINE: endpoint_of(baseline)}
-        await _warm_up(*endpoints.values())
-        settings = {name: partial(take_sample, endpoint) for name, endpoint in endpoints.items()}
-        loads = [_new_load(ROUTER_CONCURRENCY, num_tokens) for _ in range(arguments.repeats + 1)]
-        figures = await measure_in_turn(label, settings, loads, _router_rate)
-    return judge_ratio(f"{label}, this / baseline", figures[THIS], figures[BASELINE], MIN_ROUTER_RATIO)

@@ -44,7 +44,7 @@ def test_cases_that_share_a_cluster_run_first():
     assert parse_options(["--cases", "faults,replayed,plain"]).cases == ["plain", "faults", "replayed"]
 
 
-@pytest.mark.parametrize(("case", "message"), [("real", "needs --against"), ("plan", "unknown case")])
+@pytest.mark.parametrize(("case", "message"), [("real", "compare --cases requests"), ("plan", "unknown case")])
 def test_a_case_that_cannot_run_is_refused(case, message, capsys):
     with pytest.raises(SystemExit):
         parse_options(["--cases", case])

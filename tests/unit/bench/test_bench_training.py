@@ -11,8 +11,8 @@ from paceline.datasets.verify import verify
 from paceline.training import setup
 from paceline.types.errors import InvalidRequest
 
-from bench.speculation.corruption import NUM_TRAINING_STEPS, corrupt_copy, count_readable
-from bench.speculation.training import Runs, check_improvement, split_cache
+from bench.speculation.training.checks import Runs, check_improvement, split_cache
+from bench.speculation.training.corruption import NUM_TRAINING_STEPS, corrupt_copy, count_readable
 from tests.unit.training.training_kit import losses, recipe_for, run_context, write_cache
 
 

@@ -1,39 +1,26 @@
-"""Compares plain and speculative decoding through a full cluster with transformers, and breaks down a round's time.
-
-Five methods decode each prompt in turn: plain decoding, the n-gram and DSpark drafters, and transformers with and
-without prompt lookup. All use one stream, bfloat16, greedy decoding and the same number of threads. The output gives:
-
-- tokens/s and accepted length τ for each kind of prompt;
-- the time per round in the router, on the network and in the workers;
-- the CPU time per step of each process;
-- the time of a served step over that of the same step on a standalone engine (bar: at most 1.25);
-- the sessions per message between router and workers, with 16 concurrent sessions (bar: at least 8).
-
-The name of this run is unrelated to the --quick option.
-"""
+"""The case that shows where a round's time goes on the demo model, and what serving adds to a step."""
 
 from __future__ import annotations
 
 import asyncio
-import statistics
-import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import reduce
+from functools import partial, reduce
 from operator import add
 
 import httpx
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
+from paceline.runtime.compute import ComputeThread
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING, SampleSize, mixed, parser, prompts
-from bench.lib.in_process import InProcess
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING, mixed
 from bench.lib.progress import Step, progress, track
-from bench.lib.report import benchmark_run
+from bench.lib.replay import Replay, replay
 from bench.lib.usage import Usage, processes, usages
 
 SERVED = {
@@ -41,8 +28,12 @@ SERVED = {
     "ngram": Speculation(mode="fixed", max_draft_tokens=6, drafter="ngram"),
     "dspark": Speculation(mode="fixed", max_draft_tokens=5, drafter="dspark"),
 }
-HUGGING_FACE = {"HF generate": {}, "HF prompt lookup": {"prompt_lookup_num_tokens": 6}}
 STANDALONE = "standalone"  # the steps of the plain request, replayed without a cluster
+THREADS = 2
+KV_TOKENS = 4096
+NUM_PROMPTS = 20
+OUTPUT_TOKENS = 64
+QUICK_TOKENS = 16
 CONCURRENCY = 16
 NUM_CONCURRENT_REQUESTS = 40
 SESSIONS_PER_MESSAGE_BAR = 8
@@ -54,14 +45,9 @@ class Timing:
     """One prompt decoded by one method."""
 
     seconds: float
-    num_tokens: int
-    num_rounds: int = 0
+    num_rounds: int
     generation: Generation | None = None  # only for served methods
     usage: Mapping[str, Usage] = field(default_factory=dict)  # by process name
-
-    @property
-    def tokens_per_second(self) -> float:
-        return self.num_tokens / self.seconds
 
     @property
     def served(self) -> Generation:
@@ -78,11 +64,15 @@ async def generate(client: AsyncClient, text: str, speculation: Speculation, max
     generation = await client.generate(
         messages=[{"role": "user", "content": text}], temperature=0.0, max_tokens=max_tokens, speculation=speculation
     )
-    return Timing(loop.time() - started, generation.usage.completion_tokens, generation.speculation.rounds, generation)
+    return Timing(loop.time() - started, generation.speculation.rounds, generation)
 
 
 async def time_methods(
-    cluster: LocalCluster, client: AsyncClient, baselines: InProcess, text: str, max_tokens: int
+    cluster: LocalCluster,
+    client: AsyncClient,
+    standalone: Callable[[Generation], Awaitable[Replay]],
+    text: str,
+    max_tokens: int,
 ) -> dict[str, Timing]:
     """Decode one prompt with every method, and replay the plain request's steps on the standalone engine."""
     timings = {}
@@ -92,40 +82,9 @@ async def time_methods(
         timings[name] = await generate(client, text, speculation, max_tokens)
         timings[name].usage = {process: after - before[process] for process, after in usages(pids).items()}
     plain = timings["plain"].served
-    prompt = plain.started.prompt_token_ids
-    replay = await baselines.replay(prompt, plain.token_ids)
-    timings[STANDALONE] = Timing(
-        replay.seconds, len(plain.tokens), plain.speculation.rounds, usage={"engine": replay.usage}
-    )
-    for name, options in HUGGING_FACE.items():
-        token_ids, seconds = await baselines.greedy(prompt, max_tokens, **options)
-        timings[name] = Timing(seconds, len(token_ids))
+    steps = await standalone(plain)
+    timings[STANDALONE] = Timing(steps.seconds, plain.speculation.rounds, usage={"engine": steps.usage})
     return timings
-
-
-def print_speeds(kind: str, results: Results) -> None:
-    for name in (*SERVED, *HUGGING_FACE):
-        timings = [result[name] for result in results]
-        line = f"{kind:11} {name:17} tokens/s {stats.spread([timing.tokens_per_second for timing in timings]):22}"
-        summaries = [timing.generation.speculation for timing in timings if timing.generation is not None]
-        lengths = [summary.accepted_length for summary in summaries if summary.accepted_length is not None]
-        if lengths:
-            per_step = sum(timing.num_tokens for timing in timings) / sum(timing.num_rounds for timing in timings)
-            line += f" τ {statistics.fmean(lengths):.2f}, {per_step:.2f} tokens per target step"
-        print(line, flush=True)
-
-
-def print_speedups(results: Results) -> None:
-    comparisons = [
-        ("plain", "HF generate"),
-        ("ngram", "plain"),
-        ("dspark", "plain"),
-        ("ngram", "HF generate"),
-        ("ngram", "HF prompt lookup"),
-    ]
-    rates = {name: [result[name].tokens_per_second for result in results] for name in (*SERVED, *HUGGING_FACE)}
-    for method, baseline in comparisons:
-        print(f"speedup of {method} over {baseline}: {stats.ratio(rates[method], rates[baseline])}")
 
 
 def print_round_times(results: Results) -> None:
@@ -222,36 +181,20 @@ async def check_batching(cluster: LocalCluster, client: AsyncClient, texts: Sequ
 
 
 async def measure(arguments: Namespace) -> bool:
-    settings = (LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING)
-    spec = ClusterSpec(model=arguments.model, threads=arguments.threads, settings=settings)
-    print("loading the baselines and starting the cluster", file=sys.stderr)
-    baselines = await InProcess.load(arguments.model, arguments.threads)
+    max_tokens = QUICK_TOKENS if arguments.quick else OUTPUT_TOKENS
+    texts = mixed(stats.MIN_REPEATS if arguments.quick else NUM_PROMPTS)
+    spec = ClusterSpec(threads=THREADS, settings=(LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING))
+    thread = ComputeThread("bench")
+    loaded = await thread.run(partial(load_engine, EngineSpec(spec.model, threads=THREADS, kv_tokens=KV_TOKENS)))
+
+    async def standalone(plain: Generation) -> Replay:
+        return await thread.run(partial(replay, loaded.engine, plain.started.prompt_token_ids, plain.token_ids))
+
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
-        await time_methods(cluster, client, baselines, "Hello!", 16)  # warm-up
-        results = []
-        for kind, texts in prompts().items():
-            of_kind = [
-                await time_methods(cluster, client, baselines, text, arguments.tokens)
-                for text in track(texts[: arguments.per_kind], kind)
-            ]
-            print_speeds(kind, of_kind)
-            results += of_kind
-        print_speedups(results)
+        time_prompt = partial(time_methods, cluster, client, standalone)
+        await time_prompt("Hello!", QUICK_TOKENS)  # warm-up
+        results = [await time_prompt(text, max_tokens) for text in track(texts, "prompts")]
         print_round_times(results)
         print_cpu_usage(results)
         met = check_served_step(results)
-        return await check_batching(cluster, client, mixed(NUM_CONCURRENT_REQUESTS), arguments.tokens) and met
-
-
-def main() -> int:
-    options = parser(__doc__)
-    add_option = options.add_argument
-    add_option("--tokens", type=int, default=SampleSize(64, quick=32), help="output tokens (default: %(default)s)")
-    add_option("--per-kind", type=int, default=SampleSize(4, quick=1), help="prompts per kind (default: %(default)s)")
-    with benchmark_run(options) as arguments:
-        met = asyncio.run(measure(arguments))
-    return 0 if met or not arguments.check else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        return await check_batching(cluster, client, mixed(NUM_CONCURRENT_REQUESTS), max_tokens) and met

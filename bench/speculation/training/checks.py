@@ -1,26 +1,12 @@
-"""Checks that drafter training improves acceptance, resumes exactly after a kill, and tolerates corrupt data.
-
-One recipe is trained twice on a newly captured target cache, or on those given with --cache. One run is uninterrupted,
-and the other is killed with SIGKILL half-way and resumed. Only runs with a fixed number of steps are reproducible, so a
-short calibration run converts --minutes to steps. The bars:
-
-- Both runs log the same loss at every step.
-- Training raises the accepted length τ on held-out samples: the 95 % interval of the per-sample ratio is above 1.
-- After one byte is flipped in a copy of the cache, `paceline dataset verify` reports exactly that sample, and reading
-  and training continue without it.
-
-The trainer holds out one sample in 40, which leaves too few of the small cache that --quick captures. With --quick, a
-third of that cache is therefore set aside for evaluation.
-"""
+"""Trains one recipe with and without a kill, and on a corrupt copy of its cache."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
-import tempfile
 import time
-from argparse import ArgumentParser, Namespace
+from argparse import Namespace
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -34,9 +20,7 @@ from paceline.training.recipe import Recipe
 from paceline.types.errors import InvalidRequest
 
 from bench.lib import stats
-from bench.lib.arguments import SampleSize, parser
-from bench.lib.report import benchmark_run
-from bench.speculation.corruption import NUM_TRAINING_STEPS, corrupt_copy, count_readable, reported_samples
+from bench.speculation.training.corruption import NUM_TRAINING_STEPS, corrupt_copy, count_readable, reported_samples
 
 _POLL_INTERVAL_S = 0.2
 _CALIBRATION_STEPS = 60  # calibration ends at this step or after _CALIBRATION_S, whichever is first
@@ -231,38 +215,3 @@ def measure(arguments: Namespace, scratch: Path) -> bool:
     met = check_resumption(runs, num_steps)
     met &= check_improvement(before, runs.evaluate("killed"))
     return check_corruption(runs) and met
-
-
-def build_parser() -> ArgumentParser:
-    options = parser(__doc__)
-    add = options.add_argument
-    add("--cache", type=Path, action="append", default=[], help="train on this cache instead of capturing; repeatable")
-    for flag, default, text in (
-        ("--prompts", SampleSize(150, quick=9), "prompts to capture per domain"),
-        ("--tokens", SampleSize(72, quick=32), "output tokens per captured prompt"),
-        ("--draft-vocab", SampleSize(8192, quick=1024), "size of the draft vocabulary"),
-    ):
-        add(flag, type=int, default=default, metavar="N", help=f"{text} (default: %(default)s)")
-    add("--minutes", type=float, default=5.0, help="approximate training time per run (default: 5)")
-    add(
-        "--steps",
-        type=int,
-        default=SampleSize(None, quick=80),
-        metavar="N",
-        help="training steps per run, overriding --minutes (default: none, or 80 with --quick)",
-    )
-    return options
-
-
-def main() -> int:
-    with (
-        benchmark_run(build_parser()) as arguments,
-        tempfile.TemporaryDirectory(prefix="paceline-training-") as scratch,
-    ):
-        torch.set_num_threads(arguments.threads)
-        met = measure(arguments, Path(scratch))
-    return 0 if met or not arguments.check else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

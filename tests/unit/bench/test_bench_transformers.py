@@ -1,4 +1,4 @@
-"""``bench peers`` compares the best quantised weights with each other engine's fastest setting."""
+"""transformers is timed in its fastest setting."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from paceline.runtime.compute import ComputeThread
 
 from bench.lib.in_process import HuggingFace
 from bench.lib.reference import Reference
-from bench.serving.peers import PACELINE, RetrySlowBatches, check_over_llama_cpp
 
 
 class ScriptedReference:
@@ -40,31 +39,3 @@ async def test_transformers_uses_its_faster_dtype_ignoring_warm_up(
     assert transformers.dtype == chosen
     assert await transformers.batched([[1, 2], [3]], 8) == pytest.approx(16.0)
     thread.close()
-
-
-@pytest.mark.parametrize(("min_ratio", "met"), [(1.9, True), (2.1, False)])
-def test_the_bar_compares_the_best_quantised_weights_with_the_faster_slot_count(
-    min_ratio: float, met: bool, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def rates(paceline: float) -> dict[str, list[float]]:
-        return {
-            PACELINE: [paceline] * 5,
-            "llama.cpp with 8 slots": [5.0] * 5,
-            "llama.cpp with 16 slots": [4.0, 4, 4, 4, 90],
-        }
-
-    rates_by_weights = {"bfloat16": rates(50.0), "int8": rates(10.0), "int4": rates(9.0)}
-    assert check_over_llama_cpp("16 sessions", rates_by_weights, min_ratio) is met
-    output = capsys.readouterr().out
-    assert "bfloat16 relative to llama.cpp with 8 slots: 10" in output
-    assert "int8 relative to llama.cpp's Q4_1 at least" in output
-
-
-async def test_a_slow_batch_is_retried_a_limited_number_of_times() -> None:
-    rates = iter([80.0, 60.0, 3.0, 13.0, 75.0, 5.0, 9.0, 4.0, 2.0])
-
-    async def run_batch(prompts: object) -> float:
-        return next(rates)
-
-    retrying = RetrySlowBatches(run_batch)
-    assert [await retrying([]) for _ in range(4)] == [80, 60, 75, 9]
