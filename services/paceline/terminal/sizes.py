@@ -24,6 +24,7 @@ _BUILTIN_MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": ModelSize(30, 576, 192),
     "HuggingFaceTB/SmolLM2-360M-Instruct": ModelSize(32, 960, 320),
     "HuggingFaceTB/SmolLM2-1.7B-Instruct": ModelSize(24, 2048, 2048),
+    "HuggingFaceTB/SmolLM3-3B": ModelSize(36, 2048, 512),
     "Qwen/Qwen3-0.6B": ModelSize(28, 1024, 1024),
     "Qwen/Qwen3-1.7B": ModelSize(28, 2048, 1024),
     "Qwen/Qwen3-4B": ModelSize(36, 2560, 1024),

@@ -86,7 +86,9 @@ def _translate(system: _System, target: Target, recommendation: Recommendation) 
         return plain, "This serves the model without speculation.", True
     try:
         if candidate.is_translated and not system.translates_drafts:
-            raise Inexpressible(f"{candidate.name} has another tokenizer, whose drafts this system does not translate.")
+            raise Inexpressible(
+                f"{candidate.name} has another tokenizer, and --emit has no such settings for this system."
+            )
         speculative = system.write(target, candidate, k)
     except Inexpressible as error:
         return plain, f"NOT SUPPORTED: {error} This serves the model without speculation.", False

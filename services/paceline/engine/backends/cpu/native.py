@@ -25,6 +25,8 @@ from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmu
 from paceline.engine.hardware import processor
 from paceline.engine.layers.activations import Activation
 from paceline.engine.loader import cache_folder, subprocesses
+from paceline.runtime.command import log_line
+from paceline.runtime.process import NOTE
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
@@ -379,6 +381,7 @@ def _build(variant: Variant) -> Path:
         raise Unavailable("no C++ compiler was found to build the kernels with")
 
     def build(staging: Path) -> Path:
+        log_line("engine", f"{NOTE}compiling the {variant.name} kernels, on their first use only")
         target = staging / "built"
         target.mkdir(mode=0o755)
         variant.build(
