@@ -2,12 +2,12 @@
 
 Two routers, two verifiers and two draft workers run the fake engine with tenants, budgets, the audit log and every tier
 of the prefix cache. 192 clients use the SDK and all four HTTP APIs, streamed and not; some ask for several choices, and
-some cancel. One member of each pair is only ever paused. The other begins as release 58cdeba4, and is killed, paused,
+some cancel. One member of each pair is only ever paused. The other begins as release 0.3.0, and is killed, paused,
 drained and upgraded. Independently, Sentinel fails Redis over. Caches are small, so that they fill early.
 
 The bars:
 - text, finish reason and usage equal those of a plain decoding loop, and no SDK response is lost;
-- an HTTP request fails only explicitly, and after the upgrade only if its router is killed or stopped;
+- an HTTP request fails only explicitly, and only if its router is killed or stopped;
 - the audit log verifies, and the usage report matches each request;
 - budgets equal the report, except for responses that lost their router;
 - each kind of fault hits work in flight;
@@ -32,7 +32,7 @@ from typing import TextIO
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
-from tests.acceptance.soak import coverage, growth
+from tests.acceptance.soak import coverage, growth, heap
 from tests.acceptance.soak.audit import check_audit, read_sessions
 from tests.acceptance.soak.cluster import Cluster, running_cluster
 from tests.acceptance.soak.faults import Fault, inject_when_due, plan_faults
@@ -64,20 +64,23 @@ async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sampl
         traffic = Traffic(cluster, arguments.seed, request_log)
         sampler = growth.Sampler(cluster, sample_log)
         sampling = tasks.create_task(sampler.run(lambda: traffic.num_responses))
+        heap_at_start = await cluster.heap_snapshots("start")
         start, started_at = sampler.sample(), time.time()
         await run_half(cluster, traffic, plan, 0, (arguments.responses + 1) // 2)
         halfway, halfway_at = await sampler.at_rest(), time.time()
+        heap_halfway = await cluster.heap_snapshots("halfway")
         await run_half(cluster, traffic, plan, 1, traffic.num_responses)
         end = await sampler.at_rest()
+        heap_at_end = await cluster.heap_snapshots("end")
         minutes = f"{(halfway_at - started_at) / 60:.1f} and {(time.time() - halfway_at) / 60:.1f} min"
         sampling.cancel()
         verifier_metrics = await cluster.get(cluster.permanent["verifier"].ready.admin, "/metrics")
         await cluster.stop_routers()
         budgets = read_budgets(cluster.redis.primary)
     print(f"seed {arguments.seed}; the halves took {minutes}")
-    upgraded_at = max(member.ended_at for member in cluster.members if member.is_release)
-    met = check_responses(traffic.exchanges, arguments.responses, upgraded_at)
+    met = check_responses(traffic.exchanges, arguments.responses)
     growth.print_footprints(start, halfway, end)
+    heap.print_snapshots(heap_at_start, heap_halfway, heap_at_end)
     met &= arguments.quick or growth.check_growth(halfway, end)
     sessions = read_sessions(folder / "audit")
     met &= coverage.check_faults([fault for faults in plan for fault in faults], traffic.exchanges, sessions)

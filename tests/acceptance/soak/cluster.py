@@ -16,15 +16,14 @@ import aiohttp
 from paceline.local.child import Child, ProcessSpec
 from paceline.runtime.process import ReadyLine
 
-from bench.lib.checkout import checkout_environment
+from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT
 from tests import redis_deployments as deployments
 from tests.acceptance.chaos.probes import DEADLINE_S
-from tests.acceptance.soak import workload
+from tests.acceptance.soak import heap, workload
 from tests.compat.releases import unpack_release
 from tests.waiting import until
 
-RELEASE = "58cdeba4"
 ROLES = ("verifier", "draft", "router")  # in the order of an upgrade
 ROUTER_DRAIN_S = 0.2  # shorter than many responses, so that a drain cuts some off
 MAX_SESSIONS = 1024  # one worker has room for all clients
@@ -75,6 +74,8 @@ class Cluster:
         machine = self.folder / ("permanent" if permanent else "replaceable")
         path.write_text(json.dumps(self._config(role, host, machine)))
         environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
+        if permanent:
+            environment = heap.probed_environment(environment, self.folder)
         spec = ProcessSpec(role, ("-m", f"paceline.{role}", "--config", str(path)), environment=environment)
         child = self.children[host] = Child(spec, path.with_suffix(".log"), lambda *_: None)
         member = Member(host, await child.start(), is_release)
@@ -108,6 +109,12 @@ class Cluster:
             return all({w["address"] for w in stats.get("workers", ()) if w["up"]} == expected for stats in routers)
 
         await until(connected, "every router to reach every worker")
+
+    async def heap_snapshots(self, moment: str) -> heap.Snapshots:
+        return {
+            role: await heap.take_snapshot(member.pid, self.folder, f"{role}-{moment}")
+            for role, member in self.permanent.items()
+        }
 
     async def stop_routers(self) -> None:
         """Stop them cleanly, which seals their audit files."""

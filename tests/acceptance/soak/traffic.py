@@ -157,7 +157,7 @@ def _outcome_of(request: Request, error: Exception) -> Outcome:
     return Outcome.ERROR_REPLY if isinstance(error, ErrorReply) else Outcome.DISCONNECTED
 
 
-def check_responses(exchanges: Sequence[Exchange], min_responses: int, upgraded_at: float) -> bool:
+def check_responses(exchanges: Sequence[Exchange], min_responses: int) -> bool:
     counts = Counter((exchange.request.api, exchange.request.streamed, exchange.outcome) for exchange in exchanges)
     kinds = list(itertools.product(workload.API_WEIGHTS, (False, True)))
     print(f"\n{'requests':30}", *(outcome.value for outcome in Outcome), sep="  ")
@@ -177,8 +177,5 @@ def check_responses(exchanges: Sequence[Exchange], min_responses: int, upgraded_
     met = stats.bars({f"at least {min_responses} responses, through every API: {len(complete)}": enough})
     for outcome in (Outcome.LOST, Outcome.DIFFERENT, Outcome.TRUNCATED):
         met &= check_none(f"response {outcome.value}", (item for item in exchanges if item.outcome is outcome))
-    # With a router or verifier of the release, a busy router can take rounds for lost until their request fails.
     unexplained = [item for item in exchanges if item.failed_over_http and item.ended_at < item.router.ended_at]
-    late = [item for item in unexplained if item.started_at > upgraded_at]
-    print(f"HTTP failures on a live router before the upgrade ended: {len(unexplained) - len(late)}")
-    return check_none("HTTP failure on a live router after the upgrade", late) and met
+    return check_none("HTTP failure on a live router", unexplained) and met

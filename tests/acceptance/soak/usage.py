@@ -54,21 +54,18 @@ def check_usage(folder: Path, exchanges: Sequence[Exchange], budgets: Mapping[st
 
 def is_billed_correctly(exchange: Exchange, counts: Counts) -> bool:
     """A complete response is billed exactly; any other for at least what arrived, and at most its full length."""
-    request, reply, router = exchange.request, exchange.reply, exchange.router
+    request, reply = exchange.request, exchange.reply
     totals = _totals(counts)
-    unstreamed_error = exchange.outcome is Outcome.ERROR_REPLY and not request.streamed and not router.is_release
+    unstreamed_error = exchange.outcome is Outcome.ERROR_REPLY and not request.streamed
     if exchange.outcome is Outcome.OVER_BUDGET or unstreamed_error:
         return not any(totals)
-    # The release sends a response's end before it records it, so a kill can leave it among the interrupted ones.
-    if reply.complete and not (router.is_release and _met_router_loss(exchange)):
+    if reply.complete:
         return _is_exact(exchange, counts)
     num_input, num_output = exchange.full_usage
     num_received = sum(map(len, reply.texts.values()))
-    # The release bills a prompt only with its first choice.
-    needs_prompt = totals[0] and not (router.is_release and request.num_choices > 1)
     return (
         totals[0] <= request.num_choices
-        and totals[1] in ((num_input,) if needs_prompt else (0, num_input))
+        and totals[1] in ((num_input,) if totals[0] else (0, num_input))
         and num_received <= totals[2] <= num_output
     )
 

@@ -1,0 +1,69 @@
+"""Heap snapshots of the permanent members, which say what their memory holds."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.acceptance.soak.probe import sitecustomize as probe
+from tests.waiting import until
+
+NUM_OWNERS = 5
+
+
+class Snapshot(NamedTuple):
+    """Sizes in bytes. Python objects over 512 bytes are part of ``malloc_used`` too."""
+
+    live: Mapping[str, int]  # Python objects, by the attribute that holds them
+    garbage: Mapping[str, int]  # those in unreachable cycles
+    malloc_used: int
+    malloc_free: int  # freed, but still part of glibc's arenas
+
+    def totals(self) -> dict[str, int]:
+        return {
+            "live Python objects": sum(self.live.values()),
+            "uncollected cycles": sum(self.garbage.values()),
+            "malloc, in use": self.malloc_used,
+            "malloc, free": self.malloc_free,
+        }
+
+
+Snapshots = Mapping[str, Snapshot]  # by role
+
+
+def probed_environment(environment: Mapping[str, str], folder: Path) -> dict[str, str]:
+    """Return an environment in which processes answer ``take_snapshot``."""
+    return {
+        **environment,
+        "PYTHONPATH": os.pathsep.join((str(Path(probe.__file__).parent), environment["PYTHONPATH"])),
+        "GRPC_ENABLE_FORK_SUPPORT": "0",  # its fork handlers would restart the service's threads
+        probe.FOLDER_VARIABLE: str(folder),
+    }
+
+
+async def take_snapshot(pid: int, folder: Path, name: str) -> Snapshot:
+    """The snapshot stays in the folder as heap-NAME.json."""
+    written = folder / f"{pid}.json"
+    os.kill(pid, probe.SNAPSHOT_SIGNAL)
+    await until(written.exists, f"the heap snapshot {name}")
+    kept = written.rename(folder / f"heap-{name}.json")
+    return Snapshot(**json.loads(kept.read_text()))
+
+
+def grown_owners(before: Snapshot, after: Snapshot) -> list[tuple[str, int]]:
+    return (Counter(after.live) - Counter(before.live)).most_common(NUM_OWNERS)
+
+
+def print_snapshots(start: Snapshots, halfway: Snapshots, end: Snapshots) -> None:
+    print(f"\n{'heap snapshots, MB':40}    start  halfway      end")
+    for role in end:
+        totals = [snapshots[role].totals() for snapshots in (start, halfway, end)]
+        for part in totals[0]:
+            print(f"{f'{role}: {part}':40}", *(f"{total[part] / 1e6:9.2f}" for total in totals), sep="")
+    for role in end:
+        owners = (f"{owner} {size / 1e3:.0f} kB" for owner, size in grown_owners(halfway[role], end[role]))
+        print(f"{role}, grown most in the second half: {', '.join(owners)}")
