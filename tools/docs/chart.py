@@ -186,7 +186,7 @@ class Router(Pods):
     routes: RoutesConfig = RoutesConfig()
     """The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart."""
     config: RouterConfig = RouterConfig()
-    """Any router setting of docs/configuration.md. Overrides what the chart sets."""
+    """Any router setting of docs/advanced-settings.md. Overrides what the chart sets."""
 
 
 class Autoscaler(Scheduling):
@@ -221,7 +221,7 @@ class Learn(Scheduling):
     """Container resources other than the device. The low CPU request makes training yield to serving. Memory defaults
     to the verifier pool's."""
     config: LearnerConfig = LearnerConfig()
-    """Any learner setting of docs/configuration.md, such as `tenants`. Overrides what the chart sets."""
+    """Any learner setting of docs/advanced-settings.md, such as `tenants`. Overrides what the chart sets."""
 
 
 class ChartTls(Group):
@@ -309,7 +309,7 @@ class NetworkPolicy(Group):
 class Values(Group):
     image: Image = Image()
     verifiers: dict[PoolName, VerifierPool | None] = Field({"main": {}}, json_schema_extra={"minProperties": 1})  # type: ignore[dict-item]
-    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md.
+    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/advanced-settings.md.
     For GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args."""
     drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
     """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
 
 import click
 from paceline.advisor import options as advise
@@ -13,7 +14,7 @@ from paceline.learner.offline import options as adapt
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 
-from tools.docs.markdown import page, prose, table
+from tools.docs.markdown import enumeration, page, prose, table
 
 # `paceline` hands these command lines to separate programs, so that it never imports torch itself.
 DELEGATED = {
@@ -24,6 +25,8 @@ _INTRODUCTION = """\
 Every command also takes `--help` and `--version`. The services (`python -m paceline.router`, `.verifier`, `.draft`)
 take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md).
 [Upgrading](upgrading.md) lists deprecated names."""
+_MIN_SHARING_COMMANDS = 4  # an option that this many commands declare alike is described once
+_HEADER = ("option", "description")
 
 
 def commands(name: str = "paceline", command: click.Command = paceline) -> Iterator[tuple[str, click.Command]]:
@@ -42,10 +45,22 @@ def commands(name: str = "paceline", command: click.Command = paceline) -> Itera
 
 
 def render() -> str:
-    return page("Command line", _INTRODUCTION, *(part for item in commands() for part in _section(*item)))
+    uses = Counter(row for _, command in commands() for row in _option_rows(command))
+    frequent = [row for row, count in uses.items() if count >= _MIN_SHARING_COMMANDS]
+    meanings = Counter(usage for usage, _ in frequent)
+    shared = [(usage, text) for usage, text in frequent if meanings[usage] == 1]
+    sections = (part for name, command in commands() for part in _section(name, command, shared))
+    return page("Command line", _INTRODUCTION, *sections, "## Shared options", table(_HEADER, shared))
 
 
-def _section(name: str, command: click.Command) -> Iterator[str]:
+def _option_rows(command: click.Command) -> list[tuple[str, str]]:
+    context = click.Context(command, **command.context_settings)
+    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
+    records = (option.get_help_record(context) for option in options if option.name != "version")
+    return [(f"`{usage}`", prose(text)) for usage, text in filter(None, records)]
+
+
+def _section(name: str, command: click.Command, shared: Container[tuple[str, str]]) -> Iterator[str]:
     context = click.Context(command, info_name=name, **command.context_settings)
     yield f"## {name}"
     if name == "paceline serve":
@@ -55,6 +70,7 @@ def _section(name: str, command: click.Command) -> Iterator[str]:
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         # click leaves a paragraph unwrapped if it starts with a backspace character.
         yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else prose(paragraph)
-    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
-    records = (option.get_help_record(context) for option in options if option.name != "version")
-    yield table(("option", "description"), ((f"`{usage}`", prose(text)) for usage, text in filter(None, records)))
+    rows = _option_rows(command)
+    yield table(_HEADER, (row for row in rows if row not in shared))
+    if usages := [usage for usage, text in rows if (usage, text) in shared]:
+        yield f"[Shared options](#shared-options): {enumeration(usages)}."

@@ -1,10 +1,10 @@
-"""The gRPC reference, from the comments in the proto files."""
+"""The references of the public gRPC API and of the workers' RPCs, from the comments in the proto files."""
 
 from __future__ import annotations
 
 import tempfile
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import (
@@ -20,31 +20,54 @@ from grpc_tools import protoc
 from tools.docs.markdown import page, prose, table
 
 PROTO = Path(__file__).parents[2] / "proto"
-FILES = {
-    "generation": "The public API, which routers serve and the Python SDK calls.",
-    "common": "Types shared by the public API and the worker protocols.",
-    "verifier": "The protocol between routers and verifiers.",
-    "draft": "The protocol between routers and draft workers.",
-}
+_PACKAGE = ".paceline.v1."
+_PUBLIC_INTRODUCTION = """\
+Routers serve this API, and the [Python SDK](guides/clients.md) calls it. To generate a client in another language,
+compile `generation.proto` and `common.proto` from `proto/paceline/v1`."""
+_WORKER_INTRODUCTION = """\
+These services are internal; clients use the [gRPC API](../grpc.md). [Protocol](protocol.md) explains the design, and
+the files in `proto/paceline/v1` document the fields of each message."""
 Location = tuple[int, ...]
 
 
-def render() -> str:
-    files = {Path(file.name).stem: file for file in _compile().file}
-    assert files.keys() == FILES.keys(), "every proto file needs an entry in FILES"
-    parts = ["All definitions are in the package `paceline.v1`. [Protocol](design/protocol.md) explains the design."]
-    for name, summary in FILES.items():
-        parts += [f"## {name}.proto", summary, *_File(files[name]).sections()]
-    return page("gRPC API", *parts)
+def public_api() -> str:
+    files = _compile()
+    used = _types_used_by(files["generation"].service[0], files.values())
+    generation = _File(files["generation"])
+    return page(
+        "gRPC API",
+        _PUBLIC_INTRODUCTION,
+        *generation.services(_link),
+        "## Messages",
+        *generation.types(used),
+        *_File(files["common"]).types(used),
+    )
 
 
-def _compile() -> FileDescriptorSet:
+def worker_rpcs() -> str:
+    files = _compile()
+    parts = (part for name in ("verifier", "draft") for part in _File(files[name]).services(_code))
+    return page("Worker RPCs", _WORKER_INTRODUCTION, *parts)
+
+
+def _types_used_by(service: ServiceDescriptorProto, files: Iterable[FileDescriptorProto]) -> set[str]:
+    """Return the full names of the types that a service's requests and responses can contain."""
+    fields = {_PACKAGE + message.name: message.field for file in files for message in file.message_type}
+    pending = {name for method in service.method for name in (method.input_type, method.output_type)}
+    used: set[str] = set()
+    while pending:
+        used |= pending
+        pending = {field.type_name for name in pending for field in fields.get(name, ())} - used
+    return used
+
+
+def _compile() -> dict[str, FileDescriptorProto]:
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder) / "descriptors"
         options = [f"--proto_path={PROTO}", "--include_source_info", f"--descriptor_set_out={output}"]
         if protoc.main(["protoc", *options, *map(str, PROTO.glob("paceline/v1/*.proto"))]):
             raise RuntimeError("protoc failed")
-        return FileDescriptorSet.FromString(output.read_bytes())
+        return {Path(file.name).stem: file for file in FileDescriptorSet.FromString(output.read_bytes()).file}
 
 
 class _File:
@@ -55,22 +78,26 @@ class _File:
             for location in file.source_code_info.location
         }
 
-    def sections(self) -> Iterator[str]:
+    def services(self, show_type: Callable[[str], str]) -> Iterator[str]:
         for index, service in enumerate(self._file.service):
-            yield from self._service(service, (FileDescriptorProto.SERVICE_FIELD_NUMBER, index))
+            yield from self._service(service, (FileDescriptorProto.SERVICE_FIELD_NUMBER, index), show_type)
+
+    def types(self, names: Container[str]) -> Iterator[str]:
         for index, message in enumerate(self._file.message_type):
-            yield from self._message(message, (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index))
+            if _PACKAGE + message.name in names:
+                yield from self._message(message, (FileDescriptorProto.MESSAGE_TYPE_FIELD_NUMBER, index))
         for index, enum in enumerate(self._file.enum_type):
-            yield from self._enum(enum, (FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, index))
+            if _PACKAGE + enum.name in names:
+                yield from self._enum(enum, (FileDescriptorProto.ENUM_TYPE_FIELD_NUMBER, index))
 
     def _comment(self, *location: int) -> str:
         return prose(self._comments.get(location, ""))
 
-    def _service(self, service: ServiceDescriptorProto, at: Location) -> Iterator[str]:
-        yield f"### {service.name}\n\n{self._comment(*at)}"
+    def _service(self, service: ServiceDescriptorProto, at: Location, show_type: Callable[[str], str]) -> Iterator[str]:
+        yield f"## {service.name}\n\n{self._comment(*at)}"
         for index, method in enumerate(service.method):
-            request = "stream " * method.client_streaming + _link(method.input_type)
-            response = "stream " * method.server_streaming + _link(method.output_type)
+            request = "stream " * method.client_streaming + show_type(method.input_type)
+            response = "stream " * method.server_streaming + show_type(method.output_type)
             yield f"**{method.name}**: {request} → {response}"
             yield self._comment(*at, ServiceDescriptorProto.METHOD_FIELD_NUMBER, index)
 
@@ -107,6 +134,10 @@ def _field_type(field: FieldDescriptorProto, message: DescriptorProto) -> str:
     return f"{name}, one of `{message.oneof_decl[field.oneof_index].name}`" if field.HasField("oneof_index") else name
 
 
+def _code(type_name: str) -> str:
+    return f"`{type_name.removeprefix(_PACKAGE)}`"
+
+
 def _link(type_name: str) -> str:
-    name = type_name.removeprefix(".paceline.v1.")
+    name = type_name.removeprefix(_PACKAGE)
     return f"[{name}](#{name.lower().replace('.', '')})"

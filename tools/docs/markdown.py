@@ -15,6 +15,12 @@ def prose(text: str) -> str:
     return "".join(part if part.startswith("`") else part.translate(_ESCAPES) for part in parts)
 
 
+def enumeration(items: Sequence[str]) -> str:
+    """Join items as in "a, b and c"."""
+    *others, last = items
+    return f"{', '.join(others)} and {last}" if others else last
+
+
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Render a table, or nothing if there are no rows."""
     lines = [_row(row) for row in rows]

@@ -5,9 +5,13 @@ from tools.docs.figures.reports import Excerpt, MissingFigureError, Reports
 BODY = """\
 plain: 8.25 (7.93–8.3) tokens/s
 bar: 4 streams, speed at least 0.97: 1.11 met
-bar: 32 streams, speed at least 0.97: 0.955 [0.86, 1.07] MISSED
+bar: 32 streams, speed at least 0.97: 0.955 [0.86, 1.07] MISSED; within its limit of 0.8
 bar: 64 streams, speed at least 0.97: not measured MISSED
 bar: responses at least 1e+05: 100,000 met
+tokens/s              plain  default
+two-tides  knowledge   8.00    12.00
+flat-loaf  follow-up  10.00     9.00
+printed estimate: 1.3
 against a peer: 1.22 (0.9–1.4); pairs at most 6 minutes apart
 """
 
@@ -30,7 +34,7 @@ def reports(tmp_path):
     [
         (["plain"], "8.25 (7.93–8.3)"),
         (["bar:"], "1.11"),
-        (["32 streams", "speed"], "0.955 [0.86, 1.07]"),
+        (["32 streams", "speed"], "0.955 [0.86, 1.07] **(goal: 0.97)**"),
         (["responses"], "100,000"),
         (["a peer"], "1.22 (0.9–1.4)"),
     ],
@@ -44,7 +48,7 @@ def test_a_figure_has_a_value_and_a_lower_end(reports):
     assert (figure.value, figure.low) == ("8.25", "7.93")
 
 
-@pytest.mark.parametrize("landmarks", [["8 streams"], ["32 streams", "plain"], ["64 streams"], ["tokens/s"]])
+@pytest.mark.parametrize("landmarks", [["8 streams"], ["32 streams", "plain:"], ["64 streams"], ["tokens/s"]])
 def test_a_missing_figure_is_not_taken_from_another_line(reports, landmarks):
     with pytest.raises(MissingFigureError, match="first"):
         str(reports.read("first", *landmarks))
@@ -65,14 +69,27 @@ def test_a_caption_covers_the_reports_read_since_the_last_one(reports):
     assert reports.caption() == "Measured on Novel 1 2 3 at commit 01234567 (`elsewhere`)."
 
 
-@pytest.mark.parametrize("other", ["edited", "elsewhere"])
-def test_the_headline_cannot_mix_commits_or_processors(reports, other):
+def test_a_caption_tells_edited_code_from_its_commit(reports):
     reports.read("first")
-    reports.read("same")
-    assert reports.common_origin() == "AMD Zen 4 at commit 01234567"
-    reports.read(other)
-    with pytest.raises(ValueError, match=other):
-        reports.common_origin()
+    reports.read("edited")
+    assert "01234567 (`first`); AMD Zen 4 at commit 01234567 with changes (`edited`)" in reports.caption()
+
+
+def test_every_processor_behind_a_plot_is_named(reports):
+    reports.read("first")
+    reports.read("edited")
+    assert reports.processors() == "AMD Zen 4"
+    reports.read("elsewhere")
+    assert reports.processors() == "AMD Zen 4 and Novel 1 2 3"
+
+
+def test_ratios_are_paired_by_conversation(reports):
+    assert reports.read("first").ratios("default", "plain") == [1.5, 0.9]
+
+
+def test_a_measure_that_a_run_left_out_says_so(reports):
+    assert reports.read("first").if_measured("bar: 4 streams") == "1.11"
+    assert reports.read("first").if_measured("bar: 8 streams") == "not measured"
 
 
 def test_large_numbers_are_spelled_out():

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 import textwrap
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
+
+from tools.docs.markdown import enumeration
 
 _PROCESSORS = {
     "6 85 4": "Intel Skylake",
@@ -16,10 +19,12 @@ _PROCESSORS = {
 }  # by family, model and stepping, since virtual machines hide the product name
 _NUMBER = r"-?\d(?:,?\d)*(?:\.\d+)?(?:e[-+]\d+)?"
 _FIGURE = re.compile(
-    rf"(?:[^\n]*? at (?:least|most) {_NUMBER}(?=:))?+:? *"  # the rest of a bar's label, and its threshold
+    rf"(?:[^\n]*? at (?:least|most) (?P<goal>{_NUMBER})(?=:))?+:? *"  # the rest of a bar's label
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
+    r"(?P<missed> MISSED)?"
 )
 _LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
+_TABLE_ROW = re.compile(r"[^:]+ \d+\.\d+")
 _WRONG_OUTPUT = re.compile(r"^bar: .*\bdiffer.* MISSED", re.MULTILINE)
 
 
@@ -29,7 +34,10 @@ class MissingFigureError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Excerpt:
-    """A report from some point on. Its text form is the figure at that point, with its interval or range."""
+    """A report from some point on.
+
+    Its text form is the figure at that point, with its interval or range, and with its goal if it missed that.
+    """
 
     name: str
     text: str
@@ -41,6 +49,20 @@ class Excerpt:
             if not found:
                 raise MissingFigureError(f"the report {self.name} lacks {landmark!r} of {landmarks}")
         return Excerpt(self.name, text)
+
+    def if_measured(self, landmark: str) -> str:
+        """Return the figure of a measure that a run may leave out."""
+        return str(self.after(landmark)) if landmark in self.text else "not measured"
+
+    def ratios(self, side: str, baseline: str) -> list[float]:
+        """Divide one column of the report's table of tokens per second by another."""
+        header, *lines = self.after("\ntokens/s ").text.splitlines()
+        columns = header.split()
+        ratios = []
+        for line in takewhile(_TABLE_ROW.fullmatch, lines):
+            rates = dict(zip(columns, line.split()[-len(columns) :], strict=True))
+            ratios.append(float(rates[side]) / float(rates[baseline]))
+        return ratios
 
     def before(self, landmark: str) -> str:
         return self.text[: self.text.index(landmark)]
@@ -54,6 +76,9 @@ class Excerpt:
         return self._part("low")
 
     def __str__(self) -> str:
+        match = _FIGURE.match(self.text)
+        if match and match["missed"]:
+            return f"{self._part('figure')} **(goal: {self._part('goal')})**"
         return self._part("figure")
 
     def _part(self, name: str) -> str:
@@ -63,10 +88,16 @@ class Excerpt:
         return _LARGE_NUMBER.sub(lambda number: f"{float(number[0]):.0f}", match[name])
 
 
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    processor: str
+    commit: str
+
+
 class Reports:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._origins: dict[str, str] = {}  # of the reports read since the last caption
+        self._origins: dict[str, _Origin] = {}  # of the reports read since the last caption
 
     def read(self, name: str, *landmarks: str) -> Excerpt:
         """Return what follows the landmarks, which are searched in order below the header."""
@@ -75,21 +106,18 @@ class Reports:
             raise ValueError(f"the report {name} cannot be quoted: {wrong[0]}")
         processor = machine.partition(",")[0]
         processor = _PROCESSORS.get(" ".join(processor.split()[-3:]), processor)
-        self._origins[name] = f"{processor} at " + re.sub(r"(\w{8})\w+", r"\1", commit.partition(",")[0])
+        self._origins[name] = _Origin(processor, re.sub(r"(\w{8})\w+", r"\1", commit.partition(",")[0]))
         return Excerpt(name, body).after(*landmarks)
 
     def caption(self) -> str:
         """Name the processor and commit of each report read since the last caption."""
         groups: dict[str, list[str]] = {}
         for name, origin in self._origins.items():
-            groups.setdefault(origin, []).append(f"`{name}`")
+            groups.setdefault(f"{origin.processor} at {origin.commit}", []).append(f"`{name}`")
         self._origins.clear()
         sources = "; ".join(f"{origin} ({', '.join(names)})" for origin, names in groups.items())
         return textwrap.fill(f"Measured on {sources}.", 140)
 
-    def common_origin(self) -> str:
-        """Return the processor and commit that all reports read so far must share."""
-        origin, *others = set(self._origins.values())
-        if others:
-            raise ValueError(f"these reports must come from one processor and commit: {self._origins}")
-        return origin
+    def processors(self) -> str:
+        """Name the processors of the reports read since the last caption."""
+        return enumeration(sorted({origin.processor for origin in self._origins.values()}))
