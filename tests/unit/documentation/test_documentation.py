@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 import shlex
+import subprocess
 from itertools import takewhile
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from paceline.cli.main import paceline
 
 from bench.catalogue import RUNS
 from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
-from tools.docs import cli_reference, generated
+from tools.docs import cli_reference, config_reference, generated
 
 DOCS = ROOT / "docs"
 MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
@@ -31,25 +32,42 @@ def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
     assert not generated._is_stale(page, "new", write=False)
 
 
-def test_every_setting_is_in_the_reference() -> None:
-    text = (DOCS / "configuration.md").read_text()
-    for name in ("verifier.engine.kv_tokens", "draft.continuation.ttl_s", "router.telemetry.otlp_endpoint"):
-        assert f"| `{name}` | " in text
+def test_the_configuration_page_has_only_the_common_settings() -> None:
+    assert len(list(rows(config_reference.common()))) == 25
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["verifier.engine.kv_tokens", "draft.continuation.ttl_s", "router.telemetry.otlp_endpoint", "cache.redis"],
+)
+def test_a_setting_is_under_one_heading_that_names_its_section(setting: str) -> None:
+    section, key = setting.split(".", 1)
+    parts = config_reference.advanced().split("\n## ")
+    headings = [part.partition("\n")[0] for part in parts if f"| `{key}` | " in part]
+    assert sum(section in heading for heading in headings) == 1
+
+
+def test_the_grpc_page_defines_the_types_that_it_links_to_and_no_others() -> None:
+    text = (DOCS / "grpc.md").read_text()
+    defined = set(re.findall(r"^### (.+)", text, re.MULTILINE))
+    assert defined == set(re.findall(r"\[([\w.]+)\]\(#", text))
+    assert "SamplingOptions" in defined
+
+
+def test_each_shared_option_has_one_meaning() -> None:
+    _, shared = (DOCS / "cli.md").read_text().split("## Shared options")
+    usages = [usage for usage, _ in rows(shared)]
+    assert len(set(usages)) == len(usages)
 
 
 def test_the_readme_is_short() -> None:
-    assert len(README.read_text().splitlines()) <= 200
+    assert len(README.read_text().splitlines()) <= 120
 
 
 def commands(page: Path) -> list[list[str]]:
     """Return a page's command lines, without comments and environment variables."""
     lines = "".join(blocks(page, "", "sh")).replace("\\\n", " ").splitlines()
-    if page.name == "promises.md":
-        lines += [
-            command
-            for *_, demonstration in rows(page.read_text())
-            for command in re.findall(r"`([^`]+)`", demonstration)
-        ]
+    lines += re.findall(r"`((?:make|python -m bench) [^`]+)`", page.read_text())
     parts = [shlex.split(line, comments=True) for line in lines if re.match(r"\S*(?:paceline|make|python|curl) ", line)]
     return [[Path(first).name, *rest] for first, *rest in parts]
 
@@ -95,11 +113,25 @@ def test_relative_links_resolve(page: Path) -> None:
             assert (page.parent / target).exists(), target
 
 
-def test_every_promise_names_its_code_tests_and_command() -> None:
-    promises = list(rows((DOCS / "promises.md").read_text()))
-    assert len(promises) > 15
-    for promise, code, tests, demonstration in promises:
-        for path in re.findall(r"`([^`]+)`", code + tests):
-            assert (ROOT / path).exists(), f"{promise}: {path}"
-        assert "`tests/" in tests
-        assert "`" in demonstration
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_named_source_files_and_reports_exist(page: Path) -> None:
+    for path in re.findall(r"`(\w+/[\w/]+\.(?:py|txt))`", page.read_text()):
+        assert (ROOT / path).exists() or (ROOT / "services/paceline" / path).exists(), path
+
+
+def test_every_guarantee_names_its_test() -> None:
+    guarantees = list(rows((DOCS / "promises.md").read_text()))
+    assert len(guarantees) > 15
+    for guarantee, evidence in guarantees:
+        assert "`tests/" in evidence, guarantee
+        for path in re.findall(r"`([^`]+)`", evidence):
+            assert (ROOT / path).exists() or (ROOT / "bench/results" / path).exists(), path
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="only git can tell stored reports from those of local runs")
+def test_every_stored_report_is_quoted_or_cited() -> None:
+    paths = subprocess.check_output(["git", "ls-files", "bench/results"], cwd=ROOT, text=True).split()
+    quoted = re.findall(r"`(\w+)`", (DOCS / "benchmarks.md").read_text())
+    cited = [name for page in PAGES for name in re.findall(r"(\w+)\.txt`", page.read_text())]
+    assert paths
+    assert {Path(path).stem for path in paths} - {*quoted, *cited} == set()
