@@ -35,41 +35,55 @@ PROTOS := $(wildcard proto/paceline/v1/*.proto)
 RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
+# Only the command line overrides these, because some systems export NAME.
+NAME := all
+ARGS :=
+REPORT := --report
+
+# What `make bench` installs before a run, and the interpreter and options that the run needs.
+NEEDS_all := bench-extra demo-model
+NEEDS_agent_loop := anthropic-client
+NEEDS_agents := .tools/agents/.installed
+NEEDS_clients := clients-environment
+NEEDS_families := bench-extra
+NEEDS_fleet := demo-model
+NEEDS_gguf_families := bench-extra
+NEEDS_gpu := gpu-environment
+NEEDS_images_test := .tools/helm .tools/fleet .tools/jaeger
+NEEDS_interchange := speculators-environment
+NEEDS_native_peers := bench-extra $(if $(filter --plain,$(ARGS)),.venv-openvino/.installed)
+NEEDS_pair := bench-extra
+NEEDS_quantised := bench-extra
+NEEDS_start := bench-extra
+NEEDS_traces := .tools/jaeger phoenix-environment
+NEEDS_vllm_pace := $(VLLM_STAMP)
+NEEDS_wheel := demo-model
+# Without its downloaded kernels, FlashInfer compiles them, for which it looks for ninja on PATH.
+RUNNER_gpu := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench
+RUNNER_interchange := PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench
+RUNNER_vllm_pace := $(VLLM_PYTHON) -m tests.vllm.on_cpu
+OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+OPTIONS_traces := --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
+OPTIONS_vocabularies := $(FOLDER)
+
+MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images images-test traces chaos soak clients client-libraries agents agent-loop bench bench-pair bench-ahead bench-peers bench-peers-plain bench-quantised bench-start wheel wheel-test arm interchange vocabularies vllm vllm-quick vllm-bench parsers gpu clean
+# No target with a plain name is a file.
+.PHONY: $(shell sed -nE 's/^([a-z0-9-]+):.*/\1/p' Makefile)
 
-help: ## List the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
+help:
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z0-9-]+):.* ## /  \1\t/p' Makefile | expand -t 15 | tail -n +2
 
-$(STAMP): pyproject.toml constraints.txt
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt torch==2.13.0
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[dev]'
-	touch $@
+##@ Main targets
 
-# pip compiles no editable package, and where Python may not write bytecode, every process would compile it anew.
-install: $(STAMP) ## Create .venv with all dependencies
-	@$(BIN)/python -m compileall -q services clients
-
-run: install ## Run the demo model with and without speculation, side by side
-	$(BIN)/paceline models fetch demo
+run: demo-model ## Run the demo model with and without speculation, side by side
 	$(BIN)/paceline up --demo --engine native
 
-run-large: install ## The same with a 1.7B target and a 135M draft model (downloads 3.7 GB)
-	$(BIN)/paceline up --demo --engine native --model HuggingFaceTB/SmolLM2-1.7B-Instruct \
-	  --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
+test: demo-model .tools/helm ## Test every package, and a failover with a real model (a few minutes)
+	$(BIN)/python -m pytest $(PARALLEL) --suite fast
 
-proto: install ## Regenerate the protobuf stubs
-	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
-	  --grpc_python_out=services $(PROTOS)
-
-pages: install ## Regenerate the reference pages and the Helm values
-	$(BIN)/python -m tools.docs.generated
-
-docs: pages ## Build the documentation site into site/; fails on a broken link
-	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
-	.venv-docs/bin/python -m pip install --progress-bar off -q $(SITE)
-	PYTHONPATH=. .venv-docs/bin/zensical build --clean --strict
+test-all: demo-model .tools/helm ## Run those tests and the slow ones
+	$(BIN)/python -m pytest $(PARALLEL)
 
 check: install ## Check lint, types, import layers, protocol compatibility and generated files
 	$(BIN)/ruff check .
@@ -85,16 +99,54 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	$(BIN)/python -m tools.stub_drift
 	$(BIN)/python -m tools.docs.generated --check
 
-page: ## Check the types and formatting of the web page (needs npx)
-	npx --yes --package typescript@7 tsc --project jsconfig.json
-	npx --yes prettier@3 --check --print-width 120 services/paceline/router/http/page/files/*.{js,css,html}
+# pip compiles no editable package, and where Python may not write bytecode, every process would compile it anew.
+install: $(STAMP) ## Create .venv with all dependencies
+	@$(BIN)/python -m compileall -q services clients
 
-test: install .tools/helm ## Run all tests, including end-to-end ones, except those of `fleet`
-	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m pytest $(PARALLEL)
+docs: pages ## Build the documentation site into site/; fails on a broken link
+	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
+	.venv-docs/bin/python -m pip install --progress-bar off -q $(SITE)
+	PYTHONPATH=. .venv-docs/bin/zensical build --clean --strict
+
+bench: install $(NEEDS_$(NAME)) ## Run the benchmark NAME=... (see `python -m bench`) and store its report; all of them take hours
+	$(or $(RUNNER_$(NAME)),$(BIN)/python -m bench) $(NAME) --check $(if $(QUICK),--quick,$(REPORT)) $(OPTIONS_$(NAME)) $(ARGS)
+
+compare: demo-model ## Check that the working tree is not slower than the last release (up to 20 minutes)
+	$(BIN)/python -m bench compare --check $(ARGS)
+
+gpu: gpu-environment ## Check correctness and measure speed on your GPU
+	$(RUNNER_gpu) gpu --check $(GPU_ARGS)
+
+clean: ## Remove the virtual environments, wheels and caches
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \
+	  .venv-openvino site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+##@ Running and building
+
+run-large: install ## Run the demo with a 1.7B target and a 135M draft model (downloads 3.7 GB)
+	$(BIN)/paceline up --demo --engine native --model HuggingFaceTB/SmolLM2-1.7B-Instruct \
+	  --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
+
+proto: install ## Regenerate the protobuf stubs
+	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
+	  --grpc_python_out=services $(PROTOS)
+
+pages: install ## Regenerate the reference pages and the Helm values
+	$(BIN)/python -m tools.docs.generated
+
+wheel: install ## Build a wheel with compiled kernels into dist/
+	$(BIN)/python -m hatchling build -t wheel
+
+##@ More tests
+
+test-slow: demo-model .tools/helm ## Run only the tests that `make test` leaves out
+	$(BIN)/python -m pytest $(PARALLEL) --suite slow
 
 unit: install ## Run the tests that need neither Ray nor the demo model; some start subprocesses
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model'
+
+e2e: demo-model ## Run the end-to-end tests, with real clusters, Redis servers and a browser
+	$(BIN)/python -m pytest -m 'e2e or chaos'
 
 sim: install ## Simulate 2,000 clusters with random faults
 	$(BIN)/python -m pytest -q -n auto tests/sim --seeds 2000
@@ -106,18 +158,41 @@ lowest: ## Run the unit tests with the oldest dependency versions that pyproject
 	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
 	.venv-lowest/bin/python -m pytest tests/unit/router/test_host_process.py
 
-e2e: install ## Run the end-to-end tests, with real clusters, Redis servers and a browser
-	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m pytest -m 'e2e or chaos'
+page: ## Check the types and formatting of the web page (needs npx)
+	npx --yes --package typescript@7 tsc --project jsconfig.json
+	npx --yes prettier@3 --check --print-width 120 services/paceline/router/http/page/files/*.{js,css,html}
 
-.tools/%:
-	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
-	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
+chaos: ## Check that no response is lost while processes are killed (up to 15 minutes)
+	$(MAKE) bench NAME=chaos
 
-tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes control plane, Compose and Buildx into .tools (needs micromamba)
+soak: ## Check 100,000 responses under random faults and a rolling upgrade, and look for leaks
+	$(MAKE) bench NAME=soak
 
-fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes, mixed releases and a changing fleet
-	$(BIN)/paceline models fetch demo
+##@ Tests with other software
+
+vllm: $(VLLM_STAMPS) .tools/helm demo-model ## Test the vLLM engine, interpreted on the CPU (x86-64 Linux); VLLM=RELEASE tries another release
+	for release in $(VLLM); do \
+	  for tests in tests/vllm/test_internals.py tests/vllm; do $(call vllm_python,$$release) -m pytest $$tests || exit; done; \
+	done
+
+vllm-quick: $(VLLM_STAMP) demo-model ## Run the part of those tests that CI runs
+	$(VLLM_PYTHON) -m pytest tests/vllm -m quick
+
+clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (MODEL=fake: is faster; ONLY=name selects one)
+
+client-libraries: install clients-environment
+	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY_LIBRARIES))
+
+agents: install .tools/agents/.installed ## Test only the coding agents, in a separate network namespace (needs micromamba)
+	$(BIN)/python -m bench agents $(if $(ONLY),,--report) $(addprefix --only ,$(ONLY_AGENTS))
+
+parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and vLLM's parsers on the output of `advise --emit`
+	$(BIN)/python -m pytest tests/deploy/test_advised_settings.py
+	$(VLLM_PYTHON) -m pytest tests/vllm/test_advised_command.py
+
+##@ Deployment
+
+fleet: demo-model tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes, mixed releases and a changing fleet
 	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
 	$(BIN)/python -m pytest --fleet tests/compat/test_mixed_fleet.py
 	$(BIN)/python -m bench fleet --check --report
@@ -131,26 +206,66 @@ images: install ## Lint the Dockerfile (needs npx), measure the images' packages
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
 	$(BIN)/python -m bench images --report --sbom dist
 
-images-test: install .tools/helm .tools/fleet .tools/jaeger ## Build the images with buildah and serve a request from them
-	$(BIN)/python -m bench images_test --check --report
+images-test: ## Build the images with buildah and serve a request from them
+	$(MAKE) bench NAME=images_test
 
-traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and read it back (needs chromium)
-	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
-	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # Phoenix fails with a newer SDK
-	$(BIN)/python -m bench traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
+tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes control plane, Compose and Buildx into .tools (needs micromamba)
 
-chaos: install ## Check that no response is lost while processes are killed (up to 15 minutes)
-	$(BIN)/python -m bench chaos --check --report
+# Prerequisites of the targets above.
 
-soak: install ## Check 100,000 responses under random faults and a rolling upgrade, and look for leaks
-	$(BIN)/python -m bench soak --check --report
+$(STAMP): pyproject.toml constraints.txt
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt torch==2.13.0
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[dev]'
+	touch $@
 
-clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (MODEL=fake: is faster; ONLY=name selects one)
+demo-model: install
+	$(BIN)/paceline models fetch demo
 
-client-libraries: install
+bench-extra: install
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
+
+anthropic-client: install
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
+
+clients-environment:
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
-	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY_LIBRARIES))
+
+phoenix-environment:
+	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
+	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # Phoenix fails with a newer SDK
+
+speculators-environment: install
+	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
+	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-speculators/bin/python $(SITE_PACKAGES))/beside.pth"
+	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
+
+gpu-environment:
+	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
+	PYTHONPATH=services .venv-gpu/bin/python -c 'from bench.vllm_engine.gpu.preflight import require_gpu; require_gpu()'
+	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
+	.venv-gpu/bin/vllm download-kernels || echo "warning: no prebuilt FlashInfer kernels; see the backends below"
+
+# Text models need no torchvision, and PyPI's build of it fails to import beside a CPU build of torch.
+.venv-openvino/.installed:
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0
+	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0 $(OPENVINO)
+	$(@D)/bin/python -m pip uninstall -q -y torchvision
+	touch $@
+
+# These environments also see the packages of .venv, torch among them, but their own come first.
+$(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
+	  vllm==$* -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
+	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
+	touch $@
+
+.tools/%:
+	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
+	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
 
 # Install scripts are off because they would start an agent outside the test's network namespace.
 .tools/agents/.installed: tests/acceptance/agents/package.json tests/acceptance/agents/requirements.txt | .tools/node
@@ -161,103 +276,45 @@ client-libraries: install
 	$(@D)/aider/bin/python -m pip install --progress-bar off -q -r tests/acceptance/agents/requirements.txt
 	touch $@
 
-agents: install .tools/agents/.installed ## Test only the coding agents, in a separate network namespace (needs micromamba)
-	$(BIN)/python -m bench agents $(if $(ONLY),,--report) $(addprefix --only ,$(ONLY_AGENTS))
+# Older names of `make bench NAME=...`.
 
-agent-loop: install ## Run a tool loop with reasoning on SmolLM3-3B (GGUF=FILE adds that file)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
-	$(BIN)/python -m bench agent_loop --check --report --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+agent-loop:
+	$(MAKE) bench NAME=agent_loop
 
-vocabularies: install ## Compare GGUF tokenizers with llama.cpp's expected ids (FOLDER=its models folder)
-	$(BIN)/python -m bench vocabularies $(FOLDER) --check --report
+arm:
+	$(MAKE) bench NAME=arm
 
-bench-pair: install ## Measure the speedup of everyday chat with a 3B model (needs cmake or LLAMA_SERVER=PATH)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/python -m bench pair --check --report
+bench-ahead:
+	$(MAKE) bench NAME=delivery
+	$(MAKE) bench NAME=ahead
+	$(MAKE) bench NAME=load
 
-bench-ahead: install ## Measure drafting ahead, and speculation under load, on the same pair
-	$(BIN)/python -m bench delivery --check --report
-	$(BIN)/python -m bench ahead --check --report
-	$(BIN)/python -m bench load --check --report
+bench-pair:
+	$(MAKE) bench NAME=pair
 
-# Text models need no torchvision, and PyPI's build of it fails to import beside a CPU build of torch.
-.venv-openvino/.installed:
-	$(PYTHON) -m venv --clear $(@D)
-	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0
-	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0 $(OPENVINO)
-	$(@D)/bin/python -m pip uninstall -q -y torchvision
-	touch $@
+bench-peers:
+	$(MAKE) bench NAME=native_peers
 
-bench-peers: install ## Measure everyday chat beside llama.cpp and ik_llama.cpp (needs cmake)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/python -m bench native_peers --check --report
+bench-peers-plain:
+	$(MAKE) bench NAME=native_peers ARGS=--plain
 
-bench-peers-plain: install .venv-openvino/.installed ## Measure plain decoding and prefill beside llama.cpp and OpenVINO (needs cmake or LLAMA_SERVER=PATH)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/python -m bench native_peers --plain --check --report
+bench-quantised:
+	$(MAKE) bench NAME=quantised
 
-bench-quantised: install ## Measure quantised models beside llama.cpp (needs cmake or LLAMA_SERVER=PATH)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/python -m bench quantised --check --report
+bench-start:
+	$(MAKE) bench NAME=start
 
-bench-start: install ## Measure start-up against release 0.3.0 (needs cmake or LLAMA_SERVER=PATH)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/python -m bench start --check --report
+interchange:
+	$(MAKE) bench NAME=interchange REPORT=
 
-bench: install ## Run all self-contained benchmarks and store their reports (hours); QUICK=1 uses fewer samples and stores none
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
-	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m bench all --check $(if $(QUICK),--quick,--report)
+traces:
+	$(MAKE) bench NAME=traces
 
-wheel: install ## Build a wheel with compiled kernels into dist/
-	$(BIN)/python -m hatchling build -t wheel
+vllm-bench:
+	$(MAKE) bench NAME=vllm_pace
 
-wheel-test: install ## Check that a wheel's kernels load without a compiler
-	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m bench wheel --check --report
+vocabularies:
+	$(MAKE) bench NAME=vocabularies
 
-arm: install ## Check under emulation that the Arm kernels reproduce the recorded bits
-	$(BIN)/python -m bench arm --check --report
-
-interchange: install ## Check that vLLM's speculators library computes the same logits for our drafters
-	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
-	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-speculators/bin/python $(SITE_PACKAGES))/beside.pth"
-	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
-	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench interchange --check
-
-# These environments also see the packages of .venv, torch among them, but their own come first.
-$(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
-	$(PYTHON) -m venv --clear $(@D)
-	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
-	  vllm==$* -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
-	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
-	touch $@
-
-vllm: $(VLLM_STAMPS) .tools/helm ## Test the vLLM engine, interpreted on the CPU (x86-64 Linux); VLLM=RELEASE tries another release
-	$(BIN)/paceline models fetch demo
-	for release in $(VLLM); do \
-	  for tests in tests/vllm/test_internals.py tests/vllm; do $(call vllm_python,$$release) -m pytest $$tests || exit; done; \
-	done
-
-vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
-	$(BIN)/paceline models fetch demo
-	$(VLLM_PYTHON) -m pytest tests/vllm -m quick
-
-parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and vLLM's parsers on the output of `advise --emit`
-	$(BIN)/python -m pytest tests/deploy/test_advised_settings.py
-	$(VLLM_PYTHON) -m pytest tests/vllm/test_advised_command.py
-
-vllm-bench: $(VLLM_STAMP) ## Compare Paceline's throughput with that of `vllm serve`, on a simulated GPU
-	$(VLLM_PYTHON) -m tests.vllm.on_cpu vllm_pace --check --report
-
-# Without its downloaded kernels, FlashInfer compiles them, for which it looks for ninja on PATH.
-gpu: ## Check correctness and measure speed on your GPU
-	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
-	PYTHONPATH=services .venv-gpu/bin/python -c 'from bench.vllm_engine.gpu.preflight import require_gpu; require_gpu()'
-	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
-	.venv-gpu/bin/vllm download-kernels || echo "warning: no prebuilt FlashInfer kernels; see the backends below"
-	PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench gpu --check $(GPU_ARGS)
-
-clean: ## Remove the virtual environments, wheels and caches
-	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \
-	  .venv-openvino site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+wheel-test:
+	$(MAKE) bench NAME=wheel

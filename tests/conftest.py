@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from paceline.runtime.compute import limit_openmp_spinning
 from paceline.runtime.heap import loading
 
-from tests import scheduling, signals
+from tests import cpu_time, scheduling, signals, suites
 
 signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
@@ -30,6 +30,14 @@ os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONP
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("cpu_time"):
+        config.pluginmanager.register(cpu_time.CpuTime())
+    if suite := config.getoption("suite"):
+        config.pluginmanager.register(suites.Suite(slow=suite == "slow"))
+    _seed_hypothesis(config)
+
+
+def _seed_hypothesis(config: pytest.Config) -> None:
     """Property tests draw the same examples on every run; ``--hypothesis-seed`` selects other ones."""
     hypothesis.settings.register_profile(
         "seeded",
@@ -60,12 +68,13 @@ def torch_threads(request: pytest.FixtureRequest) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options of the simulation, property, deployment and interaction-script tests."""
+    parser.addoption("--suite", choices=("fast", "slow"), help="run one side of tests/slow.txt (default: both)")
     parser.addoption("--seeds", type=int, default=32, help="number of clusters to simulate (default: 32)")
     parser.addoption("--examples", type=int, default=100, help="default number of examples per property test")
     parser.addoption("--fleet", action="store_true", help="also run the tests marked `fleet`, which take minutes")
     parser.addoption("--crds", metavar="FOLDER", help="JSON schemas of custom resources for validating the chart")
     parser.addoption("--rewrite", action="store_true", help="regenerate the transcripts of interaction scripts")
+    parser.addoption("--cpu-time", action="store_true", help="list the CPU time of each file, children included")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -88,7 +97,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the measurements that end-to-end tests recorded in ``user_properties``."""
+    """Print the measurements that tests recorded in ``user_properties``."""
     for report in terminalreporter.stats.get("passed", ()):
         for name, line in report.user_properties:
             terminalreporter.line(f"{name}: {line}")
