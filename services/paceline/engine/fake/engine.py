@@ -115,6 +115,7 @@ class FakeEngine:
         self.options = options or FakeOptions()
         self._table = BlockTable(kv_tokens)
         self._slots = [_UNWRITTEN] * ((self._table.total + 1) * PAGE)  # the token at each position of each page
+        self._pages_to_clear: set[int] = set()  # by the next step; until then, they may be copied to a cache tier
         self._sleep = sleep
         self._computing_clock = clock
         self._duration = duration or self._default_duration
@@ -166,6 +167,8 @@ class FakeEngine:
         into[:] = struct.pack(f"<{len(numbers)}i", *numbers)
 
     def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None:
+        if segment == KV:
+            self._pages_to_clear.difference_update(pages)
         slots = [page * PAGE + offset for page in pages for offset in range(PAGE)]
         width = 1 if segment == KV else self.options.order
         for slot, numbers in zip(slots, struct.iter_unpack(f"<{width}i", data), strict=True):
@@ -178,7 +181,7 @@ class FakeEngine:
         if max_len > _CONTEXT_LENGTH:
             raise context_exceeded(max_len, _CONTEXT_LENGTH)
         new_pages = self._table.reserve(session_id, max_len)
-        self._clear(new_pages or [])
+        self._pages_to_clear.update(new_pages or ())
         return new_pages is not None
 
     def admit(self, request: KvRequest) -> int | None:
@@ -187,7 +190,7 @@ class FakeEngine:
         admission = self._table.admit(request, make_salt(self._info.numerics_class, request.cache_scope, page=PAGE))
         if admission is None:
             return None
-        self._clear(admission.new_pages)
+        self._pages_to_clear.update(admission.new_pages)
         held, expected = self.held(request.session_id)[: admission.reused], request.tokens[: admission.reused]
         assert held == tuple(expected), f"{request.session_id} starts on {held}, its tokens are {expected}"
         return admission.reused
@@ -196,7 +199,8 @@ class FakeEngine:
         new_pages = self._table.fork(parent_id, fork_id, length, max_len) if max_len <= _CONTEXT_LENGTH else None
         if new_pages is None:
             return False
-        self._clear(new_pages)
+        self._pages_to_clear.update(new_pages)
+        self._clear_new_pages()  # later, it would erase the copy
         first, count = new_pages[0] * PAGE, length % PAGE
         parent_slots = self._table.slots(parent_id, length - count, length)
         self._slots[first : first + count] = [self._slots[slot] for slot in parent_slots]
@@ -241,6 +245,7 @@ class FakeEngine:
     def forward(self, plan: StepPlan) -> Tensor:
         """Write a plan's tokens and return float32 logits [rows, vocab] for its ``logit_rows``."""
         self._table.begin(plan)
+        self._clear_new_pages()
         rows: list[Tensor] = []
         for piece in plan.slices:
             assert all(0 <= token < self.options.vocab_size for token in piece.tokens), piece.tokens
@@ -284,8 +289,9 @@ class FakeEngine:
         assert _UNWRITTEN not in tokens, (pages, start, end, tokens)
         return tokens
 
-    def _clear(self, pages: Sequence[int]) -> None:
-        for page in pages:
+    def _clear_new_pages(self) -> None:
+        while self._pages_to_clear:
+            page = self._pages_to_clear.pop()
             self._slots[page * PAGE : (page + 1) * PAGE] = [_UNWRITTEN] * PAGE
 
     def _default_duration(self, plan: StepPlan) -> float:

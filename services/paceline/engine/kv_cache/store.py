@@ -5,7 +5,6 @@ Context features are stored by slot too, so they are shared and evicted together
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -81,7 +80,7 @@ class KVStore:
         capacity = table.states and table.states.capacity
         self.states = StateStore(recurrent, capacity, dtype=dtype, device=device) if capacity else None
         self._table = table
-        self._pages_to_zero: deque[int] | None = deque() if zero_on_reuse else None  # a deque is thread-safe
+        self._pages_to_zero: set[int] | None = set() if zero_on_reuse else None  # only atomic operations are used
 
     @property
     def nbytes(self) -> int:
@@ -127,7 +126,7 @@ class KVStore:
         """
         if not self._pages_to_zero:
             return
-        fresh = [self._pages_to_zero.popleft() for _ in range(len(self._pages_to_zero))]
+        fresh = [self._pages_to_zero.pop() for _ in range(len(self._pages_to_zero))]
         self.pages.index_fill_(0, index_tensor(fresh, self.pages.device), 0)
 
     @property
@@ -146,7 +145,10 @@ class KVStore:
             destination.copy_(stored.index_select(0, indices))
 
     def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None:
-        self.zero_new_pages()  # one of these pages may have been allocated and freed since the last step
+        # These pages may have been allocated and freed since the last step. The others must not be zeroed yet, because
+        # a copy of their previous content may be queued behind this write.
+        if self._pages_to_zero and segment == KV:
+            self._pages_to_zero.difference_update(pages)
         stored = self._segment(segment)
         source = np.frombuffer(data, np.uint8).reshape(len(pages), -1)  # torch warns about read-only buffers
         if stored.is_cpu:
@@ -174,4 +176,4 @@ class KVStore:
 
     def _queue_zeroing(self, pages: Sequence[int]) -> None:
         if self._pages_to_zero is not None:
-            self._pages_to_zero.extend(pages)
+            self._pages_to_zero.update(pages)
