@@ -1,8 +1,8 @@
 """Helpers that wait for a condition instead of sleeping for a fixed time.
 
 ``PATIENCE_S`` is the single timeout for anything that must happen. It only catches hangs, so it is far longer than a
-slow, loaded machine needs, and no test depends on timing. A test of a deadline sets that deadline itself: a tiny one if
-it must expire, or ``FOREVER_S`` if it must not.
+slow, loaded machine needs. A test of a deadline sets that deadline itself: a tiny one if it must expire, or
+``FOREVER_S`` if it must not.
 """
 
 from __future__ import annotations

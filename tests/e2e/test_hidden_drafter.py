@@ -28,7 +28,7 @@ async def generate(client: AsyncClient, speculation: Speculation) -> Generation:
 async def test_features_reach_the_drafter_before_and_after_a_restart(demo_model: str, tmp_path: Path) -> None:
     assert demo_model == DEMO.partition("@")[0]
     folder = demo_drafter(tmp_path / "tiny-dspark")
-    settings = (*PATIENT, "draft.hidden.wait_ms=1000")  # wait for features even on a busy machine
+    settings = (*PATIENT, "draft.hidden.wait_ms=60000")  # wait for features even on a busy machine
     spec = ClusterSpec(model=DEMO, drafter_checkpoint=folder, threads=1, restart=KILLABLE, settings=settings)
     with hosted_cluster(spec) as hosted:
         async with logs_on_failure(hosted.log_tails), AsyncClient(hosted.address) as client:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import json
 import logging
@@ -31,7 +32,7 @@ from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 from tests.http_clients import plain_http_client
 from tests.unit.router.scripted_router import Round, ScriptedRouter
-from tests.waiting import PATIENCE_S, bounded
+from tests.waiting import PATIENCE_S, bounded, until
 
 KEYS = Keys({hashlib.sha256(key.encode()).hexdigest(): Caller(key) for key in ("alpha", "beta")})
 JSON = {"content-type": "application/json"}
@@ -46,6 +47,7 @@ class Frontends:
     grpc: Any
     channel: grpc.aio.Channel
     address: tuple[str, int]
+    http_connections: set[Any]
 
     async def ask_http(self, body: Any, headers: list[tuple[str, str]] | None = None) -> tuple[int, str]:
         """Return the status and the error message."""
@@ -82,7 +84,7 @@ async def frontends(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Frontends
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
     ):
         stub = generation_grpc.GenerationServiceStub(channel)  # type: ignore[no-untyped-call]
-        yield Frontends(router, http, stub, channel, address)
+        yield Frontends(router, http, stub, channel, address, web._server.server_state.connections)
     await asyncio.gather(web.stop(), rpc.stop(0))
 
 
@@ -236,14 +238,25 @@ async def test_an_error_quotes_only_an_excerpt(fields: dict[str, Any], message: 
         assert len(details) <= MAX_DETAILS_CHARS
 
 
+@asynccontextmanager
+async def all_handlers_finishing() -> AsyncIterator[None]:
+    """On exit, wait until the tasks that began in the block have ended and can log nothing more."""
+    gc.collect()
+    num_idle_tasks = len(asyncio.all_tasks())  # gRPC replaces the task that accepts a call, so only the count recurs
+    yield
+    await until(lambda: len(asyncio.all_tasks()) <= num_idle_tasks, "the handlers to finish")
+    gc.collect()  # a task logs an exception that nobody retrieved only when it is freed
+
+
 @pytest.mark.parametrize("reset", [False, True])
 @pytest.mark.parametrize("sent", ["half a head", "half a body", "all", "all, and reads"])
 async def test_client_disconnects_log_no_error(sent: str, reset: bool, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     body = b'{"prompt": "x", "stream": true}'
     head = b"POST /v1/completions HTTP/1.1\r\nhost: here\r\ncontent-type: application/json\r\n"
-    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
+    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both, all_handlers_finishing():
         reader, writer = await asyncio.open_connection(*both.address)
+        await until(lambda: both.http_connections, "the server to accept the connection")
         request = head + b"content-length: %d\r\n\r\n" % len(body) + body
         writer.write({"half a head": request[:30], "half a body": request[:-9]}.get(sent, request))
         if sent.startswith("all"):
@@ -257,16 +270,15 @@ async def test_client_disconnects_log_no_error(sent: str, reset: bool, caplog: p
             await writer.wait_closed()
         if sent.startswith("all"):
             await bounded(both.router.closed.wait())
-        await asyncio.sleep(0.05)
+        await until(lambda: not both.http_connections, "the server to notice the disconnect")
     assert not caplog.records
 
 
 async def test_dropped_calls_log_no_error(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
-    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
+    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both, all_handlers_finishing():
         call = both.grpc.Generate(generation.GenerateRequest(text="x"))
         await call.read()
         await both.channel.close()
         await bounded(both.router.closed.wait())
-        await asyncio.sleep(0.05)
     assert not caplog.records

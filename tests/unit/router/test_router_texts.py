@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import sys
+import traceback
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
-from paceline.text.pool import INLINE_CHARACTERS, MAX_JOBS, TextPool
+from paceline.text.pool import INLINE_CHARACTERS, MAX_JOBS, TextPool, _Process
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import TEMPLATE_FILE
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
@@ -29,6 +30,10 @@ from tests.waiting import bounded, until
 CODEC = TextCodec(fake_tokenizer_files())
 LONG = "word " * INLINE_CHARACTERS
 MAX_TOKENS = 10 * len(LONG)
+LONG_LOOP = b"{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"
+SLOW_TEMPLATE = b"{% if messages[0].content | length > 4096 %}" + LONG_LOOP + b"{% endif %}{{ messages[0].content }}"
+SLOW_CODEC = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: SLOW_TEMPLATE})
+LONG_CHAT = RequestTexts(messages=(("user", LONG),))
 
 
 @pytest.fixture
@@ -40,6 +45,12 @@ async def pool() -> AsyncIterator[TextPool]:
 
 def workers() -> list[psutil.Process]:
     return [child for child in psutil.Process().children() if "paceline.text.worker" in child.cmdline()]
+
+
+def a_call_is_pending() -> bool:
+    """Whether one of the pool's threads has chosen a process and is talking to it."""
+    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    return any(frame.f_code is _Process.call.__code__ for stack in stacks for frame, _ in stack)
 
 
 @pytest.mark.parametrize(
@@ -89,11 +100,8 @@ async def test_abandoned_texts_free_their_capacity(pool: TextPool) -> None:
 
 
 async def test_a_tenant_that_fills_the_queue_does_not_hold_up_another(pool: TextPool) -> None:
-    endless = b"{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"
-    template = b"{% if messages[0].content | length > 4096 %}" + endless + b"{% endif %}{{ messages[0].content }}"
-    slow = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: template})
     chats = [RequestTexts(messages=(("user", f"{LONG}{i}"),)) for i in range(MAX_JOBS)]
-    tasks = [asyncio.ensure_future(pool.encode(slow, chat, MAX_TOKENS, "greedy")) for chat in chats]
+    tasks = [asyncio.ensure_future(pool.encode(SLOW_CODEC, chat, MAX_TOKENS, "greedy")) for chat in chats]
     await asyncio.sleep(0)
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS, "other")).prompt
     assert not tasks[-1].done()
@@ -161,7 +169,7 @@ async def test_a_process_that_dies_is_replaced(pool: TextPool) -> None:
     [worker] = workers()
     worker.send_signal(signal.SIGSTOP)
     lost = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG + "!"), MAX_TOKENS))
-    await asyncio.sleep(0.01)
+    await until(a_call_is_pending, "the job to reach the stopped process")
     worker.kill()
     with pytest.raises(Unavailable):
         await bounded(lost)
@@ -174,12 +182,9 @@ async def test_a_process_that_dies_is_replaced(pool: TextPool) -> None:
 
 
 async def test_a_slow_text_times_out() -> None:
-    pool = TextPool(timeout_s=1)
-    late = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS))
-    await until(workers)
-    workers()[0].send_signal(signal.SIGSTOP)  # before it has loaded its tokenizer
+    pool = TextPool(timeout_s=0.01)
     with pytest.raises(DeadlineExceeded):
-        await bounded(late)
+        await bounded(pool.encode(SLOW_CODEC, LONG_CHAT, MAX_TOKENS))
     await until(lambda: not workers())
     pool.close()
 
@@ -189,7 +194,7 @@ async def test_closing_fails_pending_work() -> None:
     job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * MAX_TOKENS))
     await until(workers)
     pool.close()
-    await asyncio.wait((job,))
+    await bounded(asyncio.wait((job,)))
     assert job.exception()
     await until(lambda: not workers())
 

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 from paceline.runtime.http.connections import ConnectionTracker, peer_of
-from paceline.runtime.http.server import SPARE_CONNECTIONS, HttpServer
+from paceline.runtime.http.server import KEEP_ALIVE_S, SPARE_CONNECTIONS, HttpServer
 from paceline.runtime.ports import shared_socket
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
-from tests.waiting import bounded, until
+from tests.waiting import POLL_S, bounded, until
 
 ASK = b"GET / HTTP/1.1\r\nhost: here\r\n\r\n"
 HEALTH = b"GET /healthz HTTP/1.1\r\nhost: here\r\n\r\n"
@@ -87,15 +87,31 @@ async def test_incomplete_request_times_out(begun: bytes) -> None:
         assert ended.exception() is None or isinstance(ended.exception(), ConnectionError)
 
 
-async def test_a_connection_may_idle_between_requests() -> None:
-    async with served(head_timeout_s=0.1) as connect:
-        reader, writer = await connect()
-        for body in (b"", b"{}"):
-            writer.write(b"POST / HTTP/1.1\r\nhost: here\r\ncontent-length: %d\r\n\r\n" % len(body) + body)
+class SkippingLoop(asyncio.SelectorEventLoop):
+    """An event loop whose clock a test can put forward."""
+
+    skipped_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.skipped_s
+
+
+def test_a_connection_may_idle_between_requests() -> None:
+    head_timeout_s = KEEP_ALIVE_S / 2
+
+    async def converse(loop: SkippingLoop) -> None:
+        async with served(head_timeout_s=head_timeout_s) as connect:
+            reader, writer = await connect()
+            for body in (b"", b"{}"):
+                writer.write(b"POST / HTTP/1.1\r\nhost: here\r\ncontent-length: %d\r\n\r\n" % len(body) + body)
+                assert b"hello" in await bounded(reader.readuntil(b"hello"))
+                loop.skipped_s += head_timeout_s
+                await asyncio.sleep(POLL_S)  # timers fire in order, so any that were skipped come first
+            writer.write(ASK)
             assert b"hello" in await bounded(reader.readuntil(b"hello"))
-            await asyncio.sleep(0.3)
-        writer.write(ASK)
-        assert b"hello" in await bounded(reader.readuntil(b"hello"))
+
+    with asyncio.Runner(loop_factory=SkippingLoop) as runner:
+        runner.run(converse(runner.get_loop()))
 
 
 @pytest.mark.parametrize(

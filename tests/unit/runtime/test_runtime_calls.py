@@ -13,7 +13,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.runtime.calls import HEALTH_CHECK, MAX_AUXILIARY_CALLS, writing
 
-from tests.unit.runtime.test_runtime_server import NAME, describe, serving
+from tests.unit.runtime.test_runtime_server import NAME, describe, serving, until_served
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 
@@ -43,7 +43,7 @@ async def test_a_missing_request_times_out_with_a_status_that_clients_retry() ->
     async with serving(max_calls=1, request_timeout_s=0.2) as (_, channel):
         call = silent(channel, f"/{NAME}/Describe")
         assert await bounded(call.code()) is grpc.StatusCode.UNAVAILABLE
-        assert (await describe(channel)).incarnation == "i"
+        await until_served(channel)
 
 
 async def test_a_call_that_ends_without_a_request_is_refused() -> None:

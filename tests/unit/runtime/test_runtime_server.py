@@ -67,6 +67,22 @@ async def describe(channel: Any, **options: Any) -> draft.DraftDescription:
     return description
 
 
+async def until_served(channel: Any) -> None:
+    """Call a server with a tiny timeout until it answers. On a busy machine, a sound call can miss the timeout too."""
+
+    async def is_served() -> bool:
+        try:
+            description = await describe(channel)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.UNAVAILABLE:
+                raise
+            return False
+        assert description.incarnation == "i"
+        return True
+
+    await until(is_served, "an answer")
+
+
 async def failing(error: Exception) -> grpc.aio.AioRpcError:
     """Return the status that the client receives for an error."""
 
@@ -111,7 +127,7 @@ async def test_a_connection_without_a_handshake_is_closed(sent: bytes) -> None:
             while await bounded(reader.read(1024)):
                 pass
         writer.close()
-        assert (await describe(channel)).incarnation == "i"
+        await until_served(channel)
 
 
 async def test_oversized_headers_are_refused() -> None:
