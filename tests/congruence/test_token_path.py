@@ -29,6 +29,10 @@ TIMING_DEPENDENT = (
 )
 BUFFER_FILES = ("speculation/draft_buffer.py", "types/draft_tree.py")  # a round that brings drafts skips them
 WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than the credit, so that it is renewed
+# Ceilings on the number of files, so that the path cannot grow just by adding rows to the table.
+MAX_PLAIN_FILES = 60
+MAX_FIXED_FILES = 76
+MAX_AUTO_FILES = 84  # usually 80, but measured times decide how `auto` drafts
 
 CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
 
@@ -99,6 +103,7 @@ async def test_a_token_passes_through_the_documented_files() -> None:
     traced = await trace_rounds(Speculation(mode="off"))
     without_housekeeping = {file: calls for file, calls in traced.items() if not file.startswith("draft/")}
     assert differences(without_housekeeping, token) == NO_DIFFERENCES
+    assert len(without_housekeeping) <= MAX_PLAIN_FILES
 
 
 async def test_drafting_adds_the_documented_files() -> None:
@@ -108,3 +113,12 @@ async def test_drafting_adds_the_documented_files() -> None:
         del token[file]
         traced.pop(file, None)
     assert differences(traced, token | draft) == NO_DIFFERENCES
+    assert len(traced) <= MAX_FIXED_FILES
+
+
+async def test_the_default_mode_follows_the_same_path_and_adds_few_files() -> None:
+    token, draft = documented_calls()
+    traced = await trace_rounds(Speculation(mode="auto"))
+    assert token.keys() - traced.keys() <= set(BUFFER_FILES)
+    assert "speculation/controller.py" in traced
+    assert len(traced) <= MAX_AUTO_FILES, differences(traced, token | draft)["undocumented"]

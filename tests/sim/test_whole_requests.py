@@ -6,6 +6,8 @@ from paceline.types.params import SpeculationMode, SpeculationParams
 from tests.sim.whole_requests import GPU_DRAFT, PLAIN, Request, Run, speedup
 
 BAR = 0.97
+# This case misses the bar, because verifiers check every wrong draft that fits the token budget. It must not get worse.
+MISSED_BAR_LIMITS = {("360M", "block", 4): 0.9697}
 USELESS = Request(30, 32, acceptance=0.02)
 CONFIDENTLY_WRONG = Request(30, 32, acceptance=0.0, confidence=0.6)
 
@@ -29,11 +31,12 @@ def test_a_useless_draft_model_costs_little(target, streams, one):
 
 @pytest.mark.parametrize("streams", [1, 4])
 @pytest.mark.parametrize(("target", "drafter"), [("8 ms", "lookups"), ("8 ms", "model"), ("360M", "block")])
-def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams):
+def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams, record_property):
     result = speedup(target, [CONFIDENTLY_WRONG] * 12, streams, drafter=drafter)
-    if (drafter, streams) == ("block", 4) and result == pytest.approx(0.9698, abs=1e-4):
-        pytest.xfail("0.9698 misses the bar: verifiers check every wrong draft that fits the token budget")
-    assert result >= BAR
+    assert result >= MISSED_BAR_LIMITS.get((target, drafter, streams), BAR)
+    if result < BAR:
+        case = f"{target} target, wrong {drafter} drafts, {streams} streams"
+        record_property("missed goal", f"{case}: {result:.4f} times as fast as plain decoding; the goal is {BAR}")
 
 
 @pytest.mark.parametrize("streams", [1, 4, 16])

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 from paceline.types.errors import InvalidRequest, NotFound, StaleLease, Unavailable
+from paceline.types.messages import DraftResult
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Event, Request, Resume, SamplingRequest, Started
 
@@ -22,7 +24,7 @@ from tests.unit.router.router_workers import (
     VerifierScript,
     plain,
 )
-from tests.waiting import FOREVER_S, PATIENCE_S
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 
 async def test_a_draft_worker_killed_mid_stream_changes_no_token_and_no_deadline_is_waited_out() -> None:
@@ -177,16 +179,36 @@ async def test_sessions_of_a_silent_verifier_migrate_to_a_live_one() -> None:
 
 
 async def test_a_resync_of_the_draft_worker_costs_one_round_without_drafts() -> None:
-    drafts = ScriptedDraft()
-    target = ScriptedVerifier(VerifierScript(step_s=0.005))
-    async with cluster([target], [drafts]) as router, aclosing(router.generate(ask(4000))) as events:
-        async for event in events:
-            resyncs = router.snapshot().rounds.draft_resyncs
-            if resyncs == 0 and isinstance(event, Committed) and event.index > 50:
-                drafts.script.resync_once.update(drafts.sessions)
-            elif resyncs and isinstance(event, Committed) and event.drafted:
-                return
-    pytest.fail(f"nothing was drafted after {resyncs} resyncs")
+    """Rounds do not wait for a new lease, so the verifier is paused to make one step outlast its opening."""
+    resync_round = 5
+    target = ScriptedVerifier(VerifierScript(pause=True))
+
+    class ForgetfulDraft(ScriptedDraft):
+        def propose(self, task: Any) -> DraftResult:
+            if task.fence.round_id == resync_round:
+                self.script.resync_once.add(task.fence.session_id)
+                target.script.pause = True
+            return super().propose(task)
+
+    def is_open(lease_number: int) -> bool:
+        leases = [session.draft for session in router._rounds._state.sessions.values()]
+        if router.snapshot().rounds.draft_resyncs:
+            assert all(leases), "the new lease must be requested at once"
+        return drafts.opened == lease_number and any(lease and lease.incarnation for lease in leases)
+
+    drafts = ForgetfulDraft()
+    async with cluster([target], [drafts]) as router:
+        response = asyncio.create_task(
+            collect(router, ask(60, speculation=SpeculationParams(SpeculationMode.FIXED, 2)))
+        )
+        for lease_number in (1, 2):
+            await until(partial(is_open, lease_number), f"draft lease {lease_number}")
+            target.script.pause = False
+        events = await bounded(response)
+        assert router.snapshot().rounds.draft_resyncs == 1
+    assert tokens_of(events) == plain(PROMPT, 60, 1)
+    _prefill, *rounds, _last = (event for event in events if isinstance(event, Committed))
+    assert [event.round_id for event in rounds if not event.drafted] == [resync_round]
 
 
 async def test_a_resumed_request_continues_with_the_same_text() -> None:
