@@ -1,5 +1,6 @@
 """A tiny reasoning model that says what a script tells it to, served by a real verifier, draft worker and router."""
 
+import copy
 import random
 import threading
 from collections.abc import Callable
@@ -89,9 +90,18 @@ class ScriptedEngine(FakeEngine):
         self._script = script
         self._is_draft = is_draft
         self._encode = cache(lambda text: codec.encode(text, special=False))
-        self._spell = cache(lambda tokens: "".join(map(codec.detokenizer(special=True).feed, tokens)))
+        self._spelled = {(): ("", codec.detokenizer(special=True))}
         self._off_script = torch.zeros(codec.vocab_size)
         self._off_script[[ord("1"), ord("]"), ord("}"), ord('"'), IM_END]] = torch.arange(1.0, 6.0) * 30
+
+    def _spell(self, tokens):
+        """Detokenise, continuing from the previous token if possible, or a turn would take quadratic time."""
+        if tokens not in self._spelled:
+            known = tokens[:-1] if tokens[:-1] in self._spelled else ()
+            text, detokenizer = self._spelled[known]
+            detokenizer = copy.copy(detokenizer)
+            self._spelled[tokens] = text + "".join(map(detokenizer.feed, tokens[len(known) :])), detokenizer
+        return self._spelled[tokens][0]
 
     def next_logits(self, tokens):
         tokens = tuple(tokens)

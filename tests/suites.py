@@ -24,7 +24,7 @@ class Suite:
         """Spare each pytest process the import of files that are slow throughout."""
         return True if collection_path in self._unneeded_files else None
 
-    @pytest.hookimpl(wrapper=True)  # before pytest-xdist appends the groups to the ids
+    @pytest.hookimpl(wrapper=True)  # before conftest.py groups and orders the tests
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]):
         config.hook.pytest_deselected(items=[item for item in items if is_slow(item.nodeid) != self._slow])
         items[:] = [item for item in items if is_slow(item.nodeid) == self._slow]

@@ -22,6 +22,8 @@ from tests.unit.router.router_workers import DraftScript, ScriptedDraft, Scripte
 
 pytestmark = [pytest.mark.e2e, on_browser_loop]
 
+MAX_TOKENS = 128
+
 
 @asynccontextmanager
 async def open_page(browser: Any, router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
@@ -34,6 +36,8 @@ async def open_page(browser: Any, router: Router, keys: Keys = OPEN, **device: A
     try:
         async with blank_page(browser, errors, lambda request: request.url.startswith(url), **device) as page:
             await page.goto(url)
+            # Not ``fill``, which needs the field to be visible.
+            await page.get_by_label("Max tokens").evaluate("(field, value) => { field.value = value; }", MAX_TOKENS)
             yield page
     finally:
         await server.stop()
@@ -52,10 +56,11 @@ async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str
 
 async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
     async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
+        assert await page.get_by_label("Max tokens").evaluate("field => field.defaultValue") == "4096"
         await page.get_by_label("Compare with speculation off").check()
         speculating, plain = await send_prompt(page, "Ride", texts=2)
         assert speculating == plain
-        assert len(plain) == 512, "expected one letter per token, up to the page's max_tokens"
+        assert len(plain) == MAX_TOKENS, "expected one letter per token, up to the page's max_tokens"
         await page.get_by_text("Identical output").wait_for()
         assert await page.locator(".text").nth(1).locator(".accepted").count() == 0
         await page.locator(".text .accepted").first.hover()
@@ -86,7 +91,7 @@ async def test_tokens_can_be_navigated_by_keyboard(browser: Any) -> None:
         await page.keyboard.press("Enter")
         await page.locator("[aria-busy=false] .text").wait_for()
         await page.get_by_role("group", name="Response").focus()
-        for token, key in ((1, "Home"), (2, "ArrowRight"), (1, "ArrowLeft"), (512, "End")):
+        for token, key in ((1, "Home"), (2, "ArrowRight"), (1, "ArrowLeft"), (MAX_TOKENS, "End")):
             await page.keyboard.press(key)
             assert f"Token{token}Round" in await page.locator("#card").text_content()
         await page.keyboard.press("Escape")

@@ -33,24 +33,25 @@ def test_help_imports_no_command_and_nothing_heavy() -> None:
     assert all(name in done.stdout for name in COMMANDS)
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_has_help(name: str) -> None:
-    """Runs in a subprocess, because some commands replace their process."""
-    command = [sys.executable, "-m", "paceline.cli.main", name, "--help"]
+def output_of(*arguments: str) -> str:
+    """Run a command that must succeed. Only one that replaces its process needs a subprocess."""
+    if not isinstance(result := run_cli(list(arguments)), Delegated):
+        assert result.exit_code == 0, result.stderr
+        return result.stdout
+    command = [sys.executable, "-m", "paceline.cli.main", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
-    assert "usage" in done.stdout.lower()
+    return done.stdout
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_help(name: str) -> None:
+    assert "usage" in output_of(name, "--help").lower()
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_prints_its_version(name: str) -> None:
-    expected = (0, f"paceline, version {metadata.version('paceline')}\n")
-    if not isinstance(result := run_cli([name, "--version"]), Delegated):
-        assert (result.exit_code, result.stdout) == expected, result.stderr
-        return
-    command = [sys.executable, "-m", "paceline.cli.main", name, "--version"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-    assert (done.returncode, done.stdout) == expected, done.stderr
+    assert output_of(name, "--version") == f"paceline, version {metadata.version('paceline')}\n"
 
 
 def test_a_shell_completes_commands() -> None:
