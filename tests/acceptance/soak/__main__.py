@@ -11,7 +11,8 @@ The bars:
 - the audit log verifies, and the usage report matches each request;
 - budgets equal the report, except for responses that lost their router;
 - each kind of fault hits work in flight;
-- memory and descriptors of every permanent process grow by under 5 % in the second half.
+- memory and descriptors of every permanent process grow by under 5 % in the second half;
+- in heap snapshots, live objects outside the known bounded tables grow by at most 1 MB in that half.
 
 --quick injects each kind of fault once. It ends before the caches are full, so it prints growth without judging it.
 A router's tokenizer caches 10,000 of these prompts, so the memory bar needs about 60,000 responses or more.
@@ -80,8 +81,9 @@ async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sampl
     print(f"seed {arguments.seed}; the halves took {minutes}")
     met = check_responses(traffic.exchanges, arguments.responses)
     growth.print_footprints(start, halfway, end)
-    heap.print_snapshots(heap_at_start, heap_halfway, heap_at_end)
     met &= arguments.quick or growth.check_growth(halfway, end)
+    heap.print_snapshots(heap_at_start, heap_halfway, heap_at_end)
+    met &= arguments.quick or heap.check_leaks(heap_halfway, heap_at_end)
     sessions = read_sessions(folder / "audit")
     met &= coverage.check_faults([fault for faults in plan for fault in faults], traffic.exchanges, sessions)
     met &= coverage.check_members(cluster, sessions, halfway_at)

@@ -9,10 +9,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from bench.lib import stats
 from tests.acceptance.soak.probe import sitecustomize as probe
 from tests.waiting import until
 
 NUM_OWNERS = 5
+# Tables that are still filling at the end of the run. Their bounds are in docs/design/failures.md.
+BOUNDED_OWNERS = ("Affinity._verifiers", "Tier._written", "LocationTable._buckets", "SegmentFolder._segments")
+MAX_OTHER_GROWTH_MB = 1  # one request id for each response of a member would exceed it
 
 
 class Snapshot(NamedTuple):
@@ -23,9 +27,14 @@ class Snapshot(NamedTuple):
     malloc_used: int
     malloc_free: int  # freed, but still part of glibc's arenas
 
+    @property
+    def other_live_bytes(self) -> int:
+        return sum(size for owner, size in self.live.items() if owner not in BOUNDED_OWNERS)
+
     def totals(self) -> dict[str, int]:
         return {
-            "live Python objects": sum(self.live.values()),
+            "bounded tables": sum(self.live.values()) - self.other_live_bytes,
+            "other live objects": self.other_live_bytes,
             "uncollected cycles": sum(self.garbage.values()),
             "malloc, in use": self.malloc_used,
             "malloc, free": self.malloc_free,
@@ -67,3 +76,12 @@ def print_snapshots(start: Snapshots, halfway: Snapshots, end: Snapshots) -> Non
     for role in end:
         owners = (f"{owner} {size / 1e3:.0f} kB" for owner, size in grown_owners(halfway[role], end[role]))
         print(f"{role}, grown most in the second half: {', '.join(owners)}")
+
+
+def check_leaks(halfway: Snapshots, end: Snapshots) -> bool:
+    met = True
+    for role in end:
+        growth_mb = (end[role].other_live_bytes - halfway[role].other_live_bytes) / 1e6
+        name = f"{role}: growth of other live objects in the second half, MB,"
+        met &= stats.at_most(name, growth_mb, MAX_OTHER_GROWTH_MB)
+    return met

@@ -1,20 +1,26 @@
 """The soak run's judges accept a correct cluster and notice each kind of deviation."""
 
+import asyncio
 import itertools
+import sys
 from collections import Counter
 from dataclasses import replace
 
+import psutil
 import pytest
 from paceline.runtime.process import ReadyLine
 
+from bench.lib.checkout import checkout_environment
+from bench.lib.machine import ROOT
 from bench.lib.small_cluster import small_cluster
-from tests.acceptance.soak import workload
+from tests.acceptance.soak import heap, workload
 from tests.acceptance.soak.apis import Reply, send_sdk
 from tests.acceptance.soak.cluster import Member
 from tests.acceptance.soak.faults import UPGRADE, plan_faults
 from tests.acceptance.soak.growth import Footprint, check_growth
 from tests.acceptance.soak.traffic import Exchange, Outcome
 from tests.acceptance.soak.usage import is_billed_correctly
+from tests.waiting import until
 
 ROUTER = Member("router", ReadyLine("router", "", 0, "", ""))
 REQUEST = replace(workload.make_request(0, 0), api=workload.SDK_GENERATE, max_tokens=8, num_choices=1, temperature=0.8)
@@ -77,3 +83,42 @@ def test_the_upgrade_is_in_the_first_half_and_every_other_fault_in_both():
     faults = list(itertools.chain(*plan_faults(0, 4)))
     late = {fault.name for fault in faults if fault.due >= 0.5}
     assert late == {fault.name for fault in faults if fault.due < 0.5 and fault.action != UPGRADE}
+
+
+GROWING = """
+import gc, os, sys
+from paceline.router.rounds.affinity import Affinity
+
+gc.disable()
+table, leak = Affinity(), []
+print(flush=True)
+for line in sys.stdin:
+    keys = [os.urandom(16) for _ in range(30_000)]
+    {"table": lambda keys: table.record(keys, "a"), "cycle": keys.append, "leak": leak.extend}[line.strip()](keys)
+    del keys
+    print(flush=True)
+"""
+
+
+async def test_heap_snapshots_tell_a_leak_from_a_bounded_table_and_from_garbage(tmp_path):
+    environment = heap.probed_environment(checkout_environment(ROOT), tmp_path)
+    pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", GROWING, env=environment, **pipes)
+    snapshots = {}
+    try:
+        for step in ("start", "table", "cycle", "leak"):
+            if step != "start":
+                process.stdin.write(f"{step}\n".encode())
+            assert await process.stdout.readline()
+            # A signal just before the read would be handled only after it.
+            await until(lambda: psutil.Process(process.pid).status() == psutil.STATUS_SLEEPING)
+            snapshots[step] = await heap.take_snapshot(process.pid, tmp_path, step)
+    finally:
+        process.kill()
+        await process.wait()
+    start, table, cycle, leak = snapshots.values()
+    assert heap.grown_owners(start, table)[0][0] == "Affinity._verifiers"
+    assert sum(cycle.garbage.values()) > sum(table.garbage.values()) + 1e6
+    assert heap.check_leaks({"router": start}, {"router": cycle})
+    assert heap.grown_owners(cycle, leak)[0][0] == "__main__.leak"
+    assert not heap.check_leaks({"router": cycle}, {"router": leak})

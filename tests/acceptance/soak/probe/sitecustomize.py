@@ -77,8 +77,8 @@ def _snapshot():
     garbage = {id(item): item for item in gc.garbage}
     gc.garbage.clear()
     gc.unfreeze()
-    tracked = [item for item in gc.get_objects() if id(item) not in garbage and item is not garbage]
-    seen = {}
+    tracked = [item for item in gc.get_objects() if id(item) not in garbage]
+    seen = {id(garbage): garbage}  # or this function would make the garbage look alive
     live = _bytes_by_owner(list(sys.modules.items()), seen)
     # What is left is held by stacks and native code. Paceline's objects go first, since they give the best names.
     live += _bytes_by_owner(_by_type(filter(_attributes, tracked)), seen)
