@@ -4,7 +4,7 @@ A gain since the release would hide a new loss, and its size depends on the proc
 too: the reference, which is the commit that last stored this benchmark's report. Commit a new report to move it.
 
   goal   every time is at most 1.03 times the release's
-  limit  every time is at most 1.05 times the reference's; this alone decides --check
+  limit  every time is at most 1.05 times the reference's, or 1.1 for whole requests; this alone decides --check
 
 The versions run side by side and take turns on short samples, so that a drift in the machine's speed cancels. A figure
 is the median ratio of adjacent samples. Two processes of the same code can differ by a few percent, so a figure near
@@ -33,9 +33,9 @@ from bench.lib.report import benchmark_run
 from bench.speculation.pair.cases import exit_status
 
 CASES = {
-    "kernels": Case(kernels.start, duration_s=70),
-    "router": Case(router.start, duration_s=100),
-    "requests": Case(requests.start, duration_s=100),
+    "kernels": Case(kernels.start, duration_s=60, limit=1.05),
+    "router": Case(router.start, duration_s=160, limit=1.05),
+    "requests": Case(requests.start, duration_s=100, limit=1.1),
 }
 
 

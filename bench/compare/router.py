@@ -18,7 +18,7 @@ from bench.lib.usage import usage
 
 MODEL = "fake:step_ms=1,eos=0"
 NUM_STREAMS = 4
-OUTPUT_TOKENS = 32
+OUTPUT_TOKENS = 16
 _FREE_KEY = "pk-without-limits"
 _LIMITED_KEY = "pk-with-limits"  # its limits are counted, but never reached
 _KEYS_FILE = f"""

@@ -103,7 +103,7 @@ class StepBenchmark:
             self._torch_engine = self._load_engine()
 
     def run(self) -> bool:
-        """Measure every selected variant, and return whether all bars are met."""
+        """Measure every selected variant, and return whether none regressed."""
         self._roofline.print_peaks(self._repeats)
         names = [variant.name for variant in native.variants()]
         if not names:

@@ -37,7 +37,7 @@ def in_turns(full: T, tenth: T, repeats: int) -> Iterator[T]:
 
 
 def compare(name: str, full: Timings, tenth: Timings, bar: float | None = MAX_OPERATION_RATIO) -> bool:
-    """Print an operation's durations and their ratio. Return whether the ratio meets the bar, if there is one."""
+    """Print an operation's durations and their ratio. Judge the ratio if it has a bar."""
     large, small = full.seconds[name], tenth.seconds[name]
     print(f"{name}, ms: {stats.millis(large)} at full size, {stats.millis(small)} at a tenth")
     ratio = stats.ratio(large, small)

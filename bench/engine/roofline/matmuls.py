@@ -52,7 +52,7 @@ class Roofline:
             print(f"peak arithmetic, {name}: {_format_rates(rates)} GOP/s", flush=True)
 
     def check(self, matmuls: KernelMatmuls, variant: str, repeats: int) -> bool:
-        """Print a variant's time over the roofline for each row count, and return whether the bars are met."""
+        """Print a variant's time over the roofline for each row count, and return whether none regressed."""
         met = True
         for rows, bar in BARS.items():
             name = f"{variant}, matmuls of {rows} rows"
