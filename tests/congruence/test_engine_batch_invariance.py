@@ -7,12 +7,13 @@ from dataclasses import replace
 
 import pytest
 import torch
+import transformers
 from paceline.engine.interface import Scores, Slice
 from paceline.engine.torch_engine import TorchEngine
 from paceline.sampling.logprobs import compute_logprobs
 from torch import Tensor
 
-from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine
+from tests.congruence.engine_tiny import COMMON, configs, greedy_slice, plan, random_tokens, tiny_engine
 
 pytestmark = pytest.mark.multithreaded
 
@@ -30,13 +31,15 @@ ENGINES += ["llama-bfloat16-mixed", "qwen3-bfloat16-mixed"]
 ENGINES += ["llama-bfloat16-native-int8", "qwen3-bfloat16-native-int4", "odd-bfloat16-mixed-int4"]
 ENGINES += ["llama-bfloat16-native-int4", "gpt2-bfloat16-torch-int8", "llama-float32-native-int4"]
 ENGINES += ["llama-bfloat16-native-w8a8", "gpt2-bfloat16-torch-w8a8"]
+ENGINES += ["smollm3-bfloat16-native"]
+CONFIGS = configs() | {"smollm3": transformers.SmolLM3Config(**COMMON, no_rope_layers=[0, 1])}
 
 
 @pytest.fixture(scope="module", params=ENGINES)
 def engine(request: pytest.FixtureRequest) -> TorchEngine:
     arch, dtype, backend, weights = (request.param + "-").split("-")[:4]
     return tiny_engine(
-        configs()[arch], DTYPES[dtype], native=backend != "torch", native_matmul=backend != "mixed", weights=weights
+        CONFIGS[arch], DTYPES[dtype], native=backend != "torch", native_matmul=backend != "mixed", weights=weights
     )
 
 
