@@ -94,6 +94,17 @@ autoscale:
   "long bursts, seed 3: cost relative to fixed": 1.24
   "long bursts, seed 4: points below the best HPA": -68
   "long bursts, seed 4: cost relative to fixed": 1.21
+  # Without --trace. These scenarios are not in the stored report.
+  "unmodified load, no trace: points below the best HPA": 1
+  "unmodified load, no trace: cost relative to fixed": 1.08
+  "a day in half an hour, no trace: points below the best HPA": 0.8
+  "a day in half an hour, no trace: cost relative to fixed": 0.92
+  "a spike, 3 times for 5 minutes, no trace: points below the best HPA": 9.8
+  "a spike, 3 times for 5 minutes, no trace: cost relative to fixed": 0.96
+  "acceptance 0.1 for 10 minutes, no trace: points below the best HPA": -4.5
+  "acceptance 0.1 for 10 minutes, no trace: cost relative to fixed": 0.91
+  "no draft pool for 10 minutes, no trace: points below the best HPA": -5.6
+  "no draft pool for 10 minutes, no trace: cost relative to fixed": 0.9
 
 cache:
   "* 1 MiB, *": 0.66
