@@ -123,8 +123,8 @@ class Pool(Pods):
     """Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
     `draftModel` if the verifiers serve several models."""
     draft_model: str = ""
-    """Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `demo` for the small
-    general draft, or `self` for a 4-bit copy of the target. Empty or `none` runs without one."""
+    """Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `general` for the
+    bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one."""
     drafter: Drafter = Drafter()
     device: str = ""
     """Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with

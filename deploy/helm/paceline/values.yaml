@@ -65,8 +65,8 @@ pool:
   # Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
   # `draftModel` if the verifiers serve several models.
   model: "demo"
-  # Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `demo` for the small
-  # general draft, or `self` for a 4-bit copy of the target. Empty or `none` runs without one.
+  # Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `general` for the
+  # bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one.
   draftModel: ""
   drafter:
     # Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts.

@@ -18,5 +18,7 @@ with httpx.Client(base_url=url, headers=headers, verify=tls, timeout=120, trust_
     for model in models:
         chat = {"model": model["id"], "messages": [{"role": "user", "content": "Say hello."}], "max_tokens": 16}
         response = client.post("/chat/completions", json=chat, extensions=sni).raise_for_status().json()
-        sys.stdout.write(f"{model['id']}: {response['choices'][0]['message']['content']}\n")
+        message = response["choices"][0]["message"]
+        text = message["content"] or message.get("reasoning_content") or ""  # a reasoning model is still thinking
+        sys.stdout.write(f"{model['id']}: {text.strip()}\n")
 sys.exit(0 if models else "no model is served")

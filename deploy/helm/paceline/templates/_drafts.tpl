@@ -16,7 +16,7 @@
 {{- if ($unit.values.config.engine).model -}}
 {{- fail (printf "%s: expected either draftModel or config.engine.model, got both" $field) -}}
 {{- else if eq $engine.model "auto" -}}
-{{- fail (printf "%s.draftModel: expected a model, `demo` or `self`, got auto; `paceline advise --emit helm` chooses one" $field) -}}
+{{- fail (printf "%s.draftModel: expected a model, `general` or `self`, got auto; `paceline advise --emit helm` chooses one" $field) -}}
 {{- else if eq $engine.model "self" -}}
 {{- if $unit.values.device -}}
 {{- fail (printf "%s.draftModel: expected a smaller model, got self; a 4-bit copy is faster only on CPUs" $field) -}}
