@@ -191,7 +191,7 @@ async def test_a_slow_text_times_out() -> None:
 
 async def test_closing_fails_pending_work() -> None:
     pool = TextPool()
-    job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * MAX_TOKENS))
+    job = asyncio.ensure_future(pool.encode(SLOW_CODEC, LONG_CHAT, MAX_TOKENS))
     await until(workers)
     pool.close()
     await bounded(asyncio.wait((job,)))
