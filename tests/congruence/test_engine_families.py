@@ -168,8 +168,9 @@ def test_a_token_uses_only_its_own_experts(family, num_fused, tmp_path):
     (packed,) = (
         module for module in (last._layers[-1] if num_fused else last).modules() if isinstance(module, NativeExperts)
     )
-    for index in set(range(experts.num_experts)) - set(used):
-        packed._linears[2 * index + 1]._packed[0].fill_(0xFF)  # NaN
+    with torch.inference_mode():  # in which a first load packs the weights
+        for index in set(range(experts.num_experts)) - set(used):
+            packed._linears[2 * index + 1]._packed[0].fill_(0xFF)  # NaN
     torch.testing.assert_close(logits_of(engine, TOKENS[:1]), expected, atol=2e-4, rtol=0)
 
 
