@@ -319,6 +319,10 @@ pace_faults:
   "concurrency 16, *": 0.9
   "concurrency 64, *": 0.89
 
+pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
+  "served step time *": 1.39
+  "sessions per message": 10
+
 pace_plain:
   "*, this / baseline, *": 0.86
   "concurrency 1, speculation off, *": 0.88
@@ -441,7 +445,7 @@ simulator:
   "demo, *": 0.2
 
 speedup:
-  "median speedup over plain decoding": 1.22
+  "median speedup over plain decoding": 0.98  # from 1.16 on Zen 3, which lacks AVX-512
   "speedup on the worst prompt": 0.87
   "τ of *, mean over sets": 1.79
   "τ of *, minimum over sets": 1.51
