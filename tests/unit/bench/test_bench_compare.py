@@ -25,7 +25,7 @@ def case(this, release=1.0):
         cost = next(costs[checkout.name])
         yield {"matmul": lambda turn: cost * (1 + turn) * next(slowdowns)}
 
-    return Case(start, duration_s=0)
+    return Case(start, duration_s=0, limit=1.05)
 
 
 @pytest.mark.parametrize(
