@@ -381,7 +381,9 @@ pair_everyday_bf16: &bf16
   "speed as a multiple of the release's": 0.96
   "accepted length *": 1.07  # from Q4_K_M
 
+pair_everyday_bf16_speedup: *bf16
 pair_everyday_bf16_avx2: *bf16
+pair_everyday_bf16_avx2_speedup: *bf16
 
 pair_everyday_q4_k_m: &q4_k_m
   "2 rows *": 1.33
@@ -392,7 +394,9 @@ pair_everyday_q4_k_m: &q4_k_m
   "speed as a multiple of the release's": 1.06
   "accepted length *": 1.07
 
+pair_everyday_q4_k_m_speedup: *q4_k_m
 pair_everyday_q4_k_m_avx2: *q4_k_m
+pair_everyday_q4_k_m_avx2_speedup: *q4_k_m
 
 pair_everyday_smollm2_360m_instruct_bf16:
   "accepted length *": 0.98

@@ -180,9 +180,9 @@ def test_a_round_may_take_as_long_as_the_prefill_of_its_rows(prefill_s, met):
 @pytest.mark.parametrize(
     ("available", "options", "cases"),
     [
-        ("avx2 scalar", "", "q4_k_m bf16"),
-        ("neon", "", "q4_k_m bf16"),
-        ("avx512 avx2", "--formats=bf16", "bf16 bf16_avx2"),
+        ("avx2 scalar", "", "q4_k_m q4_k_m_speedup bf16 bf16_speedup"),
+        ("neon", "--measures=plain", "q4_k_m_speedup bf16_speedup"),
+        ("avx512 avx2", "--formats=bf16", "bf16 bf16_speedup bf16_avx2 bf16_avx2_speedup"),
         ("avx512 avx2", "--formats=Q4_K_M --measures=accepted --model=org/Other", "other_q4_k_m"),
     ],
 )
@@ -233,6 +233,6 @@ def test_the_command_stores_its_report(tmp_path):
     options = "--model=fake:eos=0 --formats=bf16 --kernels=best --measures=plain --conversations=2 --max-tokens=8"
     # A fake model gets no draft, and so no estimate, which misses that bar.
     assert main([*options.split(), f"--samples={tmp_path}", "--report", "--check"], tmp_path) == 1
-    report = (tmp_path / "pair_everyday_fake_eos_0_bf16.txt").read_text()
+    report = (tmp_path / "pair_everyday_fake_eos_0_bf16_speedup.txt").read_text()
     assert "draft: lookups only" in report
     assert "differ from plain decoding: 0 of 16 met" in report

@@ -14,7 +14,8 @@ their 95 % interval in brackets. A case is a format with a kernel variant. The m
 
 No token may differ from plain decoding. A full run takes hours on two cores. Every finished request is saved, so the
 same command resumes a killed run, and further measures or conversations add only the requests that are missing.
---report stores each case as pair_everyday_CASE.
+--report stores each case as pair_everyday_CASE, and the plain measure by itself as pair_everyday_CASE_speedup. A run
+with --measures plain replaces only the latter.
 
 --auto measures greedy decoding by kind of text, and has its own --help.
 """
@@ -67,8 +68,11 @@ def plan_cases(arguments: Namespace, variants: Sequence[str]) -> dict[str, Case]
     measures = set(arguments.measures)
     for kernels in variants:
         for weights in arguments.formats:
-            if measures:
-                cases[case_name(arguments, weights, kernels)] = partial(measure, arguments, weights, kernels, measures)
+            name = case_name(arguments, weights, kernels)
+            if measures - {"plain"}:
+                cases[name] = partial(measure, arguments, weights, kernels, measures)
+            if "plain" in measures:  # it comes second, to reuse the samples that were taken in turn with other sides
+                cases[f"{name}_speedup"] = partial(measure, arguments, weights, kernels, {"plain"})
         measures = measures - {"accepted"}  # it does not depend on speed
     return cases
 
