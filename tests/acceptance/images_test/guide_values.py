@@ -52,6 +52,8 @@ def _check_release(cluster: Cluster, notes: str) -> tuple[checks.Bars, Generatio
     status = cluster.pod("learner").execute(status_command.split())
     print(f"learner: {' '.join(status.split())}")
     bars = {"the draft model wrote part of the answer:": response.speculation.accepted_tokens > 0}
+    test_log = cluster.shell("helm test paceline --logs")
+    bars["`helm test` prints the start of the reasoning:"] = bool(re.search(r"(?m)^\S*SmolLM3\S*: \S", test_log))
     for name in CONTAINERS:
         bars |= checks.check_memory(name, cluster.pod(name))
     return bars, response
