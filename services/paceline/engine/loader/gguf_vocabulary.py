@@ -32,6 +32,8 @@ _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
 _FORMER_ROLES = {"prefix": "fim_pre", "suffix": "fim_suf", "middle": "fim_mid"}
 _DEEPSEEK = "<\uff5c{}\uff5c>".format
 # If the file names no token for one of these roles, it is found by its text.
+# These are the texts that llama.cpp recognises, so that a file tokenizes as it does there.
+# They must not follow the prompt formats in text/infill.py, which cover other models.
 _ROLE_TEXTS = {
     "fim_pre": ("<|fim_prefix|>", "<fim_prefix>", "<fim-prefix>", "<|code_prefix|>", "<|prefix|>", "<PRE>", "▁<PRE>",
                 _DEEPSEEK("fim▁begin")),
