@@ -18,12 +18,12 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 from redis.retry import Retry
 
 from bench.lib.ports import free_endpoints
+from bench.lib.redis_shards import NUM_SHARDS, cluster_options, initial_slots
 from tests.redis_servers import MAX_BYTES, program, redis_server
 from tests.waiting import PATIENCE_S, POLL_S, until
 
 MASTER_NAME = "main"
 SENTINEL_PASSWORD = "for/the#sentinels"
-CLUSTER_MASTERS = 3
 DOWN_AFTER_MS = 1000
 
 
@@ -224,18 +224,16 @@ async def sentinels(folder: Path, count: int, *options: str) -> AsyncIterator[Se
 @asynccontextmanager
 async def cluster(endpoints: Sequence[tuple[str, int]], *options: str) -> AsyncIterator[list[Node]]:
     """Yield a Cluster of six nodes: the masters, then their replicas in the same order."""
-    settings = ("--cluster-enabled", "yes", "--cluster-require-full-coverage", "no")
-    async with nodes_at(endpoints, *settings, "--cluster-node-timeout", str(DOWN_AFTER_MS), *options) as nodes:
-        for number, node in enumerate(nodes[:CLUSTER_MASTERS]):
-            slots = [slot for slot in range(REDIS_CLUSTER_HASH_SLOTS) if initial_master(slot) == number]
-            node.send("CLUSTER", "ADDSLOTS", *slots)
+    async with nodes_at(endpoints, *cluster_options(DOWN_AFTER_MS), *options) as nodes:
+        for number, node in enumerate(nodes[:NUM_SHARDS]):
+            node.send("CLUSTER", "ADDSLOTS", *initial_slots(number))
             node.send("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
         for node in nodes[1:]:
             nodes[0].send("CLUSTER", "MEET", node.host, node.port)
         await until_cluster_agrees(nodes)
-        for master, replica in zip(nodes, nodes[CLUSTER_MASTERS:], strict=False):
+        for master, replica in zip(nodes, nodes[NUM_SHARDS:], strict=False):
             replica.send("CLUSTER", "REPLICATE", master.send("CLUSTER MYID"))
-        for replica in nodes[CLUSTER_MASTERS:]:
+        for replica in nodes[NUM_SHARDS:]:
             await replica.until_linked()
         yield nodes
 
@@ -246,8 +244,3 @@ async def until_cluster_agrees(nodes: Sequence[Node]) -> None:
         return (info["cluster_state"], int(info["cluster_slots_ok"])) == ("ok", REDIS_CLUSTER_HASH_SLOTS)
 
     await until(lambda: all(map(agrees, nodes)), "a Cluster", lambda: str(nodes[0].send("CLUSTER INFO")))
-
-
-def initial_master(slot: int) -> int:
-    """Return the index of the master that initially owns a slot."""
-    return slot * CLUSTER_MASTERS // REDIS_CLUSTER_HASH_SLOTS

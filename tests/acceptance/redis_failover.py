@@ -46,6 +46,7 @@ from redis.crc import key_slot
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.polling import wait_until
+from bench.lib.redis_shards import NUM_SHARDS, initial_shard
 from bench.lib.report import benchmark_run
 from tests import redis_deployments as deployments
 from tests.acceptance.chaos.probes import DEADLINE_S, ProbeClient, ResponseRecord, sdk_sender
@@ -127,8 +128,8 @@ async def sentinel_mode(folder: Path, hosts: HostsFile) -> AsyncIterator[Mode]:
 @asynccontextmanager
 async def cluster_mode(folder: Path, hosts: HostsFile) -> AsyncIterator[Mode]:
     async with deployments.cluster(same_port(6), *USER, "-info") as nodes:
-        index = deployments.initial_master(key_slot(PROBE_KEY.encode()))
-        redis = deployments.ClusterShard(nodes[index], nodes[index + deployments.CLUSTER_MASTERS], nodes)
+        index = initial_shard(key_slot(PROBE_KEY.encode()))
+        redis = deployments.ClusterShard(nodes[index], nodes[index + NUM_SHARDS], nodes)
         hosts.repoint(redis.primary)
         url = f"redis://{CREDENTIALS}@{NAME}:{redis.primary.port}"
         yield Mode(url, redis, (Fault.DEMOTED, Fault.KILLED, Fault.FROZEN))

@@ -13,9 +13,10 @@ from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, LOCATION_PREFIX
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from bench.cache.scale.keys import key_rows, make_keys
-from bench.cache.scale.redis_cluster import NUM_SHARDS, LocalRedisCluster
+from bench.cache.scale.redis_cluster import LocalRedisCluster
 from bench.lib.polling import TIMEOUT_S
 from bench.lib.progress import track
+from bench.lib.redis_shards import NUM_SHARDS
 
 FIRST_NUMBER = 1 << 40  # keeps these keys apart from a folder's
 _BATCH = 20_000

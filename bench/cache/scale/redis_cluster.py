@@ -15,8 +15,8 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 from bench.lib.polling import TIMEOUT_S, wait_until
 from bench.lib.ports import free_endpoints
 from bench.lib.progress import track
+from bench.lib.redis_shards import NUM_SHARDS, cluster_options, initial_slots
 
-NUM_SHARDS = 3  # slot s starts on shard s * NUM_SHARDS // REDIS_CLUSTER_HASH_SLOTS
 MIGRATING_SLOTS = 32  # at a time, because servers sync their configuration after each change
 MIGRATION_BATCH = 2000
 NODE_TIMEOUT_MS = 5000
@@ -58,7 +58,7 @@ class LocalRedisCluster:
 
     async def start(self) -> None:
         for number in range(NUM_SHARDS):
-            await self._add_node(_initial_slots(number))
+            await self._add_node(initial_slots(number))
         await self.wait_until_agreed()
 
     async def num_keys(self) -> int:
@@ -72,7 +72,7 @@ class LocalRedisCluster:
         target = await self._add_node([])
         await self.wait_until_agreed()
         for shard, source in enumerate(self.nodes[:NUM_SHARDS]):
-            slots = _initial_slots(shard)
+            slots = initial_slots(shard)
             slots = slots[: len(slots) // len(self.nodes)]
             for start in track(range(0, len(slots), MIGRATING_SLOTS), f"groups of slots moved from shard {shard}"):
                 await _move_slots(slots[start : start + MIGRATING_SLOTS], source, target)
@@ -92,12 +92,9 @@ class LocalRedisCluster:
 
     async def _add_node(self, slots: list[int]) -> ClusterNode:
         [(host, port)] = free_endpoints(1)
-        options = (
-            "--bind", host, "--port", str(port), "--cluster-announce-ip", host, "--cluster-enabled", "yes",
-            "--cluster-require-full-coverage", "no", "--cluster-node-timeout", str(NODE_TIMEOUT_MS),
-        )  # fmt: skip
+        options = ("--bind", host, "--port", str(port), "--cluster-announce-ip", host)
         server = await self._stack.enter_async_context(
-            await LocalRedisServer.start(max_bytes=MAX_BYTES, options=options)
+            await LocalRedisServer.start(max_bytes=MAX_BYTES, options=(*options, *cluster_options(NODE_TIMEOUT_MS)))
         )
         admin = await self._stack.enter_async_context(Redis.from_url(server.url, protocol=2, socket_timeout=TIMEOUT_S))
         node = ClusterNode(server, host, port, admin)
@@ -108,10 +105,6 @@ class LocalRedisCluster:
             await node.send("CLUSTER", "MEET", other.host, other.port)
         self.nodes.append(node)
         return node
-
-
-def _initial_slots(shard: int) -> list[int]:
-    return [slot for slot in range(REDIS_CLUSTER_HASH_SLOTS) if slot * NUM_SHARDS // REDIS_CLUSTER_HASH_SLOTS == shard]
 
 
 async def _move_slots(slots: list[int], source: ClusterNode, target: ClusterNode) -> None:

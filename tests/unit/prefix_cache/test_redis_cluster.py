@@ -17,8 +17,8 @@ from paceline.runtime.trust import OPEN
 from paceline.types.workers import Member, Side
 from redis.crc import key_slot
 
-from tests.redis_deployments import CLUSTER_MASTERS as MASTERS
-from tests.redis_deployments import Fault, Node, cluster, free_endpoints, initial_master
+from bench.lib.redis_shards import NUM_SHARDS, initial_shard
+from tests.redis_deployments import Fault, Node, cluster, free_endpoints
 from tests.redis_servers import redis_client
 from tests.waiting import FOREVER_S, bounded, until
 
@@ -32,20 +32,20 @@ USER_WITHOUT_INFO = ("--user", "app", "on", ">data", "~*", "+@all", "-info")
 async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(512)]
     async with (
-        cluster(free_endpoints(2 * MASTERS), *USER_WITHOUT_INFO) as servers,
+        cluster(free_endpoints(2 * NUM_SHARDS), *USER_WITHOUT_INFO) as servers,
         redis_client(f"redis://app:data@127.0.0.1:{servers[0].port}") as client,
     ):
         store = RedisBlockStore(client)
-        assert len(client._shards) == MASTERS
+        assert len(client._shards) == NUM_SHARDS
         for key in keys[:50]:
             assert await store.put(key, seal(key, [b"state"]), None)
         before = client.counts.round_trips
         assert await store.match_prefix(keys) == 50
-        assert client.counts.round_trips == before + MASTERS
+        assert client.counts.round_trips == before + NUM_SHARDS
 
         # A moved slot costs a bulk transfer one miss.
         moved = next(
-            key for key in keys[50:] if initial_master(slot(key)) == 0 and slot(key) not in map(slot, keys[:50])
+            key for key in keys[50:] if initial_shard(slot(key)) == 0 and slot(key) not in map(slot, keys[:50])
         )
         move_slot(servers, slot(moved), 0, 1)
         assert not await store.put(moved, seal(moved, [b"state"]), None)
@@ -56,7 +56,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
         await until(found_again)
 
         # A master killed under load causes misses until its replica takes over.
-        master, replica = servers[KILLED], servers[MASTERS + KILLED]
+        master, replica = servers[KILLED], servers[NUM_SHARDS + KILLED]
         await until(lambda: replication_offset(master) == replication_offset(replica), "the replica to catch up")
         misses = list[int]()
         load = asyncio.gather(*(generate_load(store, keys[:50], misses) for _ in range(CLIENTS)))
@@ -80,7 +80,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
 async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(64)]
     values = {key: (key,) for key in keys}
-    async with cluster(free_endpoints(2 * MASTERS)) as servers:
+    async with cluster(free_endpoints(2 * NUM_SHARDS)) as servers:
         url = f"redis://127.0.0.1:{servers[0].port}"
         table = RedisHash(servers[1].server.url, b"table")  # a Unix socket can be the seed too
         table.put(b"field", b"value")
@@ -91,7 +91,7 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
             await registry.put(member, {}, FOREVER_S)
             assert await registry.read() == {member}
 
-            moved, migrating, *_ = (key for key in keys if initial_master(slot(key)) == 0)
+            moved, migrating, *_ = (key for key in keys if initial_shard(slot(key)) == 0)
             move_slot(servers, slot(moved), 0, 1)
             servers[1].send("CLUSTER", "SETSLOT", slot(migrating), "IMPORTING", servers[0].send("CLUSTER MYID"))
             servers[0].send("CLUSTER", "SETSLOT", slot(migrating), "MIGRATING", servers[1].send("CLUSTER MYID"))
@@ -100,16 +100,14 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
             assert client.counts.failed == client.counts.refused == 0
 
         await until(
-            lambda: replication_offset(servers[0]) == replication_offset(servers[MASTERS]), "the replica to catch up"
+            lambda: replication_offset(servers[0]) == replication_offset(servers[NUM_SHARDS]), "the replica to catch up"
         )
         keys = [key for key in keys if key not in {moved, migrating}]
         async with redis_client(url, budget_s=0.5) as client:
             keyspace = Keyspace(client, RECORD_PREFIX)
             await servers[0].fail(Fault.FROZEN)
             try:
-                assert await bounded(keyspace.find(keys)) == [
-                    key if initial_master(slot(key)) else None for key in keys
-                ]
+                assert await bounded(keyspace.find(keys)) == [key if initial_shard(slot(key)) else None for key in keys]
 
                 async def failed_over() -> bool:
                     return await keyspace.find(keys) == keys
@@ -126,7 +124,7 @@ async def generate_load(store: RedisBlockStore, keys: list[bytes], misses: list[
         for key in keys:
             (record,) = await bounded(store.fetch([key]))
             if record is None:
-                misses.append(initial_master(slot(key)))
+                misses.append(initial_shard(slot(key)))
             else:
                 assert bytes(unseal(key, record)) == b"state"
             other = os.urandom(32)

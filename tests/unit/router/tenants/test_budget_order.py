@@ -6,7 +6,8 @@ from paceline.router.tenants.budgets.redis_store import RedisCounters
 from paceline.router.tenants.budgets.stores import Account
 from redis.crc import key_slot
 
-from tests.redis_deployments import CLUSTER_MASTERS, cluster, free_endpoints, initial_master
+from bench.lib.redis_shards import NUM_SHARDS, initial_shard
+from tests.redis_deployments import cluster, free_endpoints
 from tests.redis_servers import redis_client
 
 DAY, MONTH = "2026-12-26", "2026-12"
@@ -14,7 +15,7 @@ TOKENS = "tokens 0123456789ab"
 
 
 def shard_of(tenant, period):
-    return initial_master(key_slot(f"budgets:{tenant}:{period}".encode()))
+    return initial_shard(key_slot(f"budgets:{tenant}:{period}".encode()))
 
 
 def tenant_on(day_shard, month_shard):
@@ -29,7 +30,7 @@ def usage(tenant, tokens):
 async def test_the_month_is_written_before_the_day_and_read_after_it():
     affected, other = tenant_on(day_shard=0, month_shard=1), tenant_on(day_shard=0, month_shard=2)
     async with (
-        cluster(free_endpoints(CLUSTER_MASTERS)) as shards,
+        cluster(free_endpoints(NUM_SHARDS)) as shards,
         redis_client(f"redis://127.0.0.1:{shards[0].port}") as client,
     ):
         store = RedisCounters(client, b"budgets")
