@@ -122,16 +122,30 @@ def test_without_a_compiler_the_engine_runs_on_torch(
         native.load.cache_clear()
 
 
-@pytest.mark.parametrize("exposed", ["kernels.so", "its folder", "the cache"])
-def test_a_library_that_other_users_can_write_is_not_loaded(
-    exposed: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+@pytest.fixture
+def empty_cache_and_fake_compiler(monkeypatch, tmp_path):
     kernels_or_skip(torch.float32)
     compiler = tmp_path / "compiler"
     compiler.write_text('#!/bin/sh\nfor last; do :; done\necho "no library" > "$last"\n')
     compiler.chmod(0o700)
     monkeypatch.setenv("CXX", str(compiler))
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "cache"))
+    yield
+    native.load.cache_clear()
+
+
+@pytest.mark.usefixtures("empty_cache_and_fake_compiler")
+def test_only_the_first_load_announces_a_compilation(capsys):
+    capsys.readouterr()
+    fallback_reason()
+    assert f"compiling the {native.variants()[0].name} kernels" in capsys.readouterr().err
+    fallback_reason()
+    assert "compiling" not in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("empty_cache_and_fake_compiler")
+@pytest.mark.parametrize("exposed", ["kernels.so", "its folder", "the cache"])
+def test_a_library_that_other_users_can_write_is_not_loaded(exposed: str, tmp_path: Path) -> None:
     umask = os.umask(0)
     try:
         assert fallback_reason().endswith("file too short"), "a build is private regardless of the umask"
@@ -141,7 +155,6 @@ def test_a_library_that_other_users_can_write_is_not_loaded(
         assert fallback_reason().startswith(f"refusing to load code from {paths[exposed]}, ")
     finally:
         os.umask(umask)
-        native.load.cache_clear()
 
 
 def fallback_reason() -> str:
