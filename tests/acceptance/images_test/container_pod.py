@@ -10,7 +10,7 @@ import json
 import os
 import ssl
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from subprocess import Popen, check_output
@@ -23,19 +23,28 @@ from tests.acceptance.images_test.build import Image
 from tests.acceptance.images_test.network import PodNetwork
 from tests.deploy.helm import ROOT, Object, tool
 from tests.deploy.pods import Find, Pod
-from tests.waiting import PATIENCE_S
+from tests.waiting import FOREVER_S, PATIENCE_S
 
 CLAIMS_FOLDER = "claims"  # beside the pods' folders, with a folder for each PersistentVolumeClaim
 _HUB_VARIABLES = ("HF_HUB_", "HF_ENDPOINT", "HTTPS_PROXY", "NO_PROXY")  # prefixes
+_TOKENIZER_READERS = ("draft", "learner")  # in a real cluster, they get the target's tokenizer from the hub
 _CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
 
 class ContainerPod(Pod):
     def __init__(
-        self, folder: Path, address: str, hosts: Mapping[str, str], images: Mapping[str, Image], network: PodNetwork
+        self,
+        folder: Path,
+        address: str,
+        hosts: Mapping[str, str],
+        images: Mapping[str, Image],
+        network: PodNetwork,
+        all_pods: Sequence[ContainerPod],
     ) -> None:
         super().__init__(folder, address, hosts)
         self.container: Object = {}  # the most recently started one
+        self.download: Popen[bytes] | None = None  # the most recent container that fetches a model
+        self._all_pods = all_pods
         self._images, self._outside, self._namespace = images, network.outside, network.attach(address)
         for name in ("hosts", "resolv.conf", "log"):
             (folder / name).touch()
@@ -47,6 +56,9 @@ class ContainerPod(Pod):
             return self._spawn(
                 ["nsenter", f"--net={self._namespace}", *command], os.environ | {"PYTHONPATH": str(ROOT)}
             )
+        is_fetch = container["name"].startswith("fetch")
+        if container["name"] in _TOKENIZER_READERS:
+            self._wait_for_downloads()
         image = self._images[container["image"]]
         command, environment = self._resolve(container, find)
         kubeconfig = json.loads(Path(extra_env["KUBECONFIG"]).read_text())
@@ -57,7 +69,7 @@ class ContainerPod(Pod):
         os.chown(self.folder / "log", spec["securityContext"]["runAsUser"], -1)  # as runc does to standard output
         namespace, etc = self._namespace, self.folder
         mounts = self._mount_options(container)
-        if container["name"].startswith("fetch"):  # it reaches the model hub in the same way as this machine
+        if is_fetch:  # it reaches the model hub in the same way as this machine
             namespace, etc = self._outside, Path("/etc")
             environment |= {
                 name: value for name, value in os.environ.items() if name.upper().startswith(_HUB_VARIABLES)
@@ -75,9 +87,12 @@ class ContainerPod(Pod):
             *("--bind", str(image.root), "/", "--chdir", "/", "--proc", "/proc", "--ro-bind", "/sys", "/sys"),
             *("--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm", *mounts),
         ]
-        return self._spawn(
+        process = self._spawn(
             [*sandbox, *_drop_privileges(spec, container), *command], {**image.environment, **environment}
         )
+        if is_fetch:
+            self.download = process
+        return process
 
     def probe(self, probe: Object) -> bool:
         self._write_hosts()  # the kubelet probes every second, which keeps the names current
@@ -95,6 +110,12 @@ class ContainerPod(Pod):
         """The container's processes, starting with its process 1."""
         assert self.process is not None
         return psutil.Process(self.process.pid).children(recursive=True)
+
+    def _wait_for_downloads(self) -> None:
+        """Only init containers reach the hub here, and without the hub only a complete download is used."""
+        for pod in self._all_pods:
+            if pod.download is not None:
+                pod.download.wait(FOREVER_S)
 
     def _terminate(self, process: Popen[bytes]) -> None:
         with suppress(psutil.NoSuchProcess):
