@@ -69,7 +69,8 @@ class Cluster:
         return self.shell(f"{export_key}; printf %s $PACELINE_API_KEY")
 
     def _make_pod(self, folder: Path, address: str, hosts: Mapping[str, str]) -> ContainerPod:
-        self.pods.append(pod := ContainerPod(folder, address, hosts, self._images, self._network, self.pods))
+        pod = ContainerPod(folder, address, hosts, self._images, self._network, all_pods=self.pods)
+        self.pods.append(pod)
         return pod
 
     def _serve_logs(self, folder: Path, stack: ExitStack) -> None:

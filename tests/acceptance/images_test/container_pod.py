@@ -39,6 +39,7 @@ class ContainerPod(Pod):
         hosts: Mapping[str, str],
         images: Mapping[str, Image],
         network: PodNetwork,
+        *,
         all_pods: Sequence[ContainerPod],
     ) -> None:
         super().__init__(folder, address, hosts)
