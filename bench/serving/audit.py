@@ -117,7 +117,7 @@ def verification_findings(folder: Path) -> list[str]:
 
 def sample_round() -> tuple[RoundFact, Committed]:
     facts: list[RoundFact] = []
-    RoundLoop(64, observers=(facts.append,)).run(4)
+    RoundLoop(64, observers=(facts.extend,)).run(4)
     assert facts[-1].committed is not None
     return facts[-1], replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
 

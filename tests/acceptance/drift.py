@@ -171,12 +171,13 @@ class Testbed(logging.Handler):
 
     async def connect(self) -> None:
         config = self._router_config(f"{self.folder}/state") | {"registry": self._registry}
-        self.router = await Router.connect(RouterConfig.model_validate(config), on_round=self._count_round)
+        self.router = await Router.connect(RouterConfig.model_validate(config), on_round=self._count_rounds)
         self._stack.push_async_callback(self.router.close)
 
-    def _count_round(self, fact: RoundFact) -> None:
-        if fact.committed is not None and fact.committed.drafted:
-            self.drafted_rounds[fact.pairing.draft_fingerprint] += 1
+    def _count_rounds(self, facts: list[RoundFact]) -> None:
+        for fact in facts:
+            if fact.committed is not None and fact.committed.drafted:
+                self.drafted_rounds[fact.pairing.draft_fingerprint] += 1
 
     async def send(self, prompt_index: int, speculation: SpeculationParams = SPECULATION) -> float:
         """Send a prompt, compare the response with its first one, and return the tokens per second."""

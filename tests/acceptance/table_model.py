@@ -18,7 +18,7 @@ from paceline.sampling.logits_processors import GrammarState, make_logits_proces
 from paceline.sampling.sampler import Row, probabilities, processed_logits
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.text.codec import TextCodec
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees, TreeUpdate
 from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
@@ -198,7 +198,7 @@ class _Batch:
             self._drafter.prefill()
         result = self._drafter.draft_ahead(list(self._ahead.values()), lambda: 0.0, lambda: False)
         updates = [TreeUpdate(request.limits.session_id, 1, tree_id, tree) for request, tree in result.trees]
-        failures = self._verifier.receive_trees("r", updates, 0.0)
+        failures = self._verifier.receive_trees("r", Trees.of(updates), 0.0)
         assert not failures, failures
 
     def _commit(self, session_id: str, verdict: Verdict) -> None:

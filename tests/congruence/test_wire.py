@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -14,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.types import wire
 from paceline.types.capabilities import NATIVE, VLLM, Capabilities
-from paceline.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, TreeUpdate
 from paceline.types.errors import InvalidRequest
 from paceline.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.types.messages import (
     DIGEST_BYTES,
+    NO_PROPOSER,
     NO_TRACE,
     DraftResult,
     DraftTask,
@@ -26,6 +25,7 @@ from paceline.types.messages import (
     Finish,
     FinishReason,
     Proposal,
+    Proposer,
     Resync,
     ResyncReason,
     SessionOpen,
@@ -156,7 +156,9 @@ def verdicts(draw: st.DrawFn) -> Verdict:
         tuple(draw(st.lists(logprobs(), max_size=3))),
         draw(st.booleans()),
         draw(names),
-        tree_id=draw(u64),
+        tree_id=(tree_id := draw(u64)),
+        proposer=Proposer(draw(names), draw(names)) if tree_id else NO_PROPOSER,
+        confidences=draw(st.binary(max_size=4)),
         tree_proposer=draw(u32),
     )
 
@@ -191,7 +193,12 @@ verify_tasks |= st.builds(
     VerifyTask, fences, proposals().filter(lambda proposal: proposal.confidence), trimmable=st.just(True)
 )
 verify_tasks |= st.builds(
-    VerifyTask, fences, credit=st.integers(2, 999), is_update=st.booleans(), round_spans=st.booleans()
+    VerifyTask,
+    fences,
+    credit=st.integers(2, 999),
+    is_update=st.booleans(),
+    round_spans=st.booleans(),
+    takes_columns=st.booleans(),
 )
 resources = st.builds(ComputeResources, st.text(min_size=1), st.frozensets(u32), u32, st.frozensets(names))
 
@@ -263,53 +270,7 @@ def test_every_converter_pair_is_tested() -> None:
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
     nested = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
-    assert pairs - nested - {"plain_results", "trees", "commits"} == {str(pair.id) for pair in PAIRS}
-
-
-@st.composite
-def paths(draw: st.DrawFn) -> Paths:
-    confidences = draw(st.binary(max_size=6))
-    size = TOKEN_BYTES * len(confidences)
-    return Paths(draw(names), draw(names), draw(u32), draw(st.binary(min_size=size, max_size=size)), confidences)
-
-
-trees = st.builds(DraftTree, u32, st.lists(paths(), max_size=2).map(tuple), st.binary(max_size=4), u32)
-session_commits = st.builds(Commit, names, u64, u32, tokens.map(list))
-
-
-@given(st.lists(st.builds(TreeUpdate, names, u64, u64, trees, u64), max_size=3), verify_tasks)
-def test_trees_share_a_batch_with_tasks(updates, task):
-    batch = verifier.VerifyBatch.FromString(wire.to_verify_batch("r", [*updates, task]).SerializeToString())
-    assert wire.from_trees(batch.trees, pytest.fail) == updates
-    assert list(map(wire.from_verify_task, batch.tasks)) == [task]
-
-
-@given(st.lists(st.builds(Commits, st.lists(session_commits, max_size=3), u64, u32, u32), max_size=2), draft_tasks)
-def test_commits_share_a_batch_with_tasks(commits, task):
-    batch = draft.DraftBatch.FromString(wire.to_draft_batch("r", [*commits, task]).SerializeToString())
-    assert list(map(wire.from_commits, batch.commits)) == commits
-    assert list(map(wire.from_draft_task, batch.tasks)) == [task]
-
-
-@pytest.mark.parametrize("num_bytes", [0, 7, 12])
-def test_a_malformed_tree_is_left_out_with_a_warning(num_bytes):
-    good = Paths.of(Proposal((1,), confidence=(0.5,)))
-    bad = good._replace(tokens=bytes(num_bytes))
-    updates = [TreeUpdate("a", 1, 1, DraftTree(3, (good, bad))), TreeUpdate("b", 1, 1, DraftTree(3, (good,)))]
-    warnings = []
-    assert wire.from_trees(wire.to_verify_batch("r", updates).trees, lambda *text: warnings.append(text)) == updates[1:]
-    assert len(warnings) == 1
-
-
-@given(st.lists(continuing, max_size=4))
-def test_the_compact_form_and_the_remaining_results_lose_nothing(results):
-    of_one_verifier = [
-        replace(one, fence=replace(one.fence, incarnation="i"), outcome=replace(one.outcome, verifier_model_id="m"))
-        for one in results
-    ]
-    message = verifier.PlainResults()
-    others = wire.to_plain_results(of_one_verifier, message)
-    assert Counter(wire.from_plain_results(message) + others) == Counter(of_one_verifier)
+    assert pairs - nested - {"verdicts", "trees", "commits"} == {str(pair.id) for pair in PAIRS}
 
 
 @given(st.builds(Trace, st.text(min_size=1), names))

@@ -14,10 +14,9 @@ from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import SessionSpec
 from paceline.router.rounds.workers import Workers
-from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.capabilities import VLLM, Capabilities
-from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
+from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (
     GRAMMAR,
@@ -28,6 +27,7 @@ from paceline.types.messages import (
     FinishReason,
     PrefixDigest,
     Proposal,
+    Proposer,
     Resync,
     ResyncReason,
     StepReport,
@@ -36,7 +36,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
 from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
 
@@ -125,7 +125,8 @@ class Router:
                 lines += [
                     f"tell {address}: {one.session_id} has {_text(one.tokens)} at {one.position}" for one in commits
                 ]
-            for address, updates in actions.trees.items():
+            for address, batches in actions.trees.items():
+                updates = [update for trees in batches for update in trees.updates()]
                 self.trees.update(((update.session_id, update.lease_epoch), update) for update in updates)
                 lines += [f"buffer on {address}: {_tree(update)}" for update in updates]
             for address, tasks in actions.verifies.items():
@@ -235,7 +236,8 @@ class Router:
         packed = join_paths(tokens, [pack_fractions([0.8] * len(path)) for path in tokens])
         paths = Paths("model", "small", request.max_draft_tokens, *packed)
         tree = DraftTree(len(self.rounds.sessions[session_id].tokens), (paths,), draft_step_us=1000)
-        self.rounds.relay_trees([TreeUpdate(session_id, request.fence.lease_epoch, request.fence.round_id, tree)])
+        update = TreeUpdate(session_id, request.fence.lease_epoch, request.fence.round_id, tree)
+        self.rounds.relay_trees(Trees.of([update]))
 
     def do_hits(self) -> list[str]:
         counters = self.rounds.counters
@@ -267,11 +269,16 @@ class Router:
         update = self.trees.get((task.fence.session_id, task.fence.lease_epoch))
         if task.proposal.tokens or session is None or update is None or {GRAMMAR, HEAD} & set(words):
             return _verdict(task, words)
-        buffer = DraftBuffer(max_drafts=MAX_DRAFT_TOKENS, vocab_size=session.model.vocab_size)
-        buffer.replace(update.id, update.tree)
-        chain = buffer.chain(session.tokens)
-        verdict = _verdict(replace(task, proposal=Proposal(chain.drafts)), words)
-        return replace(verdict, tree_id=chain.tree_id, tree_proposer=chain.proposer)
+        for paths in update.tree.proposers:
+            path = paths.after(session.tokens[update.tree.position :]).prefix(paths.max_draft_tokens)
+            if path.tokens:
+                return replace(
+                    _verdict(replace(task, proposal=path), words),
+                    tree_id=update.id,
+                    proposer=Proposer(paths.drafter, paths.proposer_model_id),
+                    confidences=pack_fractions(path.confidence),
+                )
+        return _verdict(task, words)
 
     # Time.
 

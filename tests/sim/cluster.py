@@ -11,7 +11,7 @@ from paceline.router.rounds.membership import MembershipChange
 from paceline.router.rounds.session import Phase, SessionSpec
 from paceline.simulation.router import VirtualRouter
 from paceline.speculation.steering import Restriction, Scope, Steering
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees, TreeUpdate
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
@@ -38,7 +38,7 @@ class Cluster(VirtualRouter):
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
         self.facts: list[RoundFact] = []
-        super().__init__(self.world, scenario.policy, (*observers, self.facts.append))
+        super().__init__(self.world, scenario.policy, (*observers, self.facts.extend))
         self._guardrail_k = MAX_DRAFT_TOKENS
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
@@ -126,12 +126,7 @@ class Cluster(VirtualRouter):
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
-        spec = replace(
-            spec,
-            prediction=self.scenario.predict(spec),
-            merges_rounds=sampling.seed % 2 == 0,
-            is_stream=self.scenario.streams,
-        )
+        spec = replace(spec, prediction=self.scenario.predict(spec))
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)
@@ -167,7 +162,7 @@ class Cluster(VirtualRouter):
         assert not outcome.ended, f"{session_id}: {event} after the end"
         self.world.log(f"{session_id} {_describe(event)}")
         if isinstance(event, Committed) and outcome.unread_rounds is not None:
-            outcome.unread_rounds += event.verdict.num_rounds
+            outcome.unread_rounds += 1
             assert outcome.unread_rounds <= self.scenario.policy.credit, f"{session_id}: credit for a slow client"
         if isinstance(event, PacelineError):
             outcome.error, outcome.error_at = event, self.world.now
@@ -180,10 +175,11 @@ class Cluster(VirtualRouter):
     def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None:
         self.links[Side.DRAFT, address].to_worker(list(tasks))
 
-    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | Trees]) -> None:
         for task in tasks:
-            if isinstance(task, TreeUpdate):
-                self._check_tree(task)
+            if isinstance(task, Trees):
+                for update in task.updates():
+                    self._check_tree(update)
         self.links[Side.VERIFIER, address].to_worker(list(tasks))
 
     def _check_tree(self, update: TreeUpdate) -> None:
@@ -235,7 +231,7 @@ class Cluster(VirtualRouter):
         self.rounds.heartbeat(address, session_ids, self.world.now)
         self._flush()
 
-    def _send_drafts(self, address: str, router_id: str, results: list[DraftResult | TreeUpdate]) -> None:
+    def _send_drafts(self, address: str, router_id: str, results: list[DraftResult | Trees]) -> None:
         def arrive() -> None:
             self._on_drafts(address, results)
             self._flush()

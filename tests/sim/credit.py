@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
-from paceline.engine.interface import SliceResult
-from paceline.types.draft_tree import DraftTree, TreeUpdate
-from paceline.types.messages import Resync, Verdict, VerifyResult, VerifyTask
+from paceline.types.draft_tree import DraftTree, Trees
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
-from paceline.verifier.sessions import PendingRound, VerifierSession
 
 from tests.sim.provenance import Verified
 from tests.sim.world import World
@@ -21,10 +18,11 @@ class CheckedVerifier(NativeVerifier):
         self._world, self._max_credit = world, max_credit
         self._granted: dict[tuple[str, int], range] = {}  # round ids, by session and lease epoch
         self._trees: dict[tuple[str, int], DraftTree] = {}  # by session and id
+        self._proposals: dict[tuple[str, int], Proposal] = {}  # by session and round
 
-    def receive_trees(self, router_id: str, updates: Sequence[TreeUpdate], now: float) -> list[VerifyResult]:
-        self._trees.update(((update.session_id, update.id), update.tree) for update in updates)
-        return super().receive_trees(router_id, updates, now)
+    def receive_trees(self, router_id: str, trees: Trees, now: float) -> list[VerifyResult]:
+        self._trees.update(((update.session_id, update.id), update.tree) for update in trees.updates())
+        return super().receive_trees(router_id, trees, now)
 
     def submit(self, router_id: str, task: VerifyTask, now: float) -> VerifyResult | None:
         assert task.credit <= self._max_credit, task
@@ -37,6 +35,8 @@ class CheckedVerifier(NativeVerifier):
             self._granted[lease] = range(granted.start, end)
         elif fence.round_id > granted.start:
             self._granted[lease] = range(fence.round_id, end)
+        if not task.is_update:
+            self._proposals[fence.session_id, fence.round_id] = task.proposal
         return super().submit(router_id, task, now)
 
     def check_credit(self, result: VerifyResult) -> None:
@@ -44,7 +44,7 @@ class CheckedVerifier(NativeVerifier):
         fence = result.fence
         if isinstance(result.outcome, Verdict) and result.outcome.finish is None:
             granted = self._granted[fence.session_id, fence.lease_epoch]
-            next_round = fence.round_id + result.outcome.num_rounds
+            next_round = fence.round_id + 1
             assert result.continues == (next_round in granted), f"{result} with credit for {granted}"
             self._world.occurred.update(
                 round_on_credit=result.continues,
@@ -52,21 +52,18 @@ class CheckedVerifier(NativeVerifier):
                 older_verifier=self._max_credit == 1,
             )
 
-    def _commit(
-        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
-    ) -> Verdict | Resync | None:
-        outcome = super()._commit(session, pending, num_drafts, result, now)
-        if isinstance(outcome, Verdict):
-            self._record(session, pending, outcome)
-        return outcome
-
-    def _record(self, session: VerifierSession, pending: PendingRound, verdict: Verdict) -> None:
-        proposal = pending.task.proposal
-        tree = None
+    def record(self, result: VerifyResult) -> None:
+        """Find a step's drafts in the messages that the verifier received."""
+        fence, verdict = result.fence, result.outcome
+        if not isinstance(verdict, Verdict):
+            return
+        proposal = self._proposals.pop((fence.session_id, fence.round_id), EMPTY_PROPOSAL)
+        paths = None
         if verdict.tree_id:
-            proposal = pending.chain.path
-            tree = self._trees[session.session_id, verdict.tree_id]
+            tree = self._trees[fence.session_id, verdict.tree_id]
+            paths = tree.proposers[verdict.tree_proposer]
+            committed = self.tokens(fence.session_id)[tree.position : fence.base_len]
+            proposal = paths.after(committed)
             if verdict.accepted:
-                committed = tuple(session.ledger.tokens[tree.position : pending.fence.base_len])
-                self._world.provenance.count_use(tree, pending.chain, committed)
-        self._world.provenance.add_verdict(Verified(verdict, proposal, self.incarnation, tree))
+                self._world.provenance.count_use(paths, committed)
+        self._world.provenance.add_verdict(Verified(verdict, proposal, self.incarnation, paths))

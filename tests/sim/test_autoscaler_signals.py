@@ -20,7 +20,7 @@ SHORT_OUTPUTS = replace(AUTO, sessions=160, arrivals_s=12, output=(12, 13))
 @pytest.mark.parametrize(("quality", "profiled", "lowest", "highest"), [(0, 0.9, 0, 0.4), (1, 0.1, 0.8, 1)])
 def test_the_forecast_follows_a_drafter_whether_or_not_its_drafts_are_verified(quality, profiled, lowest, highest):
     metrics = RouterMetrics(MetricRegistry(), "beside")
-    cluster = Cluster(0, replace(SHORT_OUTPUTS, draft_quality=quality), [metrics.round_ended])
+    cluster = Cluster(0, replace(SHORT_OUTPUTS, draft_quality=quality), [metrics.rounds_ended])
     tracker, forecast = ActivityTracker(), Forecast(Profile(acceptance=(profiled,)), Goals())
 
     def scrape():

@@ -26,7 +26,7 @@ from paceline.sampling.sampler import Row
 from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import draining_refusal
 from paceline.types.messages import MAX_CREDIT, DraftTask, Resync, ResyncReason, SessionOpen, VerifyTask
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
@@ -224,8 +224,8 @@ class SimVerifier(SimProcess):
             resources=ComputeResources(self.address),
         )
 
-    def receive(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
-        assert self._has_draft_buffers or not any(isinstance(task, TreeUpdate) for task in tasks), tasks
+    def receive(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> None:
+        assert self._has_draft_buffers or not any(isinstance(task, Trees) for task in tasks), tasks
         self.loop.receive(router_id, tasks)
         self.pump()
 
@@ -268,6 +268,7 @@ class SimVerifier(SimProcess):
         for item in served:
             if item.result is not None:
                 self.verifier.check_credit(item.result)
+                self.verifier.record(item.result)
                 outcome = item.result.outcome
                 if isinstance(outcome, Resync) and outcome.reason is ResyncReason.FAILED:
                     self.world.log(f"{item.result.fence.session_id} fails on {self.address}")
@@ -311,7 +312,12 @@ class SimDraft(SimProcess):
         self.feature_drafters = [drafter for drafter in drafters if isinstance(drafter, FeatureDrafter)]
         incarnation = f"{self.address}#{self.generation}"
         self.worker = DraftWorker(drafters, drafters[0].name, incarnation=incarnation, max_ahead_outcomes=3)
-        self.loop = DraftWorkerLoop(self, self.worker, self._run, self._send)
+        self.loop = DraftWorkerLoop(self, self.worker, self._run, self._record_and_send)
+
+    def _record_and_send(self, router_id, results) -> None:
+        provenance = self.world.provenance
+        incarnation = self.worker.incarnation
+        self._send(router_id, [provenance.mark(one, incarnation) if isinstance(one, Trees) else one for one in results])
 
     @property
     def info(self) -> DraftInfo:
@@ -344,8 +350,6 @@ class SimDraft(SimProcess):
         clock = itertools.count(self.now, duration_s / CLOCK_READS_PER_BATCH if batch.ahead else 0.0)
         outcome = self.worker.run(stepwise, clock.__next__)
         assert outcome.ahead_error is None, repr(outcome.ahead_error)
-        for _, tree in outcome.ahead.trees:
-            self.world.provenance.add_tree(tree, self.worker.incarnation)
         self.at(
             outcome.ended_s if batch.ahead else self.now + duration_s, functools.partial(self._complete, batch, outcome)
         )

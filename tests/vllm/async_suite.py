@@ -2,7 +2,7 @@
 
 from array import array
 
-from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate, join_paths, pack_fractions
+from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
 from paceline.types.messages import TokenSource
 from paceline.types.params import Grammar, GrammarKind
 
@@ -19,7 +19,7 @@ def send_tree(harness, session, *paths, is_growing=False, max_draft_tokens=K):
     position = len(session.opening.tokens) + len(session.tokens)
     tree = DraftTree(position, (Paths("model", "small", max_draft_tokens, *packed),), draft_step_us=int(is_growing))
     update = TreeUpdate(session.opening.session_id, 1, position, tree)
-    assert not harness.verifier.receive_trees("r1", [update], harness.now)
+    assert not harness.verifier.receive_trees("r1", Trees.of([update]), harness.now)
 
 
 def offer(harness, session, drafts, *, is_growing=False, **grant):

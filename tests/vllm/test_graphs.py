@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.engine.loader.resolver import LocalModel
-from paceline.types.draft_tree import DraftTree, Paths, TreeUpdate
+from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
 from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
@@ -86,7 +86,7 @@ def record(engine, num_requests, credit, draft_share):
             sent = task(source, verifier.tokens(source.session_id)[source.prompt_len :], round_id=round_id)
             if credit > 1 and round_id > 1:
                 tree = DraftTree(sent.fence.base_len, (Paths.of(proposal),))
-                verifier.receive_trees("r1", [TreeUpdate(source.session_id, 1, round_id, tree)], 0)
+                verifier.receive_trees("r1", Trees.of([TreeUpdate(source.session_id, 1, round_id, tree)]), 0)
             else:
                 verifier.submit("r1", replace(sent, proposal=proposal, trimmable=True, credit=credit), 0)
         plan = verifier.plan(0)

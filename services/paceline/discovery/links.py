@@ -28,7 +28,7 @@ from paceline.runtime.trust import Connect
 from paceline.text.codec import TextCodec, codec_fingerprint
 from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
@@ -67,7 +67,7 @@ MAX_BATCH_BYTES = MAX_MESSAGE_BYTES // 4
 _CONNECTION_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
 
 Info = VerifierInfo | DraftInfo
-Task = DraftTask | VerifyTask | Commits | TreeUpdate
+Task = DraftTask | VerifyTask | Commits | Trees
 TaskT = TypeVar("TaskT", bound=Task)
 TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
 
@@ -329,10 +329,10 @@ class Link(Generic[TaskT]):
 def session_ids_of(tasks: Iterable[Task]) -> list[str]:
     session_ids = []
     for task in tasks:
-        if isinstance(task, Commits):
-            session_ids += [commit.session_id for commit in task.sessions]
+        if isinstance(task, Commits | Trees):
+            session_ids += dict.fromkeys(task.session_ids)
         else:
-            session_ids.append(task.session_id if isinstance(task, TreeUpdate) else task.fence.session_id)
+            session_ids.append(task.fence.session_id)
     return session_ids
 
 
@@ -354,8 +354,7 @@ MAX_CODECS = 64
 OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
-StepResults = tuple[Sequence[VerifyResult], StepReport]
-OnVerdicts = Callable[[str, Sequence[StepResults], float], None]
+OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
 OnHeartbeat = Callable[[str, Collection[str], int], None]
 OnCache = Callable[[str, tuple[CacheTier, ...]], None]
 
@@ -420,7 +419,7 @@ class DraftAdapter:
         on_drafts: OnDrafts,
         on_redis: Callable[[str, CacheTier], None] | None = None,
         on_versions: Callable[[str, tuple[DrafterInfo, ...]], None] = lambda *_: None,
-        on_trees: Callable[[Sequence[TreeUpdate]], None] = lambda _: None,
+        on_trees: Callable[[Trees], None] = lambda _: None,
     ) -> None:
         self._on_trees = on_trees
         self._on_versions = on_versions
@@ -451,12 +450,14 @@ class DraftAdapter:
             versions = tuple(wire.from_drafter(each, is_learned=True) for each in message.versions.drafters)
             self._on_versions(address, versions)
             return 0
-        if trees := wire.from_trees(message.trees, self._warn):
+        num_trees = 0
+        for trees in wire.read_trees(message, self._warn):
             self._on_trees(trees)
+            num_trees += len(set(trees.session_ids))
         results = from_draft_results(message, self._warn)
-        if results or not trees:
+        if results or not num_trees:
             self._on_drafts(address, results, start)
-        return len(results) + len(trees)
+        return len(results) + num_trees
 
 
 class _VerifierStub(verifier_grpc.VerifierServiceStub):
@@ -478,6 +479,8 @@ class _VerifierStub(verifier_grpc.VerifierServiceStub):
 
 
 class VerifierAdapter:
+    """Serves one link, since the encoding depends on the verifier's release."""
+
     side = Side.VERIFIER
 
     def __init__(self, on_verdicts: OnVerdicts, on_heartbeat: OnHeartbeat, on_cache: OnCache, codecs: Codecs) -> None:
@@ -485,6 +488,7 @@ class VerifierAdapter:
         self._on_heartbeat = on_heartbeat
         self._on_cache = on_cache
         self._codecs = codecs
+        self._older: wire.OlderVerifier | None = None
         self._warn = RateLimitedLogger(log)
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
@@ -499,9 +503,12 @@ class VerifierAdapter:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 await stub.refuse_if_outdated(timeout_s)
             raise error_of(error) from error
+        self._older = None if description.takes_columns else wire.OlderVerifier()
         return info
 
-    def encode(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> Any:
+    def encode(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> Any:
+        if self._older is not None:
+            return self._older.encode(router_id, tasks)
         return wire.to_verify_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
@@ -511,9 +518,15 @@ class VerifierAdapter:
         if message.cache:
             self._on_cache(address, wire.from_cache(message))
             return 0
-        steps = [from_verify_results(part, self._warn) for part in (message, *message.later_steps)]
-        self._on_verdicts(address, steps, start)
-        return sum(len(results) for results, _ in steps)
+        older = self._older
+        num_results = 0
+        for part in (message,) if older is None else older.steps(message):
+            results, step = from_verify_results(part, self._warn)
+            if older is not None:
+                results = older.results(part, results, self._warn)
+            self._on_verdicts(address, results, step, start)
+            num_results += len(results)
+        return num_results
 
 
 def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:
@@ -528,11 +541,11 @@ def from_verify_results(
     """Decode verify results. A malformed one reopens its session, or is dropped if its fence is invalid too."""
     fallback = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
     results = list(_decode_results(message.results, wire.from_verify_result, fallback, warn))
-    if message.HasField("plain"):
+    if message.HasField("verdicts"):
         try:
-            results += wire.from_plain_results(message.plain)
-        except ValueError as error:  # the next results reveal the gap
-            warn("a worker sent malformed PlainResults: %r", error)
+            results += wire.from_verdicts(message.verdicts)
+        except InvalidRequest as error:  # the next results reveal the gap
+            warn("a worker sent malformed VerdictColumns: %r", error)
     return results, wire.from_step(message.step)
 
 

@@ -25,12 +25,12 @@ from paceline.drafters.interface import (
 )
 from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
 from paceline.types.params import SamplingParams
 from paceline.types.workers import unversioned
 
-RoutedResult = tuple[str, DraftResult | TreeUpdate]  # (router id, result)
+RoutedResult = tuple[str, DraftResult | Trees]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task
 
 

@@ -78,8 +78,8 @@ class DraftStreams(Streams):
         for router_id, result in routed:
             if isinstance(result, DraftResult):
                 messages[router_id].results.append(wire.to_draft_result(result))
-            else:
-                wire.to_trees([result], messages[router_id].trees.add)
+            elif (stream := self.latest(router_id)) is not None:
+                wire.write_trees(result, messages[router_id], as_columns=stream.takes_columns)
         for router_id, message in messages.items():
             stream = self.latest(router_id)
             if stream is not None:
@@ -415,6 +415,7 @@ class DraftService(WorkerService, DraftServiceServicer):
         results = [result for result in submitted if result is not None]
         if results:
             stream.send(pb.DraftBatchResult(results=results))
+        stream.takes_columns = message.takes_columns
         for commits in message.commits:
             try:
                 self._worker.commit(stream.router_id, wire.from_commits(commits), now)

@@ -18,7 +18,7 @@ from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult,
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
 from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees, TreeUpdate
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
@@ -296,7 +296,7 @@ class DraftWorker:
         return results + self._finish_ahead(lane, outcome)
 
     def _finish_ahead(self, lane: Lane, outcome: BatchOutcome) -> list[RoutedResult]:
-        results: list[RoutedResult] = []
+        updates: dict[tuple[str, int], list[TreeUpdate]] = {}
         if outcome.ahead_error is not None:  # until routers renew them
             lane.ahead_requests.clear()
         for request, tree in outcome.ahead.trees:
@@ -305,8 +305,8 @@ class DraftWorker:
                 leased = self._sessions[session_id]
                 echo_us = request.schedule.echo_us(outcome.ended_s)
                 update = TreeUpdate(session_id, leased.session.lease_epoch, request.round_id, tree, echo_us)
-                results.append((leased.router_id, update))
-        return results
+                updates.setdefault((leased.router_id, echo_us), []).append(update)
+        return [(router_id, Trees.of(group)) for (router_id, _), group in updates.items()]
 
     def check_integrity(self) -> None:
         for name, lane in self._lanes.items():

@@ -18,7 +18,6 @@ from paceline.discovery.links import (
     DraftAdapter,
     Info,
     Link,
-    StepResults,
     Task,
     VerifierAdapter,
     WorkerAdapter,
@@ -33,9 +32,9 @@ from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.messages import DraftResult, StepReport
+from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.requests import Event
 from paceline.types.workers import CacheTier, DrafterInfo, Release, Side, UnusedDrafter, VerifierInfo
 
@@ -71,13 +70,6 @@ class Driver:
         self._caches: dict[str, tuple[CacheTier, ...]] = {}  # the latest report of each verifier
         self._continuations: dict[str, CacheTier] = {}  # the latest report of each draft worker
         self._registry_state: CacheTier | None = None
-        verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
-        self._adapters: dict[Side, WorkerAdapter[Any]] = {
-            Side.VERIFIER: verifiers,
-            Side.DRAFT: DraftAdapter(
-                self._on_drafts, self._continuations.__setitem__, self._on_versions, self._on_trees
-            ),
-        }
         self._config = config
         self._trust = Trust.of(config)
         self._router_id = router_id
@@ -130,7 +122,7 @@ class Driver:
             self._num_links_created += 1
             self._links[side, address] = Link(
                 address,
-                self._adapters[side],
+                self._make_adapter(side),
                 self,
                 connect=partial(self._trust.channel, side=side),
                 router_id=f"{self._router_id}.{self._num_links_created}",  # the worker may remember an earlier link
@@ -139,6 +131,11 @@ class Driver:
                 perf=time.perf_counter,
             )
             self._links[side, address].start()
+
+    def _make_adapter(self, side: Side) -> WorkerAdapter[Any]:
+        if side is Side.VERIFIER:
+            return VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
+        return DraftAdapter(self._on_drafts, self._continuations.__setitem__, self._on_versions, self._on_trees)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait for a condition on the set of connected workers. Return False on timeout."""
@@ -232,25 +229,20 @@ class Driver:
         self._rounds.draft_versions_changed(address, versions, self._clock())
         self.flush()
 
-    def _on_trees(self, updates: Sequence[TreeUpdate]) -> None:
-        self._rounds.relay_trees(updates)
+    def _on_trees(self, trees: Trees) -> None:
+        self._rounds.relay_trees(trees)
         self.flush()
 
-    def _on_verdicts(self, address: str, steps: Sequence[StepResults], start: float) -> None:
-        if self._rounds.relay_commits(*steps[0]):
+    def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
+        if self._rounds.relay_commits(results, step):
             self.flush()
-            # The links write first. This still runs before the verifier's next message is read.
-            asyncio.get_running_loop().call_soon(self._commit, address, steps, start)
-        else:
-            self._commit(address, steps, start)
+        # The links write first. This still runs before the verifier's next message is read.
+        asyncio.get_running_loop().call_soon(self._commit, address, results, step, start)
 
-    def _commit(self, address: str, steps: Sequence[StepResults], start: float) -> None:
-        for index, (results, step) in enumerate(steps):
-            if index:
-                self._rounds.relay_commits(results, step)
-            self._rounds.on_verdicts(address, results, step, self._clock())
+    def _commit(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
+        self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
-        self._rounds.record_router_time([result.fence.session_id for result in steps[0][0]], start)
+        self._rounds.record_router_time([result.fence.session_id for result in results], start)
 
     def _on_heartbeat(self, address: str, session_ids: Collection[str], kv_held: int) -> None:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from importlib import metadata
 
@@ -107,6 +107,10 @@ class RouterMetrics:
 
     def count_warning(self, api: str, code: str) -> None:
         self._registry.scalar(metrics.REQUEST_WARNINGS, api, code).inc()
+
+    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        for fact in facts:
+            self.round_ended(fact)
 
     def round_ended(self, fact: RoundFact) -> None:
         """Record a round. This is a hot path, so token counts are only tallied by shape and expanded on refresh."""

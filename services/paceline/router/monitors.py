@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
@@ -43,7 +43,7 @@ class Monitors:
                 self.learning = LearningMonitor(config.learn_folder, router_id, self._guard)
         self._controls = [monitor for monitor in (self._guard, self.learning) if monitor is not None]
         self._monitors = [monitor for monitor in (self.auditor, self._guard, self.learning) if monitor is not None]
-        self.observers = [self._round_ended] if self._monitors else []
+        self.observers = [self._rounds_ended] if self._monitors else []
 
     async def start(self) -> None:
         for control in self._controls:
@@ -87,8 +87,8 @@ class Monitors:
         if self.auditor is not None:
             await self.auditor.writer.close()
 
-    def _round_ended(self, merged: RoundFact) -> None:
-        for fact in merged.unmerged():
+    def _rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        for fact in facts:
             for monitor in self._monitors:
                 monitor.round_ended(fact)
 

@@ -8,14 +8,14 @@ from typing import Any, Protocol, TypeVar
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.engine.interface import StepPlan
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import RoundOutput, Verifier
 
 ResultT = TypeVar("ResultT")
 SendVerdicts = Callable[[str, list[VerifyResult], StepReport], None]  # to a router id
-SendDrafts = Callable[[str, list[DraftResult | TreeUpdate]], None]
+SendDrafts = Callable[[str, list[DraftResult | Trees]], None]
 
 
 class Timers(Protocol):
@@ -34,11 +34,13 @@ class VerifierLoop:
         self._hold_until: float | None = None
         self._retry_at = 0.0
 
-    def receive(self, router_id: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None:
+    def receive(self, router_id: str, tasks: Sequence[VerifyTask | Trees]) -> None:
         now = self._events.now
-        immediate = self.core.receive_trees(router_id, [task for task in tasks if isinstance(task, TreeUpdate)], now)
+        immediate = []
         for task in tasks:
-            if isinstance(task, VerifyTask) and (result := self.core.submit(router_id, task, now)):
+            if isinstance(task, Trees):
+                immediate += self.core.receive_trees(router_id, task, now)
+            elif result := self.core.submit(router_id, task, now):
                 immediate.append(result)
         if immediate:
             self._send(router_id, immediate, StepReport())
@@ -97,8 +99,8 @@ class DraftWorkerLoop:
         self._send_results(self.core.complete(batch, outcome, self._events.now))
         self.work()
 
-    def _send_results(self, routed: Iterable[tuple[str, DraftResult | TreeUpdate | None]]) -> None:
-        by_router: Iterable[tuple[str, list[DraftResult | TreeUpdate]]] = _by_router(routed)
+    def _send_results(self, routed: Iterable[tuple[str, DraftResult | Trees | None]]) -> None:
+        by_router: Iterable[tuple[str, list[DraftResult | Trees]]] = _by_router(routed)
         for router_id, results in by_router:
             self._send(router_id, results)
 

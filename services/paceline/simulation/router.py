@@ -11,7 +11,7 @@ from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import Workers
 from paceline.simulation.events import EventQueue
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.types.requests import Event
@@ -55,8 +55,10 @@ class VirtualRouter(ABC):
             self._flush()
         self.rounds.on_verdicts(address, results, step, self.now)
 
-    def _on_drafts(self, address: str, results: Sequence[DraftResult | TreeUpdate]) -> None:
-        self.rounds.relay_trees([result for result in results if isinstance(result, TreeUpdate)])
+    def _on_drafts(self, address: str, results: Sequence[DraftResult | Trees]) -> None:
+        for result in results:
+            if isinstance(result, Trees):
+                self.rounds.relay_trees(result)
         if replies := [result for result in results if isinstance(result, DraftResult)]:
             self.rounds.on_drafts(address, replies, self.now)
 
@@ -70,7 +72,7 @@ class VirtualRouter(ABC):
     def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None: ...
 
     @abstractmethod
-    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | TreeUpdate]) -> None: ...
+    def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | Trees]) -> None: ...
 
     @abstractmethod
     def _open(self, call: Open) -> None: ...

@@ -90,8 +90,8 @@ class OtelRouterSpans:
         self._handles: dict[str, OtelRequestSpan] = {}  # by session
 
     @property
-    def observers(self) -> tuple[Callable[[RoundFact], None], ...]:
-        return (self.round_ended,) if self._tracing.enabled else ()
+    def observers(self) -> tuple[Callable[[Sequence[RoundFact]], None], ...]:
+        return (self.rounds_ended,) if self._tracing.enabled else ()
 
     @property
     def lost(self) -> int:
@@ -114,6 +114,10 @@ class OtelRouterSpans:
             handle.session_id = session_id
             self._handles[session_id] = handle
             handle.attributes |= {names.SESSION_ID: session_id, **_effective_sampling(sampling)}
+
+    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        for fact in facts:
+            self.round_ended(fact)
 
     def round_ended(self, fact: RoundFact) -> None:
         handle = self._handles.get(fact.session_id)

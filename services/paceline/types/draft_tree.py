@@ -1,7 +1,7 @@
 """Drafts that no round waits for: a tree of possible continuations, and the commits that a draft model follows.
 
     verifier ──verdicts──▶ router ──Commits──▶ draft worker
-    verifier ◀──trees───── router ◀──trees──── draft worker
+    verifier ◀──Trees───── router ◀──Trees──── draft worker
 
 A tree is sent whole, so a lost or late one needs no repair. Its paths stay packed as on the wire: the router relays
 them unread, and one ``bytes.find`` selects the path that the text has taken.
@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from itertools import accumulate, chain, groupby, pairwise
+from typing import Any, NamedTuple
 
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.types.messages import EMPTY_PROPOSAL, NO_PROPOSER, Proposal, Proposer
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 MAX_PATH_TOKENS = MAX_DRAFT_TOKENS
@@ -89,6 +90,74 @@ class TreeUpdate(NamedTuple):
     echo_us: int = 0  # see ``speculation.tree_timing``
 
 
+_NO_PATHS = Paths(*NO_PROPOSER, 0, b"", b"")
+_NUM_TREE_COLUMNS = 9
+
+
+class Trees(NamedTuple):
+    """The ``TreeUpdate`` of many sessions as columns, with a row for each ``Paths``.
+
+    A session has one tree, whose rows are adjacent. A tree without paths has one row without tokens.
+    """
+
+    session_ids: Sequence[str] = ()
+    lease_epochs: Sequence[int] = ()
+    ids: Sequence[int] = ()
+    positions: Sequence[int] = ()
+    proposers: Sequence[Proposer] = ()
+    max_draft_tokens: Sequence[int] = ()
+    tokens: Sequence[bytes] = ()
+    confidences: Sequence[bytes] = ()
+    row_costs: Sequence[bytes] = ()
+    draft_step_us: int = 0
+    echo_us: int = 0  # on the clock of one verifier, which should therefore hold all the sessions
+
+    @property
+    def columns(self) -> tuple[Any, ...]:
+        return self[:_NUM_TREE_COLUMNS]
+
+    def select(self, rows: Sequence[int]) -> Trees:
+        columns = [[column[row] for row in rows] for column in self.columns]
+        return Trees._make((*columns, self.draft_step_us, self.echo_us))
+
+    @classmethod
+    def of(cls, updates: Sequence[TreeUpdate]) -> Trees:
+        rows = [
+            (
+                update.session_id,
+                update.lease_epoch,
+                update.id,
+                update.tree.position,
+                Proposer(paths.drafter, paths.proposer_model_id),
+                paths.max_draft_tokens,
+                paths.tokens,
+                paths.confidences,
+                update.tree.row_costs,
+            )
+            for update in updates
+            for paths in update.tree.proposers or (_NO_PATHS,)
+        ]
+        if not rows:
+            return cls()
+        draft_step_us = max(update.tree.draft_step_us for update in updates)
+        echo_us = max(update.echo_us for update in updates)
+        return cls._make((*map(list, zip(*rows, strict=True)), draft_step_us, echo_us))
+
+    def updates(self) -> list[TreeUpdate]:
+        updates = []
+        for session_id, group in groupby(range(len(self.ids)), self.session_ids.__getitem__):
+            rows = list(group)
+            proposers = tuple(
+                Paths(*self.proposers[row], self.max_draft_tokens[row], self.tokens[row], self.confidences[row])
+                for row in rows
+                if self.tokens[row]
+            )
+            first = rows[0]
+            tree = DraftTree(self.positions[first], proposers, self.row_costs[first], self.draft_step_us)
+            updates.append(TreeUpdate(session_id, self.lease_epochs[first], self.ids[first], tree, self.echo_us))
+        return updates
+
+
 class Commit(NamedTuple):
     session_id: str
     lease_epoch: int  # on the draft worker
@@ -97,9 +166,39 @@ class Commit(NamedTuple):
 
 
 class Commits(NamedTuple):
-    """The tokens of one verifier step. ``speculation.tree_timing`` explains the times."""
+    """The tokens of one verifier step, as columns of ``Commit``. ``speculation.tree_timing`` explains the times."""
 
-    sessions: Sequence[Commit]
+    session_ids: Sequence[str]
+    lease_epochs: Sequence[int]
+    positions: Sequence[int]
+    counts: Sequence[int]
+    tokens: Sequence[int]  # of all sessions
     ended_us: int = 0
     step_us: int = 0
     draft_round_trip_us: int = 0
+
+    @classmethod
+    def of(
+        cls,
+        rows: Sequence[tuple[str, int, int, Sequence[int]]],
+        ended_us: int = 0,
+        step_us: int = 0,
+        draft_round_trip_us: int = 0,
+    ) -> Commits:
+        """Each row has the fields of a ``Commit``."""
+        session_ids, lease_epochs, positions, tokens = zip(*rows, strict=True) if rows else ((), (), (), ())
+        return cls(
+            list(session_ids),
+            list(lease_epochs),
+            list(positions),
+            list(map(len, tokens)),
+            list(chain.from_iterable(tokens)),
+            ended_us,
+            step_us,
+            draft_round_trip_us,
+        )
+
+    @property
+    def sessions(self) -> list[Commit]:
+        tokens = [self.tokens[start:end] for start, end in pairwise(accumulate(self.counts, initial=0))]
+        return list(map(Commit, self.session_ids, self.lease_epochs, self.positions, tokens))

@@ -16,6 +16,7 @@ from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import lru_cache
 from typing import NamedTuple
 
 from paceline.types.cache_salt import cache_scope
@@ -108,7 +109,7 @@ class Fence:
     lease_epoch: int  # grows each time the session is opened
     round_id: int  # grows each round within a lease
     base_len: int  # tokens, prompt included, the sender believes the session has
-    prefix_digest: bytes  # PrefixDigest over those tokens
+    prefix_digest: bytes  # PrefixDigest over those tokens; in a result, see ``VerifyTask.takes_columns``
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,6 +258,14 @@ class Proposal:
 
 EMPTY_PROPOSAL = Proposal(())
 
+
+class Proposer(NamedTuple):
+    drafter: str
+    model_id: str  # to which its drafts are attributed
+
+
+NO_PROPOSER = Proposer("", "")
+
 GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
 PREDICTION = "prediction"  # the same for tokens from a request's predicted output
 HEAD = "head"  # the name of the drafter inside a verifier's engine
@@ -286,6 +295,7 @@ class VerifyTask:
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
     max_merged_rounds: int = 1  # consecutive rounds without drafts that may share a verdict
     max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
+    takes_columns: bool = False  # results need a prefix digest only if they end the output
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -310,17 +320,22 @@ class Verdict:
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
     tree_id: int = 0  # set if the drafts came from a tree
-    tree_proposer: int = 0  # their index in its ``proposers``
-
-    def __post_init__(self) -> None:
-        assert len(self.tokens) == len(self.sources), (self.tokens, self.sources)
-        assert not self.logprobs or len(self.logprobs) == len(self.tokens), (len(self.logprobs), len(self.tokens))
-        assert 0 <= self.accepted <= self.verify_len, (self.accepted, self.verify_len)
-        assert are_valid_sources(self.sources, self.verify_len), self.sources
+    tree_proposer: int = 0  # their index in its ``proposers``, for a router of release 0.4.0
+    proposer: Proposer = NO_PROPOSER  # of the drafts from a tree
+    confidences: bytes = b""  # the tree's packed fraction for each verified token
 
     @property
     def num_rounds(self) -> int:
         return self.sources.count(TokenSource.TARGET_ONLY) or 1
+
+
+@lru_cache(maxsize=4096)
+def token_sources(verify_len: int, accepted: int) -> tuple[TokenSource, ...]:
+    """Return the sources of a round that commits its accepted drafts and one more token."""
+    if not verify_len:
+        return (TokenSource.TARGET_ONLY,)
+    last = TokenSource.BONUS if accepted == verify_len else TokenSource.CORRECTED
+    return (*(TokenSource.ACCEPTED,) * accepted, last)
 
 
 def are_valid_sources(sources: Sequence[int], verify_len: int) -> bool:

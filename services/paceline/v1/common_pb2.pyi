@@ -413,3 +413,39 @@ class DraftTree(_message.Message):
     draft_step_us: int
     echo_us: int
     def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., id: _Optional[int] = ..., position: _Optional[int] = ..., proposers: _Optional[_Iterable[_Union[DraftPaths, _Mapping]]] = ..., row_costs: _Optional[bytes] = ..., draft_step_us: _Optional[int] = ..., echo_us: _Optional[int] = ...) -> None: ...
+
+class Proposer(_message.Message):
+    __slots__ = ("drafter", "model_id")
+    DRAFTER_FIELD_NUMBER: _ClassVar[int]
+    MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    drafter: str
+    model_id: str
+    def __init__(self, drafter: _Optional[str] = ..., model_id: _Optional[str] = ...) -> None: ...
+
+class TreeColumns(_message.Message):
+    __slots__ = ("session_ids", "lease_epochs", "ids", "positions", "proposer_indices", "max_draft_tokens", "tokens", "confidences", "row_costs", "proposers", "draft_step_us", "echo_us")
+    SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_INDICES_FIELD_NUMBER: _ClassVar[int]
+    MAX_DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
+    ROW_COSTS_FIELD_NUMBER: _ClassVar[int]
+    PROPOSERS_FIELD_NUMBER: _ClassVar[int]
+    DRAFT_STEP_US_FIELD_NUMBER: _ClassVar[int]
+    ECHO_US_FIELD_NUMBER: _ClassVar[int]
+    session_ids: _containers.RepeatedScalarFieldContainer[str]
+    lease_epochs: _containers.RepeatedScalarFieldContainer[int]
+    ids: _containers.RepeatedScalarFieldContainer[int]
+    positions: _containers.RepeatedScalarFieldContainer[int]
+    proposer_indices: _containers.RepeatedScalarFieldContainer[int]
+    max_draft_tokens: _containers.RepeatedScalarFieldContainer[int]
+    tokens: _containers.RepeatedScalarFieldContainer[bytes]
+    confidences: _containers.RepeatedScalarFieldContainer[bytes]
+    row_costs: _containers.RepeatedScalarFieldContainer[bytes]
+    proposers: _containers.RepeatedCompositeFieldContainer[Proposer]
+    draft_step_us: int
+    echo_us: int
+    def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[int]] = ..., positions: _Optional[_Iterable[int]] = ..., proposer_indices: _Optional[_Iterable[int]] = ..., max_draft_tokens: _Optional[_Iterable[int]] = ..., tokens: _Optional[_Iterable[bytes]] = ..., confidences: _Optional[_Iterable[bytes]] = ..., row_costs: _Optional[_Iterable[bytes]] = ..., proposers: _Optional[_Iterable[_Union[Proposer, _Mapping]]] = ..., draft_step_us: _Optional[int] = ..., echo_us: _Optional[int] = ...) -> None: ...

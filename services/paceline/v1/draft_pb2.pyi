@@ -128,14 +128,16 @@ class ProposerLimit(_message.Message):
     def __init__(self, model_id: _Optional[str] = ..., max_draft_tokens: _Optional[int] = ...) -> None: ...
 
 class DraftBatch(_message.Message):
-    __slots__ = ("router_id", "tasks", "commits")
+    __slots__ = ("router_id", "tasks", "commits", "takes_columns")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     COMMITS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[DraftTask]
     commits: _containers.RepeatedCompositeFieldContainer[Commits]
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ..., commits: _Optional[_Iterable[_Union[Commits, _Mapping]]] = ...) -> None: ...
+    takes_columns: bool
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ..., commits: _Optional[_Iterable[_Union[Commits, _Mapping]]] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class DraftProposal(_message.Message):
     __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions", "leaves")
@@ -190,18 +192,20 @@ class DraftResult(_message.Message):
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
-    __slots__ = ("results", "leaving", "redis", "versions", "trees")
+    __slots__ = ("results", "leaving", "redis", "versions", "trees", "tree_columns")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     REDIS_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     TREES_FIELD_NUMBER: _ClassVar[int]
+    TREE_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[DraftResult]
     leaving: bool
     redis: RedisState
     versions: DrafterVersions
     trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
-    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ...) -> None: ...
+    tree_columns: _containers.RepeatedCompositeFieldContainer[_common_pb2.TreeColumns]
+    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ..., versions: _Optional[_Union[DrafterVersions, _Mapping]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ...) -> None: ...
 
 class DrafterVersions(_message.Message):
     __slots__ = ("drafters",)

@@ -49,7 +49,7 @@ class TenantUsage(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ...) -> None: ...
 
 class VerifierDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head", "has_draft_buffers")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head", "has_draft_buffers", "takes_columns")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class VerifierDescription(_message.Message):
     MAX_CREDIT_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
     HAS_DRAFT_BUFFERS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -76,7 +77,8 @@ class VerifierDescription(_message.Message):
     max_credit: int
     head: HeadDescription
     has_draft_buffers: bool
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ..., has_draft_buffers: _Optional[bool] = ...) -> None: ...
+    takes_columns: bool
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ..., has_draft_buffers: _Optional[bool] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class HeadDescription(_message.Message):
     __slots__ = ("model_id", "fingerprint")
@@ -115,7 +117,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +133,7 @@ class VerifyTask(_message.Message):
     ROUND_SPANS_FIELD_NUMBER: _ClassVar[int]
     MAX_MERGED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MAX_HEAD_DRAFTS_FIELD_NUMBER: _ClassVar[int]
+    TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     draft_tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
@@ -146,20 +149,23 @@ class VerifyTask(_message.Message):
     round_spans: bool
     max_merged_rounds: int
     max_head_drafts: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ...) -> None: ...
+    takes_columns: bool
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
-    __slots__ = ("router_id", "tasks", "trees")
+    __slots__ = ("router_id", "tasks", "trees", "tree_columns")
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     TREES_FIELD_NUMBER: _ClassVar[int]
+    TREE_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     router_id: str
     tasks: _containers.RepeatedCompositeFieldContainer[VerifyTask]
     trees: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftTree]
-    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ...) -> None: ...
+    tree_columns: _containers.RepeatedCompositeFieldContainer[_common_pb2.TreeColumns]
+    def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ..., trees: _Optional[_Iterable[_Union[_common_pb2.DraftTree, _Mapping]]] = ..., tree_columns: _Optional[_Iterable[_Union[_common_pb2.TreeColumns, _Mapping]]] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves", "tree_id", "tree_proposer")
+    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves", "tree_id", "tree_proposer", "proposer", "confidences")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     VERIFY_LEN_FIELD_NUMBER: _ClassVar[int]
@@ -175,6 +181,8 @@ class Verdict(_message.Message):
     VERIFIED_LEAVES_FIELD_NUMBER: _ClassVar[int]
     TREE_ID_FIELD_NUMBER: _ClassVar[int]
     TREE_PROPOSER_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     sources: _containers.RepeatedScalarFieldContainer[_common_pb2.TokenSource]
     verify_len: int
@@ -190,7 +198,9 @@ class Verdict(_message.Message):
     verified_leaves: int
     tree_id: int
     tree_proposer: int
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ..., tree_id: _Optional[int] = ..., tree_proposer: _Optional[int] = ...) -> None: ...
+    proposer: _common_pb2.Proposer
+    confidences: bytes
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ..., tree_id: _Optional[int] = ..., tree_proposer: _Optional[int] = ..., proposer: _Optional[_Union[_common_pb2.Proposer, _Mapping]] = ..., confidences: _Optional[bytes] = ...) -> None: ...
 
 class VerifyResult(_message.Message):
     __slots__ = ("fence", "verdict", "resync", "timing", "continues")
@@ -205,6 +215,44 @@ class VerifyResult(_message.Message):
     timing: _common_pb2.Timing
     continues: bool
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., continues: _Optional[bool] = ...) -> None: ...
+
+class VerdictColumns(_message.Message):
+    __slots__ = ("incarnation", "verifier_model_id", "session_ids", "lease_epochs", "round_ids", "base_lens", "verify_lens", "accepted", "texts", "drafters", "tree_ids", "confidences", "residence_us", "continues", "proposer_indices", "proposers", "tokens")
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    VERIFIER_MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_IDS_FIELD_NUMBER: _ClassVar[int]
+    BASE_LENS_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_LENS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    TEXTS_FIELD_NUMBER: _ClassVar[int]
+    DRAFTERS_FIELD_NUMBER: _ClassVar[int]
+    TREE_IDS_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
+    RESIDENCE_US_FIELD_NUMBER: _ClassVar[int]
+    CONTINUES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_INDICES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSERS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    incarnation: str
+    verifier_model_id: str
+    session_ids: _containers.RepeatedScalarFieldContainer[str]
+    lease_epochs: _containers.RepeatedScalarFieldContainer[int]
+    round_ids: _containers.RepeatedScalarFieldContainer[int]
+    base_lens: _containers.RepeatedScalarFieldContainer[int]
+    verify_lens: _containers.RepeatedScalarFieldContainer[int]
+    accepted: _containers.RepeatedScalarFieldContainer[int]
+    texts: _containers.RepeatedScalarFieldContainer[str]
+    drafters: _containers.RepeatedScalarFieldContainer[str]
+    tree_ids: _containers.RepeatedScalarFieldContainer[int]
+    confidences: _containers.RepeatedScalarFieldContainer[bytes]
+    residence_us: _containers.RepeatedScalarFieldContainer[int]
+    continues: _containers.RepeatedScalarFieldContainer[bool]
+    proposer_indices: _containers.RepeatedScalarFieldContainer[int]
+    proposers: _containers.RepeatedCompositeFieldContainer[_common_pb2.Proposer]
+    tokens: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, incarnation: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., verify_lens: _Optional[_Iterable[int]] = ..., accepted: _Optional[_Iterable[int]] = ..., texts: _Optional[_Iterable[str]] = ..., drafters: _Optional[_Iterable[str]] = ..., tree_ids: _Optional[_Iterable[int]] = ..., confidences: _Optional[_Iterable[bytes]] = ..., residence_us: _Optional[_Iterable[int]] = ..., continues: _Optional[_Iterable[bool]] = ..., proposer_indices: _Optional[_Iterable[int]] = ..., proposers: _Optional[_Iterable[_Union[_common_pb2.Proposer, _Mapping]]] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PlainResults(_message.Message):
     __slots__ = ("incarnation", "verifier_model_id", "timing", "session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests", "tokens", "texts")
@@ -275,7 +323,7 @@ class CacheTier(_message.Message):
     def __init__(self, name: _Optional[str] = ..., place: _Optional[str] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class VerifyBatchResult(_message.Message):
-    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps")
+    __slots__ = ("results", "step", "heartbeat", "leaving", "cache", "plain", "later_steps", "verdicts")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +331,7 @@ class VerifyBatchResult(_message.Message):
     CACHE_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     LATER_STEPS_FIELD_NUMBER: _ClassVar[int]
+    VERDICTS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[VerifyResult]
     step: StepReport
     heartbeat: Heartbeat
@@ -290,4 +339,5 @@ class VerifyBatchResult(_message.Message):
     cache: _containers.RepeatedCompositeFieldContainer[CacheTier]
     plain: PlainResults
     later_steps: _containers.RepeatedCompositeFieldContainer[VerifyBatchResult]
-    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ...) -> None: ...
+    verdicts: VerdictColumns
+    def __init__(self, results: _Optional[_Iterable[_Union[VerifyResult, _Mapping]]] = ..., step: _Optional[_Union[StepReport, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., leaving: _Optional[bool] = ..., cache: _Optional[_Iterable[_Union[CacheTier, _Mapping]]] = ..., plain: _Optional[_Union[PlainResults, _Mapping]] = ..., later_steps: _Optional[_Iterable[_Union[VerifyBatchResult, _Mapping]]] = ..., verdicts: _Optional[_Union[VerdictColumns, _Mapping]] = ...) -> None: ...

@@ -216,6 +216,7 @@ def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierD
     return pb.VerifierDescription(
         max_credit=MAX_CREDIT,
         has_draft_buffers=True,
+        takes_columns=True,
         head=pb.HeadDescription(**asdict(info.head)) if info.head else None,
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,

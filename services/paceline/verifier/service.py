@@ -171,10 +171,11 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def _take(self, message: pb.VerifyBatch, stream: RouterStream) -> None:
         response = pb.VerifyBatchResult()
-        trees = wire.from_trees(message.trees, self._warn)
-        for failure in self._verifier.receive_trees(stream.router_id, trees, self._clock()):
-            response.results.append(self._results.encode(failure))
+        for trees in wire.read_trees(message, self._warn):
+            for failure in self._verifier.receive_trees(stream.router_id, trees, self._clock()):
+                response.results.append(self._results.encode(failure))
         for task in message.tasks:  # submitted without yielding, so that they share a step
+            stream.takes_columns = task.takes_columns
             result = self._submit(stream.router_id, task)
             if result is not None:
                 response.results.append(result)

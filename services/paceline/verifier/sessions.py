@@ -14,6 +14,7 @@ from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.text.output_processor import OutputProcessor
+from paceline.types.draft_tree import pack_fractions
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
@@ -23,6 +24,7 @@ from paceline.types.messages import (
     Fence,
     PrefixDigest,
     Proposal,
+    Proposer,
     Resync,
     ResyncReason,
     SessionOpen,
@@ -392,6 +394,8 @@ class VerifierSession:
             drafter=pending.drafter,
             tree_id=chain.tree_id,
             tree_proposer=chain.proposer,
+            proposer=Proposer(chain.path.drafter, chain.path.proposer_model_id),
+            confidences=pack_fractions(chain.path.confidence[: len(drafts)]),
             cached=min(self.num_cached_tokens, prompt_len) if len(self.ledger.tokens) == prompt_len else 0,
         )
         self.prompt_logprobs = None

@@ -114,7 +114,7 @@ class VerdictStreams(Streams):
             stream.step_id = step.step_id
             message = pb.VerifyBatchResult(step=wire.to_step(report))
             num_bytes = 0
-            for result in _encode_plain(results, message):
+            for result in _encode_columns(results, message) if stream.takes_columns else results:
                 encoded = self.encode(result)
                 num_bytes += encoded.ByteSize()
                 if num_bytes > SPLIT_MESSAGE_BYTES and message.results:
@@ -122,10 +122,7 @@ class VerdictStreams(Streams):
                     message = pb.VerifyBatchResult()
                     num_bytes = encoded.ByteSize()
                 message.results.append(encoded)
-            if router_id in lagging and not message.results:  # no first or last token is held
-                stream.send_with_later_steps(message)
-            else:
-                stream.send(message)
+            stream.send(message)
 
     def report_progress(self, stream: RouterStream) -> None:
         """Report the latest step to a router for which it had no result, as during a prefill.
@@ -138,12 +135,12 @@ class VerdictStreams(Streams):
             stream.send(pb.VerifyBatchResult(step=wire.to_step(replace(step, duration_us=0, cost_curve=()))))
 
 
-def _encode_plain(results: Sequence[VerifyResult], message: pb.VerifyBatchResult) -> Sequence[VerifyResult]:
+def _encode_columns(results: Sequence[VerifyResult], message: pb.VerifyBatchResult) -> Sequence[VerifyResult]:
     """Return the results that remain to be encoded: all of them if one is invalid, so that it fails alone."""
     try:
-        return wire.to_plain_results(results, message.plain)
+        return wire.to_verdicts(results, message.verdicts)
     except (TypeError, ValueError):
-        message.ClearField("plain")
+        message.ClearField("verdicts")
         return results
 
 

@@ -27,7 +27,7 @@ from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees
 from paceline.types.facts import StepPart
 from paceline.types.messages import (
     Fence,
@@ -192,12 +192,12 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             return VerifyResult(fence, unknown_session_resync(fence, self.incarnation))
         return self._start_round(session, router_id, task, now)
 
-    def receive_trees(self, router_id: str, updates: Sequence[TreeUpdate], now: float) -> list[VerifyResult]:
+    def receive_trees(self, router_id: str, trees: Trees, now: float) -> list[VerifyResult]:
         """Replace the sessions' trees. Return the results of any sessions whose grammar fails on the new drafts."""
-        if echo_us := max((update.echo_us for update in updates), default=0):
-            self._draft_round_trip.observe(echo_us, now)
+        if trees.echo_us:
+            self._draft_round_trip.observe(trees.echo_us, now)
         failures = []
-        for update in updates:
+        for update in trees.updates():
             session = self._table.get(update.session_id)
             if session is None or session.router_id != router_id or session.ledger.lease_epoch != update.lease_epoch:
                 continue

@@ -12,7 +12,7 @@ from bench.serving.round_loop import RoundLoop
 
 def test_the_round_loop_produces_rounds_with_accepted_drafts():
     facts = []
-    RoundLoop(4, observers=(facts.append,)).run(4)
+    RoundLoop(4, observers=(facts.extend,)).run(4)
     assert len(facts) >= 16
     assert facts[-1].committed.verdict.accepted == 2
 

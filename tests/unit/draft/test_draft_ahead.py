@@ -49,7 +49,7 @@ class Worker:
         return self.core.submit("r", wire.from_draft_task(wire.to_draft_task(sent)), self.now())
 
     def commit(self, tokens, *, position=3, session_id="s", epoch=1, router="r", **times):
-        commits = Commits([Commit(session_id, epoch, position, tokens)], step_us=INTERVAL_US, **times)
+        commits = Commits.of([Commit(session_id, epoch, position, tokens)], step_us=INTERVAL_US, **times)
         self.core.commit(router, commits, self.now())
 
     def run(self, meanwhile=lambda: None):
@@ -142,7 +142,7 @@ def test_the_next_task_exposes_a_wrong_commit():
 
 def test_commits_keep_a_session_from_expiring():
     core = following(session_ttl_s=10.0).core
-    core.commit("r", Commits([Commit("s", 1, 3, [4])]), 9.0)
+    core.commit("r", Commits.of([Commit("s", 1, 3, [4])]), 9.0)
     assert core.expire(15.0) == 1
     assert core.release("s", 1)
 
@@ -254,7 +254,7 @@ async def test_the_service_follows_commits_survives_malformed_ones_and_counts_un
         message = batch(replace(task(PROMPT), tree_interval_us=INTERVAL_US))
         message.commits.add(session_ids=["s"])
         await stream.write(message)
-        await stream.write(wire.to_draft_batch("r", [Commits([Commit("s", 1, 3, [4, 5])], step_us=INTERVAL_US)]))
+        await stream.write(wire.to_draft_batch("r", [Commits.of([Commit("s", 1, 3, [4, 5])], step_us=INTERVAL_US)]))
 
         async def has_followed():
             updates = wire.from_trees((await bounded(stream.read())).trees, pytest.fail)

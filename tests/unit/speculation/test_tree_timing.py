@@ -21,7 +21,7 @@ def test_trees_come_to_arrive_just_before_a_step_ends(one_way_s, clock_offset_s)
     round_trip = DraftRoundTrip()
     for step in range(200):
         ended_s = 1000 + step * STEP_S
-        commits = Commits((), round(1e6 * ended_s), STEP_US, round_trip.allowance_us)
+        commits = Commits.of((), round(1e6 * ended_s), STEP_US, round_trip.allowance_us)
         received_s = ended_s + one_way_s + clock_offset_s
         schedule = TreeSchedule.after(commits, received_s)
         assert 0 <= schedule.due_s - received_s <= STEP_S
@@ -47,4 +47,4 @@ def test_each_step_gets_one_tree_even_if_its_commits_are_late(last_due_s, due_s)
 
 def test_a_schedule_needs_no_times_from_the_verifier():
     assert TreeSchedule(5.0, 1.0).echo_us(6.0) == 0
-    assert TreeSchedule.after(Commits(()), 5.0).due_s == pytest.approx(5.0)
+    assert TreeSchedule.after(Commits.of(()), 5.0).due_s == pytest.approx(5.0)

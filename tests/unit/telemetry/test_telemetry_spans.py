@@ -56,7 +56,7 @@ class Cluster:
     def end_round(self, round_fact: RoundFact) -> None:
         """Report a finished round."""
         for observe in self.router.observers:
-            observe(round_fact)
+            observe([round_fact])
 
     async def flush(self) -> None:
         flushed = await asyncio.gather(*(asyncio.to_thread(tracing.shutdown) for tracing in self._tracings))

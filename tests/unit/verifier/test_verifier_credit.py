@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.discovery.links import Codecs, VerifierAdapter
+from paceline.types.draft_tree import Trees
 from paceline.types.messages import MAX_CREDIT, StepReport, Trace, round_trace
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.streams import MAX_STEPS_PER_MESSAGE, VerdictStreams
@@ -87,7 +88,7 @@ def test_a_path_joins_the_next_step_if_it_still_fits(second, verified):
     verifier, engine = started(9)
     run_step(verifier, engine)
     run_step(verifier, engine)
-    verifier.receive_trees("r1", [tree(SOURCE, paths((OUTPUT[0], second, *OUTPUT[2:5])))], 0)
+    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths((OUTPUT[0], second, *OUTPUT[2:5])))]), 0)
     verdict = verdict_of(run_step(verifier, engine))
     assert (verdict.verify_len, verdict.tokens) == (verified, OUTPUT[2 : 3 + verified])
 
@@ -136,7 +137,7 @@ def test_held_rounds_end_where_a_path_fits():
     open_idle_sessions(verifier)
     run_step(verifier, engine)
     assert not run_step(verifier, engine)
-    verifier.receive_trees("r1", [tree(SOURCE, paths(OUTPUT[:6]))], 0)
+    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths(OUTPUT[:6]))]), 0)
     assert [verdict_of(run_step(verifier, engine)).tokens for _ in range(2)] == [OUTPUT[1:3], OUTPUT[3:7]]
 
 
@@ -165,7 +166,7 @@ class RandomTrees:
             proposer = paths(wrong, right, max_k=rng.choice([1, 3, 12]))
             sent = tree(self._sources[name], proposer, tree_id=len(self._sent) + 1, after=after)
             self._sent[sent.id] = after, proposer
-            assert not self._verifier.receive_trees("r1", [sent], 0)
+            assert not self._verifier.receive_trees("r1", Trees.of([sent]), 0)
 
     def check(self, name, verdict):
         if not verdict.tree_id:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.types import wire
-from paceline.types.draft_tree import pack_fractions
+from paceline.types.draft_tree import Trees, pack_fractions
 from paceline.types.messages import GRAMMAR, ResyncReason
 from paceline.types.params import VerificationMode
 
@@ -31,7 +31,7 @@ class Decoding:
         self.step()
 
     def send(self, *proposers, **fields):
-        return self.verifier.receive_trees("r1", [tree(SOURCE, *proposers, **fields)], 0)
+        return self.verifier.receive_trees("r1", Trees.of([tree(SOURCE, *proposers, **fields)]), 0)
 
     def step(self, meanwhile=lambda: None):
         return delegating.step(self.verifier, self.engine, meanwhile=meanwhile)["s1"]
@@ -104,7 +104,7 @@ def test_the_last_token_of_the_output_is_not_drafted(make):
 
 @pytest.mark.parametrize(("router", "changes"), [("r2", {}), ("r1", {"lease_epoch": 2}), ("r1", {"session_id": "x"})])
 def test_only_the_lease_holder_can_send_a_tree(session, router, changes):
-    assert session.verifier.receive_trees(router, [tree(replace(SOURCE, **changes), paths(RIGHT))], 0) == []
+    assert session.verifier.receive_trees(router, Trees.of([tree(replace(SOURCE, **changes), paths(RIGHT))]), 0) == []
     assert summary(session.step()) == PLAIN_ROUND
 
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from paceline.types.draft_tree import Commits, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 from paceline.types.messages import DraftTask, SessionOpen, VerifyTask
 from paceline.types.requests import Event
 from paceline.types.workers import Release, Side
 
-RoundObserver = Callable[[RoundFact], None]
+RoundObserver = Callable[[Sequence[RoundFact]], None]  # takes the rounds of one step
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class Actions:
     drafts: dict[str, list[DraftTask]] = field(default_factory=lambda: defaultdict(list))
     verifies: dict[str, list[VerifyTask]] = field(default_factory=lambda: defaultdict(list))
     commits: dict[str, list[Commits]] = field(default_factory=lambda: defaultdict(list))
-    trees: dict[str, list[TreeUpdate]] = field(default_factory=lambda: defaultdict(list))
+    trees: dict[str, list[Trees]] = field(default_factory=lambda: defaultdict(list))
     opens: list[Open] = field(default_factory=list)
     releases: list[Release] = field(default_factory=list)
     events: list[tuple[str, Event | PacelineError]] = field(default_factory=list)  # by session id; an error is final

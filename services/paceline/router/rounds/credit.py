@@ -9,15 +9,10 @@ the next round has begun.
 
 from __future__ import annotations
 
-import math
-
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
-
-MERGES_PER_CREDIT = 4  # so that a renewal at half the credit is in time
-BUSY_CHUNKS_PER_S = 4000  # about a third of what one router process can send
 
 
 class CreditGrants:
@@ -56,38 +51,14 @@ class CreditGrants:
             credit=credit,
             is_update=is_update,
             round_spans=self._round_spans,
-            max_merged_rounds=self._max_merged_rounds(session, cohorts, credit) if _may_merge(session) else 1,
             max_head_drafts=session.max_head_drafts,
+            takes_columns=True,
         )
         self._state.actions.verifies[session.verifier.worker].append(task)
-
-    def _max_merged_rounds(self, session: Session, cohorts: Cohorts, credit: int) -> int:
-        limit = max(1, credit // MERGES_PER_CREDIT)
-        if limit == 1 or not session.spec.is_stream:
-            return limit
-        state = self._state
-        return min(
-            limit, rounds_per_chunk(len(state.sessions), cohorts.step_s(len(cohorts)), state.policy.stream_merge_s)
-        )
-
-
-def rounds_per_chunk(num_sessions: int, step_s: float, max_gap_s: float) -> int:
-    """Return the fewest rounds that keep a router's streams within BUSY_CHUNKS_PER_S, as far as the gap allows."""
-    if step_s <= 0:
-        return 1
-    return max(1, min(math.ceil(num_sessions / step_s / BUSY_CHUNKS_PER_S), int(max_gap_s / step_s)))
 
 
 def _credit(session: Session, cohorts: Cohorts) -> int:
     return 1 if session.slot.waits or session.backpressured or cohorts.in_lockstep else cohorts.credit
-
-
-def _may_merge(session: Session) -> bool:
-    """Whether the client, the trace and the drafter can all do without a verdict for each round."""
-    if not session.spec.merges_rounds or session.trace.traceparent or session.slot.ahead_since_round:
-        return False
-    controller = session.controller
-    return controller is None or (controller.only_probes and session.prediction_watch is None)
 
 
 def _defers_features(session: Session, cohorts: Cohorts) -> bool:

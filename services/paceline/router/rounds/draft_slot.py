@@ -8,17 +8,18 @@ from typing import NamedTuple
 
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.pending_draft import PendingDraft
-from paceline.types.draft_tree import DraftTree
+from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS
 from paceline.types.facts import AheadOutcome, LateDraftScore
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict
 
-MAX_TREES = 256  # reached only if the text stands still while trees keep coming
+MAX_TREE_ORIGINS = 256  # reached only if the draft lease changes this often while a verdict is on its way
 
 
-class SentTree(NamedTuple):
-    id: int
-    tree: DraftTree
-    lease: Lease  # under which it was drafted
+class TreeOrigin(NamedTuple):
+    """The draft lease of a session's trees from ``first_id`` on."""
+
+    first_id: int
+    lease: Lease
 
 
 class Probe(NamedTuple):
@@ -53,15 +54,17 @@ class DraftSlot:
         self.probe: Probe | None = None
         self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
         self._scores: tuple[LateDraftScore, ...] = ()
-        self._trees: deque[SentTree] = deque()  # that the verifier may still use, oldest first
+        self._origins: deque[TreeOrigin] = deque(maxlen=MAX_TREE_ORIGINS)  # oldest first
         self._last_tree_id = 0
+        self._tree_end = 0  # the text length at which every path of the last tree is passed
+        self.draft_step_us = 0  # as in the last tree
         self.begin_round()
 
     # The current round --------------------------------------------------------------------------------------------
 
     def begin_round(self) -> None:
         self.proposal = EMPTY_PROPOSAL
-        self.used_tree: SentTree | None = None
+        self.used_tree: TreeOrigin | None = None
         self.is_awaited = False
         self.is_scored = False  # its verdict tells what waiting for the current drafter gains
         self.is_missed = False
@@ -87,16 +90,12 @@ class DraftSlot:
         if self.is_awaited:
             self.batch_share = batch_share
 
-    def take_from_tree(self, verdict: Verdict, text: Sequence[int]) -> None:
-        """Find the drafts that the verifier chose in the router's own copy of the tree. It never uses older ones."""
-        trees = self._trees
-        while trees and trees[0].id < verdict.tree_id:
-            trees.popleft()
-        if trees and trees[0].id == verdict.tree_id and verdict.tree_proposer < len(trees[0].tree.proposers):
-            self.used_tree = trees[0]
-            tree = self.used_tree.tree
-            path = tree.proposers[verdict.tree_proposer].after(text[tree.position :])
-            self.proposal = path.prefix(verdict.verify_len)
+    def take_from_tree(self, verdict: Verdict) -> None:
+        for origin in self._origins:
+            if origin.first_id <= verdict.tree_id <= self._last_tree_id:
+                self.used_tree = origin
+                confidence = tuple(FRACTIONS[value] for value in verdict.confidences)
+                self.proposal = Proposal((0,) * verdict.verify_len, *verdict.proposer, confidence)
 
     def ahead_outcome(self, text_len: int) -> AheadOutcome | None:
         if not self.ahead_since_round:
@@ -108,7 +107,7 @@ class DraftSlot:
     @property
     def hidden_us(self) -> int:
         """The drafting time that the round did not have to wait for."""
-        return 0 if self.used_tree is None else self.used_tree.tree.draft_step_us * len(self.proposal.tokens)
+        return 0 if self.used_tree is None else self.draft_step_us * len(self.proposal.tokens)
 
     # Trees --------------------------------------------------------------------------------------------------------
 
@@ -132,19 +131,14 @@ class DraftSlot:
         return had_request
 
     def has_tree(self, text_len: int) -> bool:
-        return bool(self._trees) and not self._trees[-1].tree.is_passed(text_len)
+        return text_len < self._tree_end
 
-    def keep_tree(self, tree: DraftTree, lease: Lease, text_len: int) -> int | None:
-        """Return the id under which to send it, or None if too many are in flight."""
-        trees = self._trees
-        while trees and trees[0].tree.is_passed(text_len):
-            trees.popleft()
-        if tree.proposers:
-            if len(trees) >= MAX_TREES:
-                return None
-            trees.append(SentTree(self._last_tree_id + 1, tree, lease))
-        self._last_tree_id += 1
-        return self._last_tree_id
+    def record_tree(self, tree_id: int, lease: Lease, position: int, draft_step_us: int) -> None:
+        if not self._origins or self._origins[-1].lease is not lease:
+            self._origins.append(TreeOrigin(tree_id, lease))
+        self._last_tree_id = tree_id
+        self._tree_end = position + MAX_PATH_TOKENS
+        self.draft_step_us = draft_step_us
 
     # Probes -------------------------------------------------------------------------------------------------------
 

@@ -230,7 +230,7 @@ class Drafting:
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         if slot.ahead_since_round:
-            draft_step_us = 0 if slot.used_tree is None else slot.used_tree.tree.draft_step_us
+            draft_step_us = 0 if slot.used_tree is None else slot.draft_step_us
             session.controller.observe_ahead(verified, accepted, draft_step_us / 1e6)
         else:
             drafted = DraftedRound(
@@ -242,7 +242,7 @@ class Drafting:
                 drafting_share=slot.batch_share,
             )
             session.controller.observe(drafted, cohorts.costs)
-        if verified:
+        if verified and slot.proposal.confidence:
             proposal = slot.proposal
             self._calibration[proposal.drafter].add(proposal.confidence, verified, accepted)
 

@@ -116,13 +116,13 @@ class RoundLoop:
         verifier, outcome = session.verifier, result.outcome
         if session.phase is not Phase.VERIFYING or verifier is None:
             self._state.counters.ignored_messages += 1
-        elif result.fence != session.fence(verifier):
+        elif not session.expects(result.fence):
             self._on_other_round(session, verifier, result.fence, now)
         elif isinstance(outcome, Resync):
             self._on_resync(session, verifier, outcome.reason, now)
         else:
             if outcome.tree_id:
-                session.slot.take_from_tree(outcome, session.tokens)
+                session.slot.take_from_tree(outcome)
             if not _is_valid_verdict(outcome, session):
                 self._verifiers.reopen(session, now, release=True)
                 return
@@ -193,6 +193,4 @@ def _is_valid_verdict(verdict: Verdict, session: Session) -> bool:
     """Check a verdict against its proposal. An empty verdict is invalid, since it could be retried forever."""
     fits = bool(verdict.drafter) or verdict.verify_len <= len(session.slot.proposal.tokens)
     max_tokens = verdict.verify_len + 1
-    if session.spec.merges_rounds and verdict.num_rounds > 1:
-        max_tokens += session.credit.max_round - session.round_id
     return fits and len(verdict.tokens) <= max_tokens and bool(verdict.tokens or verdict.finish)

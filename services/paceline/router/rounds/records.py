@@ -75,7 +75,7 @@ class RoundRecords:
 
     def _notify_observers(self, fact: RoundFact) -> None:
         for observer in self._observers:
-            observer(fact)
+            observer((fact,))
 
 
 def network_us(round_trip_s: float, timing: Timing) -> int:

@@ -8,55 +8,74 @@ from collections.abc import Sequence
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
-from paceline.types.draft_tree import Commit, Commits, DraftTree, TreeUpdate
+from paceline.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
 from paceline.types.messages import StepReport, Verdict, VerifyResult
 
 
 class Relay:
     def __init__(self, state: RoundsState) -> None:
         self._state = state
+        self._last_tree_id = 0  # the trees that are sent together share an id
 
     def commits(self, results: Sequence[VerifyResult], step: StepReport) -> bool:
         """Pass a step's tokens on unchecked, since drafts cannot change the output. Return whether there were any."""
-        by_worker: dict[str, list[Commit]] = defaultdict(list)
+        sessions = self._state.sessions
+        by_worker: dict[str, list[tuple[str, int, int, Sequence[int]]]] = defaultdict(list)
         for result in results:
             fence = result.fence
-            session = self._state.sessions.get(fence.session_id)
+            session = sessions.get(fence.session_id)
             if session is None or not session.slot.ahead_since_round or not isinstance(result.outcome, Verdict):
                 continue
-            if session.draft and session.verifier and session.verifier.epoch == fence.lease_epoch:
-                commit = Commit(fence.session_id, session.draft.epoch, fence.base_len, result.outcome.tokens)
-                by_worker[session.draft.worker].append(commit)
-        for address, sessions in by_worker.items():
-            commits = Commits(sessions, step.ended_us, step.duration_us, step.draft_round_trip_us)
+            draft = session.draft
+            if draft and session.verifier and session.verifier.epoch == fence.lease_epoch:
+                by_worker[draft.worker].append((fence.session_id, draft.epoch, fence.base_len, result.outcome.tokens))
+        for address, rows in by_worker.items():
+            commits = Commits.of(rows, step.ended_us, step.duration_us, step.draft_round_trip_us)
             self._state.actions.commits[address].append(commits)
         return bool(by_worker)
 
-    def trees(self, updates: Sequence[TreeUpdate]) -> None:
+    def trees(self, trees: Trees) -> None:
         """Pass on the trees that were drafted under their sessions' current leases and limits."""
-        for update in updates:
-            session = self._state.sessions.get(update.session_id)
-            if session is None or session.draft is None or session.draft.epoch != update.lease_epoch:
-                continue
-            if 0 < session.slot.ahead_since_round <= update.id:
-                self.send(session, session.draft, update.tree, update.echo_us)
+        sessions = map(self._state.sessions.get, trees.session_ids)
+        current = [
+            (row, session, session.draft)
+            for row, session in enumerate(sessions)
+            if session is not None
+            and session.draft is not None
+            and session.draft.epoch == trees.lease_epochs[row]
+            and 0 < session.slot.ahead_since_round <= trees.ids[row]
+        ]
+        self._forward(trees, current)
 
-    def send(self, session: Session, draft: Lease, tree: DraftTree, echo_us: int = 0) -> None:
-        verifier = session.verifier
-        if session.draining_lease is not None and self._is_up(session.draining_lease):
-            verifier = session.draining_lease  # it keeps the session if the migration fails
-        if verifier is None or not verifier.incarnation or not session.model.has_draft_buffers:
-            return
-        tree_id = session.slot.keep_tree(tree, draft, len(session.tokens))
-        if tree_id is not None:
-            update = TreeUpdate(session.session_id, verifier.epoch, tree_id, tree, echo_us)
-            self._state.actions.trees[verifier.worker].append(update)
+    def send(self, session: Session, draft: Lease, tree: DraftTree) -> None:
+        """Send a tree that the router made itself."""
+        trees = Trees.of([TreeUpdate(session.session_id, draft.epoch, session.round_id, tree)])
+        self._forward(trees, [(row, session, draft) for row in range(len(trees.ids))])
 
     def recall(self, session: Session) -> None:
         """Empty the verifier's buffer, because the session's drafter or its limits change."""
         session.slot.withdraw()
         if session.draft is not None and session.slot.has_tree(len(session.tokens)):
             self.send(session, session.draft, DraftTree(len(session.tokens)))
+
+    def _forward(self, trees: Trees, rows: Sequence[tuple[int, Session, Lease]]) -> None:
+        """Address rows to their sessions' verifiers. Only the epochs and ids change."""
+        self._last_tree_id += 1
+        tree_id = self._last_tree_id
+        by_verifier: dict[str, dict[int, int]] = defaultdict(dict)  # the lease epoch of each row
+        for row, session, draft in rows:
+            verifier = session.verifier
+            if session.draining_lease is not None and self._is_up(session.draining_lease):
+                verifier = session.draining_lease  # it keeps the session if the migration fails
+            if verifier is None or not verifier.incarnation or not session.model.has_draft_buffers:
+                continue
+            by_verifier[verifier.worker][row] = verifier.epoch
+            if trees.tokens[row]:
+                session.slot.record_tree(tree_id, draft, trees.positions[row], trees.draft_step_us)
+        for address, epochs in by_verifier.items():
+            part = trees if len(epochs) == len(trees.ids) else trees.select(list(epochs))
+            part = part._replace(lease_epochs=list(epochs.values()), ids=[tree_id] * len(epochs))
+            self._state.actions.trees[address].append(part)
 
     def _is_up(self, verifier: Lease) -> bool:
         worker = self._state.workers.verifiers.get(verifier.worker)

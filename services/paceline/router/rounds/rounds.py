@@ -30,7 +30,7 @@ from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers import Workers
 from paceline.speculation.steering import Steering
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
@@ -213,8 +213,8 @@ class Rounds:
             self._handle_isolated(self._drafting.on_result, result, now)
         self._loop.dispatch(now)
 
-    def relay_trees(self, updates: Sequence[TreeUpdate]) -> None:
-        self._relay.trees(updates)
+    def relay_trees(self, trees: Trees) -> None:
+        self._relay.trees(trees)
 
     def relay_commits(self, results: Sequence[VerifyResult], step: StepReport) -> bool:
         """Call this before ``on_verdicts``. If it returns True, draft models are waiting for the actions."""

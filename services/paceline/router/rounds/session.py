@@ -216,6 +216,18 @@ class Session:
                 self.pairing = replace(self.pairing, head_model=head.model_id, head_fingerprint=head.fingerprint)
             self._pairing_epochs = epochs
 
+    def expects(self, fence: Fence) -> bool:
+        """Whether a result belongs to the round that is being verified."""
+        lease = self.verifier
+        return (
+            lease is not None
+            and fence.round_id == self.round_id
+            and fence.base_len == len(self.tokens)
+            and fence.lease_epoch == lease.epoch
+            and fence.incarnation == lease.incarnation
+            and (not fence.prefix_digest or fence.prefix_digest == self.digest.value)
+        )
+
     def fence(self, lease: Lease) -> Fence:
         """Return the current round's fence for the worker that holds ``lease``."""
         return Fence(

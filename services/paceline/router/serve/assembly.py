@@ -34,7 +34,7 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
                 keys=keys,
                 spans=spans,
                 texts=texts,
-                on_round=metrics.round_ended,
+                on_round=metrics.rounds_ended,
                 on_request=metrics.request_ended,
             )
         )

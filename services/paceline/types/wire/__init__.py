@@ -5,8 +5,9 @@ optimised: they are written field by field ``into`` their batch, because protobu
 repeated fields are read by slicing, three times faster than iterating; error text is formatted only on failure.
 """
 
+from paceline.types.wire.columns import *  # noqa: F403
 from paceline.types.wire.common import *  # noqa: F403
 from paceline.types.wire.draft import *  # noqa: F403
 from paceline.types.wire.features import *  # noqa: F403
-from paceline.types.wire.trees import *  # noqa: F403
+from paceline.types.wire.legacy import *  # noqa: F403
 from paceline.types.wire.verifier import *  # noqa: F403

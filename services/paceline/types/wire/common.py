@@ -242,12 +242,12 @@ def to_fence(fence: Fence, into: common_pb2.Fence | None = None) -> common_pb2.F
     return message
 
 
-def from_fence(message: common_pb2.Fence) -> Fence:
+def from_fence(message: common_pb2.Fence, *, needs_digest: bool = True) -> Fence:
     session_id = message.session_id
     digest = message.prefix_digest
     if not session_id:
         raise InvalidRequest("fence.session_id", expected="a session id", got="")
-    if len(digest) != DIGEST_BYTES:
+    if len(digest) != DIGEST_BYTES and (digest or needs_digest):
         raise InvalidRequest("fence.prefix_digest", expected=f"{DIGEST_BYTES} bytes", got=digest)
     return Fence(session_id, message.incarnation, message.lease_epoch, message.round_id, message.base_len, digest)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from paceline.types.draft_tree import Commits
 from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, VerifierLoad
+from paceline.types.wire.columns import to_commits
 from paceline.types.wire.common import (
     check_protocol,
     from_confidence,
@@ -24,13 +25,12 @@ from paceline.types.wire.common import (
     to_timing,
     to_trace,
 )
-from paceline.types.wire.trees import to_commits
 from paceline.types.workers import DrafterInfo, DraftInfo
 from paceline.v1 import draft_pb2
 
 
 def to_draft_batch(router_id: str, tasks: Iterable[DraftTask | Commits]) -> draft_pb2.DraftBatch:
-    batch = draft_pb2.DraftBatch(router_id=router_id)
+    batch = draft_pb2.DraftBatch(router_id=router_id, takes_columns=True)
     add = batch.tasks.add
     for task in tasks:
         if isinstance(task, Commits):

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
-from paceline.types.draft_tree import TreeUpdate
+from paceline.types.draft_tree import Trees
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
-    Fence,
     Proposal,
+    Proposer,
     Resync,
     StepReport,
     TokenSource,
@@ -19,6 +19,7 @@ from paceline.types.messages import (
     VerifyTask,
     are_valid_sources,
 )
+from paceline.types.wire.columns import to_trees
 from paceline.types.wire.common import (
     EncodedLogprobs,
     check_protocol,
@@ -44,7 +45,6 @@ from paceline.types.wire.common import (
     to_trace,
 )
 from paceline.types.wire.features import from_feed, to_feed
-from paceline.types.wire.trees import to_trees
 from paceline.types.workers import CacheTier, HeadInfo, VerifierInfo
 from paceline.v1 import common_pb2, verifier_pb2
 
@@ -53,24 +53,17 @@ _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict, excluding="verified_leaves
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
 _UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
-_PLAIN_SOURCES = (TokenSource.TARGET_ONLY,)
-_verdict_extras = attrgetter(*{*Verdict.__match_args__} - {"tokens", "sources", "text", "verifier_model_id"})
-_plain_columns = attrgetter(
-    "session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests", "tokens", "texts"
-)
 _step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
 
 
-def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask | TreeUpdate]) -> verifier_pb2.VerifyBatch:
+def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask | Trees]) -> verifier_pb2.VerifyBatch:
     batch = verifier_pb2.VerifyBatch(router_id=router_id)
     add = batch.tasks.add
-    trees = []
     for task in tasks:
-        if isinstance(task, TreeUpdate):
-            trees.append(task)
+        if isinstance(task, Trees):
+            to_trees(task, batch.tree_columns.add())
         else:
             to_verify_task(task, add())
-    to_trees(trees, batch.trees.add)
     return batch
 
 
@@ -83,9 +76,9 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.proposer_model_id = proposal.proposer_model_id
     message.features_later = task.features_later
     message.max_head_drafts = task.max_head_drafts
+    message.takes_columns = task.takes_columns
     if task.credit > 1 or task.is_update:
         message.credit, message.is_update, message.round_spans = task.credit, task.is_update, task.round_spans
-        message.max_merged_rounds = task.max_merged_rounds
     if task.trimmable:
         message.confidence.extend(proposal.confidence)
     if proposal.distributions:
@@ -112,8 +105,8 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.credit or 1,
         message.is_update,
         message.round_spans,
-        message.max_merged_rounds or 1,
-        message.max_head_drafts,
+        max_head_drafts=message.max_head_drafts,
+        takes_columns=message.takes_columns,
     )
 
 
@@ -131,6 +124,9 @@ def to_verify_result(result: VerifyResult) -> verifier_pb2.VerifyResult:
         setattr(verdict, name, getattr(outcome, name))
     verdict.tokens.extend(outcome.tokens)
     verdict.sources.extend(outcome.sources)  # type: ignore[arg-type]
+    if outcome.tree_id:
+        verdict.proposer.drafter = outcome.proposer.drafter
+        verdict.proposer.model_id = outcome.proposer.model_id
     if outcome.finish:
         verdict.finish.CopyFrom(to_finish(outcome.finish))
     if outcome.logprobs or outcome.prompt_logprobs:
@@ -143,51 +139,8 @@ def from_verify_result(message: verifier_pb2.VerifyResult) -> VerifyResult:
     kind = message.WhichOneof("outcome")
     require(kind is not None, "outcome", "a verdict or a resync", kind)
     outcome = from_resync(message.resync) if kind == "resync" else _verdict(message.verdict)
-    return VerifyResult(from_fence(message.fence), outcome, from_timing(message.timing), message.continues)
-
-
-def to_plain_results(results: Iterable[VerifyResult], into: verifier_pb2.PlainResults) -> list[VerifyResult]:
-    """Encode those of one verifier's results that have the compact form, and return the others."""
-    fences, verdicts, others = [], [], []
-    timing = None
-    for result in results:
-        verdict = result.outcome
-        if result.continues and isinstance(verdict, Verdict) and _is_plain(verdict) and timing in (None, result.timing):
-            timing = result.timing
-            fences.append(result.fence)
-            verdicts.append(verdict)
-        else:
-            others.append(result)
-    if timing is not None:
-        into.incarnation, into.verifier_model_id = fences[0].incarnation, verdicts[0].verifier_model_id
-        to_timing(timing, into.timing)
-        into.session_ids.extend([fence.session_id for fence in fences])
-        into.lease_epochs.extend([fence.lease_epoch for fence in fences])
-        into.round_ids.extend([fence.round_id for fence in fences])
-        into.base_lens.extend([fence.base_len for fence in fences])
-        into.prefix_digests.extend([fence.prefix_digest for fence in fences])
-        into.tokens.extend([verdict.tokens[0] for verdict in verdicts])
-        into.texts.extend([verdict.text for verdict in verdicts])
-    return others
-
-
-def _is_plain(verdict: Verdict) -> bool:
-    return verdict.sources == _PLAIN_SOURCES and not any(_verdict_extras(verdict))
-
-
-def from_plain_results(message: verifier_pb2.PlainResults) -> list[VerifyResult]:
-    """Raises ValueError if the columns differ in length."""
-    incarnation, model_id, timing = message.incarnation, message.verifier_model_id, from_timing(message.timing)
-    rows = zip(*(column[:] for column in _plain_columns(message)), strict=True)
-    return [
-        VerifyResult(
-            Fence(session_id, incarnation, epoch, round_id, base_len, digest),
-            Verdict((token,), _PLAIN_SOURCES, 0, 0, text, None, model_id),
-            timing,
-            continues=True,
-        )
-        for session_id, epoch, round_id, base_len, digest, token, text in rows
-    ]
+    fence = from_fence(message.fence, needs_digest=message.verdict.HasField("finish"))
+    return VerifyResult(fence, outcome, from_timing(message.timing), message.continues)
 
 
 def _verdict(message: verifier_pb2.Verdict) -> Verdict:
@@ -209,6 +162,7 @@ def _verdict(message: verifier_pb2.Verdict) -> Verdict:
         finish=from_finish(message.finish) if message.HasField("finish") else None,
         logprobs=from_logprobs(logprobs),
         prompt_logprobs=EncodedLogprobs(message.prompt_logprobs) if message.prompt_logprobs else (),
+        proposer=Proposer(message.proposer.drafter, message.proposer.model_id),
         **{name: getattr(message, name) for name in _VERDICT_FIELDS},
     )
 

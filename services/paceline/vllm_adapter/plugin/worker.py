@@ -19,7 +19,7 @@ from paceline.runtime.trust import Connect
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.processors import may_draft_ahead
 from paceline.speculation.tree_timing import DraftRoundTrip
-from paceline.types.draft_tree import MAX_PATH_TOKENS, Commits, TreeUpdate
+from paceline.types.draft_tree import MAX_PATH_TOKENS, Commits, Trees
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
 from paceline.types.workers import DraftInfo, Release, Side, VerifierInfo
@@ -214,7 +214,7 @@ class Worker:
         self._link.put(tasks)
         if step_us:
             commits = [session.commit() for session in asked]
-            self._link.put([Commits(commits, round(now * 1e6), step_us, self._round_trip.allowance_us)])
+            self._link.put([Commits.of(commits, round(now * 1e6), step_us, self._round_trip.allowance_us)])
         return ready, len(self._pending)
 
     def end_round(self) -> bool:
@@ -249,10 +249,10 @@ class Worker:
                 del self._pending[fence.session_id]
                 self._on_draft(lease.session, self._valid_tokens(outcome))
 
-    def _receive_trees(self, updates: Sequence[TreeUpdate]) -> None:
-        if echo_us := max(update.echo_us for update in updates):
-            self._round_trip.observe(echo_us, time.monotonic())
-        for update in updates:
+    def _receive_trees(self, trees: Trees) -> None:
+        if trees.echo_us:
+            self._round_trip.observe(trees.echo_us, time.monotonic())
+        for update in trees.updates():
             lease = self._leases.get(update.session_id)
             if lease is not None and lease.session.lease_epoch == update.lease_epoch:
                 lease.buffer.replace(update.id, update.tree)

@@ -1,0 +1,201 @@
+"""Whole steps round-trip as columns, and through the adapter for older releases."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from paceline.types import wire
+from paceline.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, Trees, TreeUpdate
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import (
+    Fence,
+    Finish,
+    FinishReason,
+    Proposal,
+    Proposer,
+    Resync,
+    ResyncReason,
+    Timing,
+    TokenLogprobs,
+    TokenSource,
+    Verdict,
+    VerifyResult,
+    token_sources,
+)
+from paceline.v1 import draft_pb2, verifier_pb2
+
+from tests.congruence.test_wire import draft_tasks, names, tokens, u32, u64, verify_tasks
+
+FENCE = Fence("s", "i", 1, 2, 3, bytes(8))
+VERDICT = Verdict((5, 6), (TokenSource.ACCEPTED, TokenSource.CORRECTED), 2, 1, "ab", verifier_model_id="m")
+MODEL = Paths.of(Proposal((5, 7), "model", "small", (0.5, 0.5)))
+LOOKUP = Paths.of(Proposal((5,), "ngram", "copies", (0.5,)))
+
+
+def sent(message):
+    return type(message).FromString(message.SerializeToString())
+
+
+def trees_of(*proposers, tree_id=1):
+    return Trees.of([TreeUpdate("s", 1, tree_id, DraftTree(3, proposers))])
+
+
+@st.composite
+def paths(draw):
+    confidences = draw(st.binary(min_size=1, max_size=6))
+    size = TOKEN_BYTES * len(confidences)
+    return Paths(draw(names), draw(names), draw(u32), draw(st.binary(min_size=size, max_size=size)), confidences)
+
+
+@st.composite
+def updates(draw):
+    trees = st.builds(DraftTree, u32, st.lists(paths(), max_size=2).map(tuple), st.binary(), st.just(draw(u32)))
+    update = st.builds(TreeUpdate, names, u64, u64, trees, st.just(draw(u64)))
+    return draw(st.lists(update, min_size=1, max_size=3, unique_by=lambda one: one.session_id))
+
+
+@st.composite
+def ordinary_results(draw):
+    accepted = draw(tokens)
+    verify_len = len(accepted) + draw(st.integers(0, 2))
+    verdict = Verdict(
+        (*accepted, draw(u32)),
+        token_sources(verify_len, len(accepted)),
+        verify_len,
+        len(accepted),
+        draw(names),
+        verifier_model_id="m",
+        drafter=draw(names),
+        tree_id=draw(u64),
+        proposer=Proposer(draw(names), draw(names)),
+        confidences=draw(st.binary(max_size=3)),
+    )
+    fence = Fence(draw(names), "i", draw(u64), draw(u64), draw(u32), b"")
+    return VerifyResult(fence, verdict, Timing(residence_us=draw(u64)), draw(st.booleans()))
+
+
+@pytest.mark.parametrize(
+    ("verify_len", "accepted", "expected"), [(0, 0, "T"), (2, 0, "C"), (2, 1, "AC"), (2, 2, "AAB")]
+)
+def test_sources_follow_from_the_counts(verify_len, accepted, expected):
+    assert "".join(source.name[0] for source in token_sources(verify_len, accepted)) == expected
+
+
+@given(st.lists(ordinary_results(), max_size=4))
+def test_ordinary_results_round_trip_as_columns(results):
+    message = verifier_pb2.VerdictColumns()
+    assert wire.to_verdicts(results, message) == []
+    assert wire.from_verdicts(sent(message)) == results
+
+
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        Resync(ResyncReason.FAILED),
+        replace(VERDICT, finish=Finish(FinishReason.STOP)),
+        replace(VERDICT, logprobs=(TokenLogprobs(-1.0, 1),) * 2),
+        replace(VERDICT, prompt_logprobs=(TokenLogprobs(-1.0, 1),)),
+        replace(VERDICT, lossy=True),
+        replace(VERDICT, cached=16),
+        replace(VERDICT, tokens=(5,), sources=(TokenSource.ACCEPTED,)),
+    ],
+)
+def test_other_results_keep_their_full_records(outcome):
+    message = verifier_pb2.VerdictColumns()
+    other = VerifyResult(FENCE, outcome)
+    assert wire.to_verdicts([other, VerifyResult(FENCE, VERDICT)], message) == [other]
+    assert [result.outcome for result in wire.from_verdicts(message)] == [VERDICT]
+
+
+def test_only_an_ending_needs_a_digest():
+    result = VerifyResult(replace(FENCE, prefix_digest=b""), VERDICT)
+    assert wire.from_verify_result(wire.to_verify_result(result)) == result
+    ending = replace(result, outcome=replace(VERDICT, finish=Finish(FinishReason.STOP)))
+    with pytest.raises(InvalidRequest, match="prefix_digest"):
+        wire.from_verify_result(wire.to_verify_result(ending))
+
+
+@pytest.mark.parametrize(
+    ("column", "values"),
+    [("texts", []), ("tokens", [5]), ("tokens", [5, 6, 7]), ("verify_lens", [0]), ("proposer_indices", [1])],
+)
+def test_inconsistent_verdict_columns_are_refused(column, values):
+    message = verifier_pb2.VerdictColumns()
+    wire.to_verdicts([VerifyResult(FENCE, VERDICT)], message)
+    getattr(message, column)[:] = values
+    with pytest.raises(InvalidRequest):
+        wire.from_verdicts(message)
+
+
+@given(updates(), verify_tasks)
+def test_trees_share_a_batch_with_tasks(updates, task):
+    batch = sent(wire.to_verify_batch("r", [Trees.of(updates), task]))
+    assert [trees.updates() for trees in wire.read_trees(batch, pytest.fail)] == [updates]
+    assert list(map(wire.from_verify_task, batch.tasks)) == [task]
+
+
+@given(st.lists(st.builds(Commit, names, u64, u32, tokens.map(list)), max_size=3), draft_tasks)
+def test_commits_share_a_batch_with_tasks(rows, task):
+    commits = Commits.of(rows, 1, 2, 3)
+    batch = sent(wire.to_draft_batch("r", [commits, task]))
+    assert commits.sessions == rows
+    assert list(map(wire.from_commits, batch.commits)) == [commits]
+    assert list(map(wire.from_draft_task, batch.tasks)) == [task]
+
+
+@given(updates())
+def test_an_older_peer_exchanges_a_record_for_each_tree(updates):
+    message = draft_pb2.DraftBatchResult()
+    wire.write_trees(Trees.of(updates), message, as_columns=False)
+    assert (len(message.trees), len(message.tree_columns)) == (len(updates), 0)
+    assert wire.read_trees(sent(message), pytest.fail) == [Trees.of(updates)]
+
+
+@pytest.mark.parametrize("as_columns", [True, False])
+@pytest.mark.parametrize("num_bytes", [7, 8, 16])
+def test_malformed_trees_are_left_out_with_a_warning(num_bytes, as_columns):
+    good = trees_of(MODEL)._replace(session_ids=["other"])
+    message = draft_pb2.DraftBatchResult()
+    for trees in (trees_of(LOOKUP, MODEL._replace(tokens=bytes(num_bytes))), good):
+        wire.write_trees(trees, message, as_columns=as_columns)
+    warnings = []
+    assert wire.read_trees(message, lambda *text: warnings.append(text)) == [good]
+    assert len(warnings) == 1
+
+
+def test_an_older_verifiers_drafts_are_attributed_to_their_proposer():
+    older = wire.OlderVerifier()
+    first, second = older.encode("r", [trees_of(MODEL, LOOKUP, tree_id=7), trees_of(LOOKUP, tree_id=8)]).trees
+    records = [
+        VerifyResult(FENCE, replace(VERDICT, tree_id=tree.id, tree_proposer=index))
+        for tree in (first, second)
+        for index in (0, 1)
+    ]
+    results = older.results(verifier_pb2.VerifyBatchResult(), records, pytest.fail)
+    origins = [(result.outcome.tree_id, result.outcome.proposer.model_id) for result in results]
+    assert first.id < second.id
+    assert origins == [(7, "small"), (7, "copies"), (8, "copies"), (0, "")]
+
+
+def test_an_older_verifiers_plain_results_and_later_steps_are_read():
+    def step(token):
+        plain = verifier_pb2.PlainResults(
+            incarnation="i",
+            session_ids=["s"],
+            lease_epochs=[1],
+            round_ids=[2],
+            base_lens=[3],
+            prefix_digests=[bytes(8)],
+            tokens=[token],
+            texts=["a"],
+        )
+        return verifier_pb2.VerifyBatchResult(plain=plain)
+
+    message = step(5)
+    message.later_steps.append(step(6))
+    older = wire.OlderVerifier()
+    assert [older.results(part, [], pytest.fail) for part in older.steps(message)] == [
+        [VerifyResult(FENCE, Verdict((token,), (TokenSource.TARGET_ONLY,), 0, 0, "a"), continues=True)]
+        for token in (5, 6)
+    ]
