@@ -10,36 +10,40 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
+
+import numpy as np
 
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.engine.interface import Slice, SliceResult, StepPlan, StepResult
+from paceline.engine.fake.model import Context
+from paceline.engine.fake.predictions import Predictions, Rows, step_result
+from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.simulation.events import StepClock
-from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.simulation.recording import Exchange, Recording
 from paceline.simulation.step_times import StepTimes
 from paceline.speculation.length import DraftLength, LengthPolicy
-from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.messages import Proposal
 
 _VOCAB_SIZE = 2**31
-_NO_PREDICTION = Prediction((_VOCAB_SIZE - 1,), (0.0,))
+_NO_PREDICTION = _VOCAB_SIZE - 1
 
 
 class ReplayEngine(FakeEngine, ABC):
     """Keeps real KV pages and a real prefix cache, but nothing in them."""
 
     def __init__(self, model_id: str, times: StepTimes, kv_tokens: int) -> None:
-        super().__init__(FakeOptions(), kv_tokens=kv_tokens, model_id=model_id)
+        super().__init__(FakeOptions(), kv_tokens=kv_tokens, model_id=model_id, sleep=None)
         self._info = replace(self._info, vocab_size=_VOCAB_SIZE, context_length=kv_tokens)
         self._times = times
-        self._is_real_time = False
 
     def serve_in_real_time(self) -> None:
         """Make each step last its duration, bookkeeping included. The tokens must be the fake tokenizer's."""
         self._info = replace(self._info, vocab_size=self.options.vocab_size)
-        self._is_real_time = True
+        self._sleep = time.sleep
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         return self._times.points
@@ -54,21 +58,31 @@ class ReplayEngine(FakeEngine, ABC):
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
         self._table.publish(session_id, tokens, length)
 
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
+        return self._table.fork(parent_id, fork_id, length, max_len) is not None
+
+    def write(self, session_id: str, start: int, tokens: Sequence[int]) -> Context:
+        """The context is empty, because a replayed token depends only on its seed and position."""
+        end = start + len(tokens)
+        self._table.check_writable(session_id, start, end)
+        self._table.session_pages(session_id).length = end
+        return ()
+
+    def step_seconds(self, num_rows: int, num_sequences: int) -> float:
+        return self._times.seconds(num_sequences, num_sequences, num_rows - num_sequences)
+
     def step(self, plan: StepPlan) -> StepResult:
-        started = time.perf_counter()
-        self._table.begin(plan)
-        self._table.commit(plan)
-        results = [self._replay(piece) if piece.samples else SliceResult(()) for piece in plan.slices]
-        sampled_rows = sum(piece.samples for piece in plan.slices)
-        duration_s = self._times.seconds(sampled_rows, len(plan.slices), plan.rows - sampled_rows)
-        result = StepResult.of(results, duration_s)
-        if self._is_real_time:
-            time.sleep(max(0.0, started + duration_s - time.perf_counter()))
-        return result
+        slices, num_rows = plan.slices, plan.rows
+        sampled_rows = sum(piece.samples for piece in slices)
+        duration_s = self._times.seconds(sampled_rows, len(slices), num_rows - sampled_rows)
+        with self.timed_step(num_rows, duration_s):
+            for piece in slices:
+                self.write(piece.session_id, piece.start, piece.tokens)
+            return self._replay(slices, duration_s)
 
     @abstractmethod
-    def _replay(self, piece: Slice) -> SliceResult:
-        """Return the recorded samples of a slice."""
+    def _replay(self, slices: Sequence[Slice], duration_s: float) -> StepResult:
+        """Return the recorded samples."""
 
 
 class ReplayTarget(ReplayEngine):
@@ -76,34 +90,48 @@ class ReplayTarget(ReplayEngine):
         super().__init__("target", times, kv_tokens)
         self._exchanges = exchanges
 
-    def _replay(self, piece: Slice) -> SliceResult:
-        # The padding covers rows beyond the end of the answer, whose samples are never committed.
-        expected = self._exchanges[piece.sampling.seed].output[piece.first_noise_position :] + (0,) * piece.samples
-        return SliceResult(expected[: piece.samples])
+    def _replay(self, slices: Sequence[Slice], duration_s: float) -> StepResult:
+        samples = []
+        for piece in slices:
+            first, count = piece.first_noise_position, piece.samples
+            recorded = self._exchanges[piece.sampling.seed].output[first : first + count] if count else ()
+            # The padding covers rows beyond the end of the answer, whose samples are never committed.
+            samples.append(recorded + (0,) * (count - len(recorded)))
+        return StepResult(tuple(samples), duration_s)
 
 
 class ReplayDraftModel(ReplayEngine):
     def __init__(self, recording: Recording, times: StepTimes, kv_tokens: int, clock: StepClock) -> None:
         super().__init__("draft", times, kv_tokens)
-        self._predictions = recording.predictions
         self._clock = clock
+        self._lengths = [len(answer) for answer in recording.predictions]
+        self._starts = list(accumulate(self._lengths, initial=0))  # of each answer in the tables
+        predictions = [prediction for answer in recording.predictions for prediction in answer]
+        shape = len(predictions), max([1, *(len(prediction.tokens) for prediction in predictions)])
+        self._likeliest = np.full(shape, _NO_PREDICTION, np.int64)
+        self._probabilities = np.zeros(shape)
+        for row, (tokens, confidences) in enumerate(predictions):
+            self._likeliest[row, : len(tokens)] = tokens
+            self._probabilities[row, : len(confidences)] = confidences
 
-    def step(self, plan: StepPlan) -> StepResult:
-        started = time.thread_time()
-        result = super().step(plan)
-        self._clock.advance(result.duration_s, time.thread_time() - started)
-        return result
-
-    def _replay(self, piece: Slice) -> SliceResult:
-        answer, first = self._predictions[piece.sampling.seed], piece.first_noise_position
-        rows = [answer[position % len(answer)] for position in range(first, first + piece.samples)]
-        rows = [row if row.tokens else _NO_PREDICTION for row in rows]
-        count = piece.alternatives
-        likeliest = tuple(
-            SparseDistribution(tuple(ids[:count]), tuple(values[:count])) for ids, values in rows if count
+    def predict(self, contexts: Sequence[Context], rows: Rows, num_likeliest: int = 0) -> Predictions:
+        del contexts
+        starts, lengths = self._starts, self._lengths
+        coordinates = zip(rows.samplings, rows.positions, strict=True)
+        indices = [starts[sampling.seed] + position % lengths[sampling.seed] for sampling, position in coordinates]
+        likeliest = self._likeliest.take(indices, axis=0)
+        probabilities = self._probabilities.take(indices, axis=0)
+        return Predictions(
+            likeliest[:, 0], probabilities[:, 0], likeliest[:, :num_likeliest], probabilities[:, :num_likeliest]
         )
-        samples = tuple(row.tokens[0] for row in rows)
-        return SliceResult(samples, distributions=likeliest, confidence=rows[-1].confidences[0])
+
+    def _replay(self, slices: Sequence[Slice], duration_s: float) -> StepResult:
+        predicted = self.predict((), Rows.of(slices), max(piece.alternatives for piece in slices))
+        return step_result(slices, predicted, duration_s)
+
+    def _count_step(self, num_rows: int, duration_s: float, cpu_s: float) -> None:
+        super()._count_step(num_rows, duration_s, cpu_s)
+        self._clock.advance(duration_s, cpu_s)
 
 
 @dataclass(slots=True)

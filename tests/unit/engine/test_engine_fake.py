@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 import torch
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.fake import meter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files, parse_options
+from paceline.engine.fake.predictions import Rows
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
 from paceline.engine.interface import Engine, Slice, StepPlan
+from paceline.engine.step_output import draw
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
@@ -45,6 +50,32 @@ def test_a_chunk_samples_what_single_steps_do() -> None:
     step = engine.step(StepPlan(0, (Slice("s", 0, tokens, 20, sampling, prompt_len=len(PROMPT)),)))
     assert list(step.samples[0]) == drawn
     engine.check_integrity()
+
+
+@pytest.mark.parametrize("options", [{"temperature": 0}, {"temperature": 0.8}, {"temperature": 1, "top_k": 5}])
+def test_steps_and_predictions_equal_the_real_samplers(options) -> None:
+    engine = FakeEngine(FakeOptions(order=6, quality=0.9, eos=0))
+    samplings = {"a": SamplingParams(seed=3, **options), "b": SamplingParams(temperature=0)}
+    slices = tuple(
+        Slice(name, 0, PROMPT, 12, sampling, 5, choice=1, confidence=True, alternatives=3)
+        for name, sampling in samplings.items()
+    )
+    assert all(engine.reserve(name, 40) for name in samplings)
+    plan = StepPlan(0, slices)
+    result, expected = engine.step(plan), draw(plan, engine.forward(plan))
+    assert result.samples == expected.samples
+    assert result.confidences == pytest.approx(expected.confidences, abs=1e-5)
+    for ours, theirs in zip(result.distributions[0], expected.distributions[0], strict=True):
+        assert ours.ids == theirs.ids
+        assert ours.probabilities == pytest.approx(theirs.probabilities, abs=1e-5)
+    contexts = [engine.write("a", position, PROMPT[position : position + 1]) for position in range(4, len(PROMPT))]
+    assert tuple(engine.predict(contexts, Rows.of(slices[:1])).tokens) == expected.samples[0]
+
+
+def test_a_meter_counts_steps_and_rows(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv(meter.FOLDER_VARIABLE, str(tmp_path))
+    generate(FakeEngine(), 5)
+    assert meter.read_work(tmp_path, os.getpid())[:2] == (5, len(PROMPT) + 4)
 
 
 def test_rolled_back_tokens_are_forgotten() -> None:

@@ -1,25 +1,26 @@
-"""An engine whose logits are a hash of the seed and the last ``order`` tokens, sampled by the real sampler.
-
-A fake with ``quality`` below 1 is a draft model for the fake with the same seed. Its logits are blended with
-independent noise, so the acceptance rate falls with the quality.
-"""
+"""An engine around the fake model, with real KV pages and the real sampler's results."""
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import math
 import struct
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import fields, replace
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from paceline.engine import grammar
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS, FakeStates
-from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE, fake_tokenizer_files
+from paceline.engine.fake.meter import EngineMeter
+from paceline.engine.fake.model import Context, FakeModel
+from paceline.engine.fake.options import NAME, FakeOptions, parse_options
+from paceline.engine.fake.predictions import Predictions, Rows, needs_full_sampler, predict, sample_slices
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.interface import EngineInfo, FeatureRows, StepPlan, StepResult, require_layers
 from paceline.engine.kv_cache.blocks import KV, Blocks
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceeded
@@ -29,69 +30,19 @@ from paceline.engine.layers.projection import Projector
 from paceline.engine.step_output import draw
 from paceline.runtime.resources import local_resources
 from paceline.sampling.dense_sampler import sample_dense
-from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 
 __all__ = ["NAME", "FakeEngine", "FakeOptions", "fake_tokenizer_files", "parse_options"]
 
-NAME = "fake"
 _CONTEXT_LENGTH = 32768
-_TEXT = torch.tensor([byte == 32 or 97 <= byte <= 122 for byte in range(VOCAB_SIZE)])  # space and a–z
-_CACHED_CONTEXTS = 65536
-_NEVER = -1e4  # a logit that is never sampled, but finite because a grammar may allow only EOS
 _UNWRITTEN = -1
 _BLOCK_PAGES = 2
 
 
-@dataclass(frozen=True, slots=True)
-class FakeOptions:
-    """Options of a fake model, written in its name as ``fake:quality=0.8,step_ms=2``."""
-
-    seed: int = 0  # a draft model uses its target's
-    order: int = 2  # number of tokens that the next one depends on
-    vocab_size: int = VOCAB_SIZE  # the default matches the fake tokenizer
-    quality: float = 1.0  # 0 to 1; 1 is the target model itself
-    spread: float = 3.0  # standard deviation of the logits; higher is more confident
-    eos: float = 0.01  # approximate probability of EOS at each position
-    step_ms: float = 0.0  # fixed duration of a step
-    row_ms: float = 0.0  # additional duration per row
-
-    def __post_init__(self) -> None:
-        limits = {"order": 1, "vocab_size": 2, "quality": 0, "spread": 0, "eos": 0, "step_ms": 0, "row_ms": 0}
-        for name, minimum in limits.items():
-            if not minimum <= getattr(self, name) < math.inf:  # also rejects NaN
-                raise InvalidRequest(f"fake.{name}", expected=f"{minimum} or more", got=getattr(self, name))
-        for name in ("quality", "eos"):
-            if getattr(self, name) > 1:
-                raise InvalidRequest(f"fake.{name}", expected="at most 1", got=getattr(self, name))
-
-    @property
-    def eos_token_id(self) -> int:
-        return min(IM_END, self.vocab_size - 1)
-
-
-def parse_options(name: str) -> FakeOptions:
-    """Parse a name such as ``fake:quality=0.8,step_ms=2``. Raises InvalidRequest for an unknown or malformed option."""
-    kinds: dict[str, Callable[[str], int | float]] = {
-        field.name: int if field.type == "int" else float for field in fields(FakeOptions)
-    }
-    values: dict[str, int | float] = {}
-    head, _, tail = name.partition(":")
-    if head != NAME:
-        raise InvalidRequest("model", expected=f"{NAME}[:option=value,…]", got=name)
-    for pair in filter(None, tail.split(",")):
-        key, _, text = pair.partition("=")
-        if key not in kinds:
-            raise InvalidRequest("model", expected=f"fake options among {', '.join(kinds)}", got=key)
-        try:
-            values[key] = kinds[key](text)
-        except ValueError as error:
-            raise InvalidRequest(f"fake.{key}", expected="a number", got=text) from error
-    return FakeOptions(**values)  # type: ignore[arg-type]  # each value has its field's type
-
-
 class FakeEngine:
     """Stores tokens in place of KV entries, in real pages, so that a wrongly shared page changes the logits.
+
+    To step without a plan, call ``write`` and ``predict`` inside ``timed_step``, for ``step_seconds``.
 
     Args:
         sleep: Called with what its own computing leaves of each step's duration. Pass None in virtual time.
@@ -119,8 +70,9 @@ class FakeEngine:
         self._sleep = sleep
         self._computing_clock = clock
         self._duration = duration or self._default_duration
-        self._logits = functools.lru_cache(_CACHED_CONTEXTS)(self._compute_logits)
-        self.states = FakeStates(self._digest, self.options.order, projectors)
+        self._model = FakeModel(self.options)
+        self._meter = EngineMeter.from_environment()
+        self.states = FakeStates(self._model.digest, self.options.order, projectors)
         values = {field.name: str(getattr(self.options, field.name)) for field in fields(FakeOptions)}
         facts = {name: value for name, value in values.items() if not name.endswith("_ms")}
         facts |= {"engine": NAME, "torch": torch.__version__, "sampler": SAMPLER_VERSION, "grammar": grammar.VERSION}
@@ -202,14 +154,16 @@ class FakeEngine:
         self._pages_to_clear.update(new_pages)
         self._clear_new_pages()  # later, it would erase the copy
         first, count = new_pages[0] * PAGE, length % PAGE
-        parent_slots = self._table.slots(parent_id, length - count, length)
-        self._slots[first : first + count] = [self._slots[slot] for slot in parent_slots]
+        if count:
+            source = self._table.session_pages(parent_id).pages[length // PAGE] * PAGE
+            self._slots[first : first + count] = self._slots[source : source + count]
         return True
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
-        if self._table.publish(session_id, tokens, length):
-            held = self.held(session_id)[:length]
-            assert held == tuple(tokens[:length]), f"{session_id} holds {held}, publishes {tokens[:length]}"
+        if num_new_pages := self._table.publish(session_id, tokens, length):
+            start = (length // PAGE - num_new_pages) * PAGE
+            held = self._read(self._table.session_pages(session_id).pages, start, length)
+            assert held == tuple(tokens[start:length]), f"{session_id} holds {held}, publishes {tokens[start:length]}"
 
     def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
         del finished
@@ -226,47 +180,96 @@ class FakeEngine:
         self._table.check_integrity()
 
     def step(self, plan: StepPlan) -> StepResult:
-        started = self._computing_clock()
-        if plan.hidden_spec is not None:
-            require_layers(plan.hidden_spec.layers, LAYERS, "layers")
-        logits = self.forward(plan)
-        drawn = draw(plan, logits, sample_dense)
-        if plan.hidden_spec is not None:
-            parts = [self.states.hidden(piece, plan.hidden_spec, self.held(piece.session_id)) for piece in plan.slices]
-            drawn = replace(drawn, hidden=tuple(parts))
+        slices, spec = plan.slices, plan.hidden_spec
+        if spec is not None:
+            require_layers(spec.layers, LAYERS, "layers")
         duration_s = self._duration(plan)
+        with self.timed_step(plan.rows, duration_s):
+            logits = self.forward(plan)
+            scores = logits.numpy()
+            if needs_full_sampler(slices) or not np.isfinite(scores.max(axis=1)).all():
+                result = replace(draw(plan, logits, sample_dense), duration_s=duration_s)
+            else:
+                result = sample_slices(slices, scores, duration_s)
+            if spec is not None:
+                parts = [self.states.hidden(piece, spec, self.held(piece.session_id)) for piece in slices]
+                result = replace(result, hidden=tuple(parts))
+        return result
+
+    def step_seconds(self, num_rows: int, num_sequences: int) -> float:
+        """Return the duration of a step that samples one token for each sequence."""
+        del num_sequences
+        return (self.options.step_ms + self.options.row_ms * num_rows) / 1e3
+
+    @contextmanager
+    def timed_step(self, num_rows: int, duration_s: float) -> Iterator[None]:
+        """Make the enclosed computing last ``duration_s``, and count its CPU time as the engine's."""
+        started = self._computing_clock()
+        started_cpu_s = time.thread_time()
+        yield
+        self._count_step(num_rows, duration_s, time.thread_time() - started_cpu_s)
         if self._sleep is not None and duration_s > 0:
             self._sleep(max(0.0, duration_s - (self._computing_clock() - started)))
-        return replace(drawn, duration_s=duration_s)
+
+    def _count_step(self, num_rows: int, duration_s: float, cpu_s: float) -> None:
+        del duration_s
+        if self._meter is not None:
+            self._meter.add_step(num_rows, cpu_s)
 
     def check(self) -> None:
         """Do nothing: a fake engine cannot break."""
 
     def forward(self, plan: StepPlan) -> Tensor:
         """Write a plan's tokens and return float32 logits [rows, vocab] for its ``logit_rows``."""
-        self._table.begin(plan)
-        self._clear_new_pages()
-        rows: list[Tensor] = []
+        assert plan.slices, "a step needs at least one slice"
+        assert len({piece.session_id for piece in plan.slices}) == len(plan.slices), "a session appears twice"
+        order = self.options.order
+        contexts: list[Context] = []
         for piece in plan.slices:
-            assert all(0 <= token < self.options.vocab_size for token in piece.tokens), piece.tokens
-            pages = self._table.session_pages(piece.session_id).pages
-            for position, token in enumerate(piece.tokens, piece.start):
-                self._write_token(piece.session_id, position, token)
-            ends = [piece.start + row + 1 for row in piece.logit_rows]
-            rows += [self.next_logits(self._read(pages, max(0, end - self.options.order), end)) for end in ends]
-        self._table.commit(plan)
-        return torch.stack(rows) if rows else torch.empty(0, self.options.vocab_size)
+            text = self._store(piece.session_id, piece.start, piece.tokens)
+            stop = len(text) + 1
+            ends: Sequence[int] = range(stop - piece.samples, stop)
+            if piece.scored:
+                ends = [stop - len(piece.tokens) + row for row in piece.logit_rows]
+            contexts += [text[end - order if end > order else 0 : end] for end in ends]
+        return torch.from_numpy(self.logits_after(contexts))
 
-    def _write_token(self, session_id: str, position: int, token: int) -> None:
-        pages = self._table.session_pages(session_id).pages
-        slot = pages[position // PAGE] * PAGE + position % PAGE
-        self._slots[slot] = token
-        if self._info.features:
-            self.states.write(slot, self._read(pages, max(0, position + 1 - self.options.order), position + 1))
+    def write(self, session_id: str, start: int, tokens: Sequence[int]) -> Context:
+        """Replace a session's tokens from ``start`` on, and return the context of the token after them."""
+        return self._store(session_id, start, tokens)[-self.options.order :]
+
+    def predict(self, contexts: Sequence[Context], rows: Rows, num_likeliest: int = 0) -> Predictions:
+        """Sample the token after each context as ``step`` would, without logits processors. Uses no KV pages."""
+        return predict(self.logits_after(contexts), rows, num_likeliest)
+
+    def logits_after(self, contexts: Sequence[Context]) -> NDArray[np.float32]:
+        """Return the logits [R, vocab] of the token after each context."""
+        if contexts and type(self).next_logits is not FakeEngine.next_logits:
+            return torch.stack([self.next_logits(context) for context in contexts]).numpy()
+        return self._model.logits(contexts)
 
     def next_logits(self, tokens: list[int] | tuple[int, ...]) -> Tensor:
-        """Return the float32 logits [vocab] of the token after ``tokens``."""
-        return self._logits(tuple(tokens[-self.options.order :]))
+        """Return the float32 logits [vocab] of the token after ``tokens``. Override it to serve another model."""
+        return torch.from_numpy(self._model.logits([tuple(tokens[-self.options.order :])])[0])
+
+    def _store(self, session_id: str, start: int, tokens: Sequence[int]) -> tuple[int, ...]:
+        """Write tokens, and read them back from the pages together with the context of the first."""
+        order = self.options.order
+        end = start + len(tokens)
+        self._table.check_writable(session_id, start, end)
+        if self._pages_to_clear:
+            self._clear_new_pages()
+        session = self._table.session_pages(session_id)
+        pages = session.pages
+        assert 0 <= min(tokens) <= max(tokens) < self.options.vocab_size, tokens
+        slots = self._slots
+        for position, token in enumerate(tokens, start):
+            slots[pages[position // PAGE] * PAGE + position % PAGE] = token
+        if self._info.features:
+            for stop, slot in enumerate(self._table.slots(session_id, start, end), start + 1):
+                self.states.write(slot, self._read(pages, max(0, stop - order), stop))
+        session.length = end
+        return self._read(pages, start + 1 - order if start >= order else 0, end)
 
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
         assert projector in self._info.features, projector
@@ -295,38 +298,4 @@ class FakeEngine:
             self._slots[page * PAGE : (page + 1) * PAGE] = [_UNWRITTEN] * PAGE
 
     def _default_duration(self, plan: StepPlan) -> float:
-        return (self.options.step_ms + self.options.row_ms * plan.rows) / 1e3
-
-    def _compute_logits(self, context: tuple[int, ...]) -> Tensor:
-        options = self.options
-        logits = self._noise("table", context)
-        if options.quality < 1:
-            logits = options.quality * logits + (1 - options.quality) * self._noise("draft", context)
-        logits = logits * options.spread
-        if options.vocab_size == VOCAB_SIZE:  # readable, so that stop strings have something to match
-            logits = torch.where(_TEXT, logits, logits - 4 * options.spread - 8)
-            logits[IM_START] = -torch.inf
-        eos = options.eos_token_id
-        if options.eos <= 0:
-            logits[eos] = _NEVER
-        elif options.eos >= 1:
-            logits[eos] = logits.amax() + 50
-        else:
-            logits[eos] = self._eos_logit(context, logits)
-        return logits
-
-    def _eos_logit(self, context: tuple[int, ...], logits: Tensor) -> Tensor:
-        """Make EOS nearly certain after a fraction ``eos`` of contexts, and impossible after the others.
-
-        Greedy and sampled outputs then end equally often, and a draft model predicts the end as well as its target.
-        """
-        draw = int.from_bytes(self._digest("eos", context)[:8], "big") / 2**64
-        return logits.amax() + 50 if draw < self.options.eos else logits.new_tensor(_NEVER)
-
-    def _noise(self, stream: str, context: tuple[int, ...]) -> Tensor:
-        """Standard normal float32 [vocab], a function of (seed, stream, context)."""
-        seed = int.from_bytes(self._digest(stream, context)[:8], "big") >> 1
-        return torch.randn(self.options.vocab_size, generator=torch.Generator().manual_seed(seed))
-
-    def _digest(self, stream: str, context: tuple[int, ...]) -> bytes:
-        return hashlib.sha256(repr((self.options.seed, stream, context)).encode()).digest()
+        return self.step_seconds(plan.rows, len(plan.slices))
