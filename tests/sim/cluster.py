@@ -191,9 +191,12 @@ class Cluster(VirtualRouter):
 
     def _release(self, release: Release) -> None:
         link = self.links[release.side, release.address]
-        link.call(
-            partial(link.worker.release, release.session_id, release.lease_epoch), 1.0, lambda _: None, lambda _: None
-        )
+
+        def failed(_: PacelineError) -> None:
+            self.rounds.release_failed([release], self.world.now)
+            self._flush()
+
+        link.call(partial(link.worker.release, release.session_id, release.lease_epoch), 1.0, lambda _: None, failed)
 
     def _open(self, call: Open) -> None:
         worker = self.links[call.side, call.address].worker

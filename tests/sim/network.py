@@ -47,6 +47,7 @@ class Connection:
     def __init__(self, world: World, worker: SimVerifier | SimDraft, network: NetworkConditions, router: str) -> None:
         self.world, self.worker, self.network = world, worker, network
         self.up = False
+        self._frozen_until = 0.0
         self._router = router
         self._connects = 0
         self._last_arrival = {"▶": 0.0, "◀": 0.0}  # by direction
@@ -64,6 +65,10 @@ class Connection:
         self.streams = SimStreams(SimStream, drain_notice=None)
         self.stream = self.streams.add()
         return self.router_id
+
+    def freeze(self, until: float) -> None:
+        """Hold all messages without breaking the stream. Calls that expire meanwhile are never served."""
+        self._frozen_until = until
 
     def to_worker(self, tasks: list[Any]) -> None:
         router_id, generation = self.router_id, self.worker.generation
@@ -93,6 +98,8 @@ class Connection:
         rng, generation = self.world.rng, self.worker.generation
         request_lost, response_lost = (rng.random() < self.network.call_loss for _ in range(2))
         request_delay_s, response_delay_s = self._delay(), self._delay()
+        request_delay_s += max(0.0, self._frozen_until - self.world.now)
+        request_lost |= request_delay_s > timeout_s
 
         def serve() -> None:
             if not self.worker.alive or self.worker.generation != generation:
@@ -119,7 +126,7 @@ class Connection:
             self.world.log(f"{direction} {label} dropped")
             return
         self.world.log(f"{direction} {label}")
-        at = self.world.now + self._delay()
+        at = max(self.world.now, self._frozen_until) + self._delay()
         if self.world.rng.random() >= self.network.reorder:
             at = self._last_arrival[direction] = max(at, self._last_arrival[direction])
         self.world.at(at, arrive)

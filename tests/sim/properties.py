@@ -33,14 +33,14 @@ def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
 
 
 def check_after_settling(cluster: Cluster) -> None:
-    """Check that verifiers stop and free everything, and that only faults cause a resync."""
+    """Check that workers stop and free everything, and that only faults cause a resync."""
     cluster.settle()
     scenario, network = cluster.scenario, cluster.scenario.network
     for link in cluster.links.values():
-        if isinstance(worker := link.worker, SimVerifier) and worker.alive:
-            if network.call_loss or network.drop:  # a release may be missing
-                worker.verifier.expire(cluster.world.now, ttl_s=0.0)
-            assert (worker.sessions, worker.verifier.num_used_kv_tokens) == (0, 0), f"{worker.address} leaks"
+        worker = link.worker
+        assert not worker.alive or worker.sessions == 0, f"{worker.address} leaks sessions"
+        if isinstance(worker, SimVerifier) and worker.alive:
+            assert worker.verifier.num_used_kv_tokens == 0, f"{worker.address} leaks KV pages"
             worker.engine.check_integrity()
     loses_sessions = scenario.session_losses or scenario.step_failure_rate or scenario.verifier_faults
     if not (loses_sessions or network.drop or network.reorder):

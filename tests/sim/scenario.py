@@ -60,7 +60,6 @@ class Scenario:
     draft_run_s: tuple[float, float] = (0.0005, 0.004)  # range of a draft batch's duration
     output: tuple[int, int] = (1, 50)  # half-open range of a request's max_tokens
     full_length: bool = False  # whether every output runs to its max_tokens
-    streams: bool = False  # the requests that may merge rounds are HTTP streams
     speculation: tuple[SpeculationParams, ...] = ANY_SPECULATION  # each request picks one at random
     slow_draft_rate: float = 0.0  # fraction of draft batches that take far longer than the deadline
     cancel_rate: float = 0.0  # fraction of requests that the client cancels

@@ -275,6 +275,18 @@ def test_many_rounds_accept_drafts_from_the_trees_of_a_draft_model(scenario: Sce
     assert totals["accepted_from_branch"] > 0.1 * totals["accepted_from_model_tree"]
 
 
+@pytest.mark.parametrize("worker", [(Side.DRAFT, "d0"), (Side.VERIFIER, "t0")], ids=["draft", "verifier"])
+def test_a_frozen_worker_loses_its_abandoned_sessions_soon_after_it_resumes(worker) -> None:
+    cluster = Cluster(0, replace(TREES, verifiers=2, arrivals_s=0.01, output=(60, 61), speculation=(AUTO,)))
+    link = cluster.links[worker]
+    cluster.world.at(0.05, lambda: link.freeze(until=15.0))
+    check(cluster, cluster.run())
+    cluster.world.run(lambda: cluster.world.now > 14.0, 60)
+    assert link.worker.sessions
+    cluster.world.run(lambda: cluster.world.now > 19.0, 60)
+    assert link.worker.sessions == 0
+
+
 def test_drafting_ahead_and_trimming_survive_faults_and_leak_no_kv_pages() -> None:
     scenario = Scenario(
         verifiers=2,

@@ -7,9 +7,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from paceline.router.rounds.credit import rounds_per_chunk
 from paceline.types.params import SpeculationMode, SpeculationParams
-from paceline.types.requests import Committed
 from paceline.types.workers import Side
 
 from tests.sim.cluster import Cluster
@@ -60,33 +58,6 @@ def test_a_draft_worker_that_opens_sessions_but_never_drafts_costs_one_deadline(
     cluster = Cluster(0, replace(AUTO, sessions=sessions))
     cluster.links[Side.DRAFT, "d0"].network = NetworkConditions(drop=1)
     assert idle_s(cluster) <= AUTO.policy.draft_deadline_s + 4 * DELAY_S
-
-
-@pytest.mark.parametrize(
-    ("sessions", "step_s", "gap_s", "rounds"),
-    [
-        (16, 0.008, 0.02, 1),
-        (64, 0.008, 0.02, 2),
-        (256, 0.008, 0.02, 2),
-        (256, 0.008, 1, 8),
-        (256, 0.03, 0.02, 1),
-        (256, 0.008, 0, 1),
-        (256, 0, 0.02, 1),
-    ],
-)
-def test_streams_merge_rounds_only_under_load_and_within_the_gap(sessions, step_s, gap_s, rounds) -> None:
-    assert rounds_per_chunk(sessions, step_s, gap_s) == rounds
-
-
-@pytest.mark.parametrize(("gap_s", "chunks"), [(0, {1}), (0.0025, {1, 2})])
-def test_a_busy_cluster_applies_the_gap(gap_s, chunks) -> None:
-    policy = replace(PLAIN.policy, stream_merge_s=gap_s)
-    cluster = Cluster(
-        0, replace(PLAIN, sessions=16, arrivals_s=0.001, cost=StepCost(0.001, 0.0), policy=policy, streams=True)
-    )
-    check(cluster, cluster.run())
-    events = [event for outcome in cluster.outcomes.values() if outcome.spec.is_stream for event in outcome.events]
-    assert {event.verdict.num_rounds for event in events if isinstance(event, Committed)} == chunks
 
 
 def test_a_verifier_that_lost_a_round_is_told_to_release_its_session() -> None:

@@ -28,7 +28,7 @@ from paceline.runtime.trust import Connect
 from paceline.text.codec import TextCodec, codec_fingerprint
 from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire
-from paceline.types.draft_tree import Commits, Trees
+from paceline.types.draft_tree import Commits, Trees, count_sessions
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
@@ -100,8 +100,8 @@ class Listener(Protocol):
 
     def down(self, side: Side, address: str) -> None: ...
 
-    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
-        """Record the router time spent encoding these tasks since ``start``, on the ``perf`` clock."""
+    def record_encode_time(self, start: float) -> None:
+        """Record the router time spent encoding tasks since ``start``, on the ``perf`` clock."""
         ...
 
 
@@ -289,7 +289,7 @@ class Link(Generic[TaskT]):
             tasks, self._outbox = self._outbox, []
             start = self._perf()
             messages = list(self._messages(tasks))
-            self._listener.record_encode_time(tasks, start)
+            self._listener.record_encode_time(start)
             for message in messages:
                 async with asyncio.timeout(WRITE_TIMEOUT_S):
                     await call.write(message)
@@ -306,7 +306,7 @@ class Link(Generic[TaskT]):
             yield from self._messages(tasks[half:])
             return
         self.counters.messages_sent += 1
-        self.counters.sessions_sent += len(session_ids_of(tasks))
+        self.counters.sessions_sent += count_sessions(tasks)
         self.counters.bytes_sent += size
         yield message
 
@@ -324,16 +324,6 @@ class Link(Generic[TaskT]):
             sessions = self._adapter.receive(self.address, message, start)
             self.counters.messages_received += sessions > 0  # heartbeats do not count
             self.counters.sessions_received += sessions
-
-
-def session_ids_of(tasks: Iterable[Task]) -> list[str]:
-    session_ids = []
-    for task in tasks:
-        if isinstance(task, Commits | Trees):
-            session_ids += dict.fromkeys(task.session_ids)
-        else:
-            session_ids.append(task.fence.session_id)
-    return session_ids
 
 
 def error_of(error: grpc.aio.AioRpcError) -> PacelineError:

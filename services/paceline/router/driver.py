@@ -18,10 +18,8 @@ from paceline.discovery.links import (
     DraftAdapter,
     Info,
     Link,
-    Task,
     VerifierAdapter,
     WorkerAdapter,
-    session_ids_of,
 )
 from paceline.discovery.sources import members
 from paceline.router.chat.formats import chat_format_of, format_warnings
@@ -195,8 +193,8 @@ class Driver:
         self.flush()
         self._apply_membership(self._membership.down((side, address)))
 
-    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
-        self._rounds.record_router_time(session_ids_of(tasks), start)
+    def record_encode_time(self, start: float) -> None:
+        self._rounds.record_router_time(start)
 
     def connection_errors(self, side: Side) -> str:
         reasons = [f"{address}: {link.last_error}" for (kind, address), link in self._links.items() if kind is side]
@@ -223,7 +221,7 @@ class Driver:
     def _on_drafts(self, address: str, results: Sequence[DraftResult], start: float) -> None:
         self._rounds.on_drafts(address, results, self._clock())
         self.flush()
-        self._rounds.record_router_time([result.fence.session_id for result in results], start)
+        self._rounds.record_router_time(start)
 
     def _on_versions(self, address: str, versions: tuple[DrafterInfo, ...]) -> None:
         self._rounds.draft_versions_changed(address, versions, self._clock())
@@ -242,7 +240,7 @@ class Driver:
     def _commit(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
         self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
-        self._rounds.record_router_time([result.fence.session_id for result in results], start)
+        self._rounds.record_router_time(start)
 
     def _on_heartbeat(self, address: str, session_ids: Collection[str], kv_held: int) -> None:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)
@@ -319,6 +317,8 @@ class Driver:
             await self._link(calls[0]).release(*calls)
         except PacelineError as error:
             log.debug("release of %d sessions on %s: %s", len(calls), calls[0].address, error)
+            self._rounds.release_failed(calls, self._clock())
+            self.flush()
 
     def workers(self) -> tuple[WorkerState, ...]:
         """Return the state of every worker, verifiers first."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from importlib import metadata
 
@@ -29,9 +30,9 @@ log = logging.getLogger(__name__)
 
 REFRESH_INTERVAL_S = 1.0
 
-# Target model, drafter, tokens drafted, verified, accepted and committed, and the source of the last committed token.
+# Target model, drafter, tokens drafted, verified and accepted, and the sources of the committed tokens.
 # This is a plain tuple because it is built for every round, and a NamedTuple is slower to build.
-_RoundShape = tuple[str, str, int, int, int, int, TokenSource]
+_RoundShape = tuple[str, str, int, int, int, tuple[TokenSource, ...]]
 
 
 class RouterMetrics:
@@ -45,7 +46,7 @@ class RouterMetrics:
         self._model = cache(partial(_ModelSeries, registry))
         self._workers: dict[str, Callable[..., Scalar]] = {}  # one such cache per address, dropped with the worker
         self._positions: dict[tuple[str, str], list[tuple[Scalar, Scalar]]] = {}  # accepted and rejected, by position
-        self._pending_rounds: dict[_RoundShape, int] = {}
+        self._pending_rounds: Counter[_RoundShape] = Counter()  # expanded on refresh
         self._draft_wait = registry.histogram(metrics.PHASES, "draft")
         self._batch_wait = registry.histogram(metrics.PHASES, "batch")
         self._verify_wait = registry.histogram(metrics.PHASES, "verify")
@@ -108,45 +109,42 @@ class RouterMetrics:
     def count_warning(self, api: str, code: str) -> None:
         self._registry.scalar(metrics.REQUEST_WARNINGS, api, code).inc()
 
-    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+    def rounds_ended(self, facts: Iterable[RoundFact]) -> None:
+        """Record a step. Its rounds share a few shapes and times, so each of those is recorded once, with a count."""
+        shapes: list[_RoundShape] = []
+        times = []
+        gaps = []
         for fact in facts:
-            self.round_ended(fact)
-
-    def round_ended(self, fact: RoundFact) -> None:
-        """Record a round. This is a hot path, so token counts are only tallied by shape and expanded on refresh."""
-        committed = fact.committed
-        if committed is None:
-            self._lost_rounds.inc()
-            return
-        verdict = committed.verdict
-        num_tokens, num_rounds = len(verdict.tokens), verdict.num_rounds
-        shape = (
-            verdict.verifier_model_id,
-            committed.drafter,
-            committed.drafted,
-            verdict.verify_len,
-            verdict.accepted,
-            num_tokens // num_rounds,
-            verdict.sources[-1] if num_tokens else TokenSource.TARGET_ONLY,
-        )
-        self._pending_rounds[shape] = self._pending_rounds.get(shape, 0) + num_rounds
-        for score in fact.late_scores:
-            series = partial(self._scalar, metrics.LATE_DRAFT_VERDICTS, verdict.verifier_model_id, score.drafter)
-            series("accepted").inc(score.num_matching)
-            series("rejected").inc(score.is_refuted)
-        if num_tokens:
-            model = self._model(verdict.verifier_model_id)
-            if committed.index:
-                model.itl.observe(fact.since_s / num_tokens, num_tokens)
-            else:
-                model.ttft.observe(fact.since_s)
-        draft_s = fact.waits.draft_us / 1e6
-        verify_s = fact.waits.verify_us / 1e6
-        if committed.drafted or fact.missed_draft:
-            self._draft_wait.observe(draft_s)
-        batch_s = max(0.0, fact.lasted_s - draft_s - verify_s)  # rounding must not decrease the sum
-        self._batch_wait.observe(batch_s / num_rounds, num_rounds)
-        self._verify_wait.observe(verify_s / num_rounds, num_rounds)
+            committed = fact.committed
+            if committed is None:
+                self._lost_rounds.inc()
+                continue
+            verdict = committed.verdict
+            model_id = verdict.verifier_model_id
+            shapes.append(
+                (model_id, committed.drafter, committed.drafted, verdict.verify_len, verdict.accepted, verdict.sources)
+            )
+            draft_us = fact.waits.draft_us
+            had_drafts = committed.drafted > 0 or fact.missed_draft
+            times.append((fact.lasted_s, draft_us, fact.waits.verify_us, had_drafts))
+            if verdict.tokens:
+                if committed.index:
+                    gaps.append((model_id, fact.since_s, len(verdict.tokens)))
+                else:
+                    self._model(model_id).ttft.observe(fact.since_s)
+            for score in fact.late_scores:
+                series = partial(self._scalar, metrics.LATE_DRAFT_VERDICTS, model_id, score.drafter)
+                series("accepted").inc(score.num_matching)
+                series("rejected").inc(score.is_refuted)
+        self._pending_rounds.update(shapes)
+        for (model_id, gap_s, num_tokens), count in Counter(gaps).items():
+            self._model(model_id).itl.observe(gap_s / num_tokens, num_tokens * count)
+        for (lasted_s, draft_us, verify_us, had_drafts), count in Counter(times).items():
+            if had_drafts:
+                self._draft_wait.observe(draft_us / 1e6, count)
+            batch_s = max(0.0, lasted_s - (draft_us + verify_us) / 1e6)  # rounding must not decrease the sum
+            self._batch_wait.observe(batch_s, count)
+            self._verify_wait.observe(verify_us / 1e6, count)
 
     def _render(self, *, native: bool, vllm: bool) -> str:
         self._refresh()
@@ -160,7 +158,7 @@ class RouterMetrics:
         return (render("router", totals) if native else "") + (render_vllm(totals, default_model) if vllm else "")
 
     def _refresh(self) -> None:
-        rounds, self._pending_rounds = self._pending_rounds, {}
+        rounds, self._pending_rounds = self._pending_rounds, Counter()
         for shape, count in rounds.items():
             self._record_rounds(shape, count)
         if self._router is None:
@@ -197,11 +195,12 @@ class RouterMetrics:
             _record_worker(state, self._workers[state.address])
 
     def _record_rounds(self, shape: _RoundShape, count: int) -> None:
-        model_id, drafter, drafted, verified, accepted, num_tokens, last_source = shape
+        model_id, drafter, drafted, verified, accepted, sources = shape
+        num_tokens = len(sources)
         model = self._model(model_id)
         model.verify_length.observe(verified, count)
         if num_tokens:  # all tokens but the last are accepted drafts
-            model.committed[last_source].inc(count)
+            model.committed[sources[-1]].inc(count)
             model.committed[TokenSource.ACCEPTED].inc(count * (num_tokens - 1))
         if not drafted:
             return

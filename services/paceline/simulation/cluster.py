@@ -25,7 +25,7 @@ from paceline.simulation.step_times import Overheads
 from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.speculation.processors import AheadMode
 from paceline.types import wire
-from paceline.types.draft_tree import Commits, Trees
+from paceline.types.draft_tree import Commits, Trees, count_sessions
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.types.requests import Event
@@ -102,10 +102,10 @@ class VirtualCluster(VirtualRouter):
         self._draft_loop.work()
 
     def _request_drafts(self, address: str, tasks: Sequence[DraftTask | Commits]) -> None:
-        self._send((ROUTER, address), _count_sessions(tasks), partial(self._draft_loop.receive, ROUTER, tasks))
+        self._send((ROUTER, address), count_sessions(tasks), partial(self._draft_loop.receive, ROUTER, tasks))
 
     def _request_verdicts(self, address: str, tasks: Sequence[VerifyTask | Trees]) -> None:
-        self._send((ROUTER, address), _count_sessions(tasks), partial(self._verifier_loop.receive, ROUTER, tasks))
+        self._send((ROUTER, address), count_sessions(tasks), partial(self._verifier_loop.receive, ROUTER, tasks))
 
     def _open(self, call: Open) -> None:
         worker = self._verifier if call.side is Side.VERIFIER else self._draft
@@ -167,8 +167,4 @@ class VirtualCluster(VirtualRouter):
         self._draft_loop.finish(batch, replace(outcome, ended_s=self.now))
 
     def _send_drafts(self, router_id: str, results: Sequence[DraftResult | Trees]) -> None:
-        self._send((DRAFT, router_id), _count_sessions(results), partial(self._on_drafts, DRAFT, results))
-
-
-def _count_sessions(message: Sequence[object]) -> int:
-    return sum(len(set(part.session_ids)) if isinstance(part, Commits | Trees) else 1 for part in message)
+        self._send((DRAFT, router_id), count_sessions(results), partial(self._on_drafts, DRAFT, results))

@@ -21,8 +21,8 @@ class AheadGain:
         self._stopped_at: float | None = None
         self._stopped_batch_size = 0.0
 
-    def add(self, accepted: int) -> None:
-        self._mean.add(accepted)
+    def add(self, mean_accepted: float, num_rounds: int = 1) -> None:
+        self._mean.add_repeated(mean_accepted, num_rounds)
 
     def review(self, batch_size: float, now: float) -> bool:
         """Return whether to draft ahead."""

@@ -54,6 +54,7 @@ LATE_YIELD = 0.5  # of the ideal gain of unawaited drafts, since they queue and 
 MAX_CHEAP_WAIT = 0.18  # of a step; a shorter wait in every round costs less than the rounds in which a tree misses
 TYPICAL_DRAFT_STEPS = 4
 AHEAD_WEIGHT = 1 / 16  # of one round in a request's own gain from drafting ahead
+AHEAD_ROUNDS_PER_UPDATE = 16  # only renewals read the averages, so updating them in every round would waste time
 MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL = 4, 128  # rounds between other unawaited drafts; within these, one per step
 SLOW_BACKOFF = 4  # factor on that interval after a draft too slow to gain anything
 PRICED_POSITIONS = 8  # priced one by one
@@ -201,6 +202,7 @@ class SpeculationController:
         self.stats = stats
         self.has_buffer = False
         self._ahead_gain = Ema(AHEAD_WEIGHT, 0.0)
+        self._ahead_rounds: list[tuple[int, int, float]] = []  # the arguments of ``observe_ahead``, until averaged
         self.head: HeadAcceptance | None = None
         self._initial_prior = _initial_prior(stats)
         self._is_new = True
@@ -226,13 +228,9 @@ class SpeculationController:
         """Whether the next round waits for drafts."""
         return not self._skips_round and self._expects_gain
 
-    @property
-    def only_probes(self) -> bool:
-        """Whether unawaited drafts gain so little that they are requested only now and then."""
-        return self.has_buffer and self.stats.accepted_late.get(0.0) < MIN_LATE_GAIN
-
     def gains_ahead(self, batch_size: float, now: float) -> bool:
         """Whether drafting ahead pays for most requests, or for this one."""
+        self._average_ahead_rounds()
         return self.stats.ahead_gain.review(batch_size, now) or self._ahead_gain.get(0.0) >= MIN_AHEAD_GAIN
 
     @property
@@ -343,11 +341,27 @@ class SpeculationController:
 
     def observe_ahead(self, verified: int, accepted: int, draft_step_s: float = 0.0) -> None:
         """Learn from a round whose session is drafted ahead."""
-        if draft_step_s:
-            self.stats.draft_step_s.add(draft_step_s)
-        self._add_speed(DraftedRound(0.0, verified, accepted))
-        self._ahead_gain.add(accepted)
-        self.stats.ahead_gain.add(accepted)
+        self._ahead_rounds.append((verified, accepted, draft_step_s))
+        if len(self._ahead_rounds) >= AHEAD_ROUNDS_PER_UPDATE:
+            self._average_ahead_rounds()
+
+    def _average_ahead_rounds(self) -> None:
+        count = len(self._ahead_rounds)
+        if not count:
+            return
+        verified, accepted, draft_steps_s = zip(*self._ahead_rounds, strict=True)
+        self._ahead_rounds.clear()
+        stats = self.stats
+        mean_verified = sum(verified) / count
+        mean_accepted = sum(accepted) / count
+        for average in (self._verified, stats.verified):
+            average.add_repeated(mean_verified, count)
+        for average in (self._accepted, self._ahead_gain, stats.accepted):
+            average.add_repeated(mean_accepted, count)
+        stats.wait_s.add_repeated(0.0, count)
+        stats.ahead_gain.add(mean_accepted, count)
+        if known_s := list(filter(None, draft_steps_s)):
+            stats.draft_step_s.add_repeated(sum(known_s) / len(known_s), len(known_s))
 
     def _add_speed(self, drafted: DraftedRound) -> None:
         self.stats.observe(drafted)

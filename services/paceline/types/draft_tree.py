@@ -202,3 +202,8 @@ class Commits(NamedTuple):
     def sessions(self) -> list[Commit]:
         tokens = [self.tokens[start:end] for start, end in pairwise(accumulate(self.counts, initial=0))]
         return list(map(Commit, self.session_ids, self.lease_epochs, self.positions, tokens))
+
+
+def count_sessions(message: Iterable[object]) -> int:
+    """Count the sessions in a message, whose parts are columns or belong to one session."""
+    return sum(len(set(part.session_ids)) if isinstance(part, (Commits, Trees)) else 1 for part in message)

@@ -385,7 +385,7 @@ class RoundStats:
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
         """Count a verdict: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
-        self.rounds += verdict.num_rounds
+        self.rounds += 1
         self.drafted += drafted
         self.missed_drafts += missed
         self.lossy |= verdict.lossy

@@ -199,7 +199,7 @@ class DraftInfo:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Release a session on a worker. This is best effort: workers also expire idle sessions."""
+    """Release a session on a worker. A failed call is repeated, and workers also expire idle sessions."""
 
     side: Side
     address: str
@@ -207,6 +207,7 @@ class Release:
     lease_epoch: int
     appended: tuple[int, ...] = ()  # draft workers only: tokens committed since the last draft request
     append_from: int = 0
+    attempt: int = 1
 
 
 @dataclass(slots=True)

@@ -84,7 +84,7 @@ class Listener:
     def down(self, side: Side, address: str) -> None:
         self.downs += 1
 
-    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
+    def record_encode_time(self, start: float) -> None:
         pass
 
 

@@ -43,11 +43,11 @@ def parse(text: str) -> dict[tuple[str, ...], float]:
 def recorded_metrics() -> RouterMetrics:
     """Record a completion of 8 tokens in four rounds, a cancelled request and a rejected one."""
     metrics = RouterMetrics(MetricRegistry(), "beside")
-    metrics.round_ended(make_round(0, [T], since_s=2.0))
-    metrics.round_ended(make_round(1, [A, A, C], drafted=4, verified=4))
-    metrics.round_ended(make_round(4, [A, A, B], drafted=3, verified=2))
-    metrics.round_ended(make_round(7, [C], drafted=1, verified=1))
-    metrics.round_ended(RoundFact("s", NO_TRACE, 5, None))
+    metrics.rounds_ended([make_round(0, [T], since_s=2.0)])
+    metrics.rounds_ended([make_round(1, [A, A, C], drafted=4, verified=4)])
+    metrics.rounds_ended([make_round(4, [A, A, B], drafted=3, verified=2)])
+    metrics.rounds_ended([make_round(7, [C], drafted=1, verified=1)])
+    metrics.rounds_ended([RoundFact("s", NO_TRACE, 5, None)])
     completed = Completed(Finish(FinishReason.LENGTH), prompt_tokens=5, completion_tokens=8)
     metrics.request_ended(RequestFact("big", 0.25, 5, 3.0, completed))
     metrics.request_ended(RequestFact("big", 0.5, 7, 9.0, GeneratorExit()))
@@ -72,7 +72,7 @@ def test_tokens_are_counted_by_source_and_fate() -> None:
 def test_late_drafts_count_up_to_their_first_wrong_token() -> None:
     metrics = RouterMetrics(MetricRegistry(), "beside")
     scores = LateDraftScore("model", 3, is_refuted=False), LateDraftScore("model", 2, is_refuted=True)
-    metrics.round_ended(replace(make_round(1, [T]), late_scores=scores))
+    metrics.rounds_ended([replace(make_round(1, [T]), late_scores=scores)])
     found = parse(metrics.pages()["/metrics"]())
     late = {key[1:]: value for key, value in found.items() if key[0] == "paceline_late_draft_verdicts_total"}
     assert late == {("big", "model", "accepted"): 5, ("big", "model", "rejected"): 1}

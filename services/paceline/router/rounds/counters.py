@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from paceline.speculation.steering import CanaryStatus, FiredRule
-from paceline.types.facts import AheadOutcome
+from paceline.types.facts import AheadOutcome, RoundFact
 from paceline.types.workers import CacheTier, LinkCounters, Side, UnusedDrafter
 
 
@@ -43,11 +44,26 @@ class RoundCounters:
     verify_wait_us: int = 0
     network_us: int = 0
 
-    def count_ahead(self, outcome: AheadOutcome, hidden_draft_us: int) -> None:
-        self.ahead_hits += outcome is AheadOutcome.HIT
-        self.ahead_misses += outcome is AheadOutcome.MISS
-        self.ahead_absent += outcome is AheadOutcome.ABSENT
-        self.hidden_draft_us += hidden_draft_us
+    def count_rounds(self, facts: Iterable[RoundFact]) -> None:
+        outcomes = []
+        for fact in facts:
+            if fact.committed is None:
+                continue
+            verdict = fact.committed.verdict
+            outcomes.append(fact.ahead)
+            self.committed_tokens += len(verdict.tokens)
+            self.drafted_tokens += fact.committed.drafted
+            self.verified_tokens += verdict.verify_len
+            self.accepted_tokens += verdict.accepted
+            self.missed_drafts += fact.missed_draft
+            self.hidden_draft_us += fact.hidden_draft_us
+            self.draft_wait_us += fact.waits.draft_us
+            self.verify_wait_us += fact.waits.verify_us
+            self.network_us += fact.waits.network_us
+        self.rounds += len(outcomes)
+        self.ahead_hits += outcomes.count(AheadOutcome.HIT)
+        self.ahead_misses += outcomes.count(AheadOutcome.MISS)
+        self.ahead_absent += outcomes.count(AheadOutcome.ABSENT)
 
     def opened(self, side: Side) -> None:
         if side is Side.VERIFIER:

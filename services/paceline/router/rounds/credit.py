@@ -31,11 +31,7 @@ class CreditGrants:
         credit = _credit(session, cohorts)
         remaining = session.credit.last_round - session.round_id + 1
         if not session.credit.renewal_round or remaining > credit or (credit > 1 and remaining <= credit // 2):
-            self.renew(session, cohorts)
-
-    def renew(self, session: Session, cohorts: Cohorts) -> None:
-        """Send the current credit and limits for a round that has already begun."""
-        self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
+            self._send(session, cohorts, EMPTY_PROPOSAL, is_update=True)
 
     def _send(self, session: Session, cohorts: Cohorts, proposal: Proposal, *, is_update: bool) -> None:
         assert session.verifier is not None, "only sessions that a verifier holds run rounds"

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.pending_draft import PendingDraft
-from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS
-from paceline.types.facts import AheadOutcome, LateDraftScore
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict
+from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees
+from paceline.types.facts import LateDraftScore
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Proposer, Verdict
 
 MAX_TREE_ORIGINS = 256  # reached only if the draft lease changes this often while a verdict is on its way
 
@@ -20,6 +20,7 @@ class TreeOrigin(NamedTuple):
 
     first_id: int
     lease: Lease
+    max_draft_tokens: dict[Proposer, int]  # the highest limit that each of their proposers had
 
 
 class Probe(NamedTuple):
@@ -42,7 +43,7 @@ class Probe(NamedTuple):
 
 
 class DraftSlot:
-    """The router's draft state for one session: its pending request, its proposal, and the trees that it has sent."""
+    """The router's draft state for one session: its pending request, its proposal, and the origins of its trees."""
 
     def __init__(self) -> None:
         self.call = PendingDraft()
@@ -53,8 +54,8 @@ class DraftSlot:
         self.renew_ahead_at = 0.0
         self.probe: Probe | None = None
         self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
-        self._scores: tuple[LateDraftScore, ...] = ()
-        self._origins: deque[TreeOrigin] = deque(maxlen=MAX_TREE_ORIGINS)  # oldest first
+        self.scores: tuple[LateDraftScore, ...] = ()
+        self._origins: deque[TreeOrigin] = deque(maxlen=MAX_TREE_ORIGINS)  # newest first
         self._last_tree_id = 0
         self._tree_end = 0  # the text length at which every path of the last tree is passed
         self.draft_step_us = 0  # as in the last tree
@@ -64,7 +65,6 @@ class DraftSlot:
 
     def begin_round(self) -> None:
         self.proposal = EMPTY_PROPOSAL
-        self.used_tree: TreeOrigin | None = None
         self.is_awaited = False
         self.is_scored = False  # its verdict tells what waiting for the current drafter gains
         self.is_missed = False
@@ -90,25 +90,6 @@ class DraftSlot:
         if self.is_awaited:
             self.batch_share = batch_share
 
-    def take_from_tree(self, verdict: Verdict) -> None:
-        for origin in self._origins:
-            if origin.first_id <= verdict.tree_id <= self._last_tree_id:
-                self.used_tree = origin
-                confidence = tuple(FRACTIONS[value] for value in verdict.confidences)
-                self.proposal = Proposal((0,) * verdict.verify_len, *verdict.proposer, confidence)
-
-    def ahead_outcome(self, text_len: int) -> AheadOutcome | None:
-        if not self.ahead_since_round:
-            return None
-        if self.used_tree is not None:
-            return AheadOutcome.HIT
-        return AheadOutcome.MISS if self.has_tree(text_len) else AheadOutcome.ABSENT
-
-    @property
-    def hidden_us(self) -> int:
-        """The drafting time that the round did not have to wait for."""
-        return 0 if self.used_tree is None else self.draft_step_us * len(self.proposal.tokens)
-
     # Trees --------------------------------------------------------------------------------------------------------
 
     def draft_ahead(self, round_id: int, renew_at: float) -> None:
@@ -133,12 +114,22 @@ class DraftSlot:
     def has_tree(self, text_len: int) -> bool:
         return text_len < self._tree_end
 
-    def record_tree(self, tree_id: int, lease: Lease, position: int, draft_step_us: int) -> None:
-        if not self._origins or self._origins[-1].lease is not lease:
-            self._origins.append(TreeOrigin(tree_id, lease))
+    def record_paths(self, trees: Trees, row: int, tree_id: int, lease: Lease) -> None:
+        if not self._origins or self._origins[0].lease is not lease:
+            self._origins.appendleft(TreeOrigin(tree_id, lease, {}))
+        limits = self._origins[0].max_draft_tokens
+        if trees.max_draft_tokens[row] > limits.get(trees.proposers[row], 0):
+            limits[trees.proposers[row]] = trees.max_draft_tokens[row]
         self._last_tree_id = tree_id
-        self._tree_end = position + MAX_PATH_TOKENS
-        self.draft_step_us = draft_step_us
+        self._tree_end = trees.positions[row] + MAX_PATH_TOKENS
+        self.draft_step_us = trees.draft_step_us
+
+    def lease_of_tree(self, verdict: Verdict) -> Lease | None:
+        """Return the lease under which a verdict's drafts were made, or None if no such drafts were sent."""
+        for first_id, lease, limits in self._origins:
+            if first_id <= verdict.tree_id <= self._last_tree_id:
+                return lease if verdict.verify_len <= limits.get(verdict.proposer, 0) else None
+        return None
 
     # Probes -------------------------------------------------------------------------------------------------------
 
@@ -154,17 +145,17 @@ class DraftSlot:
     def end_probe(self, score: LateDraftScore) -> None:
         self.probe = None
         if score.num_matching or score.is_refuted:
-            self._scores += (score,)
+            self.scores += (score,)
 
     def take_scores(self) -> tuple[LateDraftScore, ...]:
-        scores = self._scores
-        self._scores = ()
+        scores = self.scores
+        self.scores = ()
         return scores
 
     # Withdrawal ---------------------------------------------------------------------------------------------------
 
     def withdraw(self) -> None:
-        """Disown the drafts in flight. Sent trees remain, to attribute the verdicts that are already on their way."""
+        """Disown the drafts in flight. The origins of trees remain, to attribute the verdicts on their way."""
         self.stop_drafting_ahead()
         self.probe = None
 

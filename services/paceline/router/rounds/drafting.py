@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import defaultdict
 
 from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.draft_prefill import prefill_state
 from paceline.router.rounds.draft_requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
@@ -33,15 +32,14 @@ from paceline.types.messages import (
     Proposal,
     Resync,
     TokenSource,
-    Verdict,
 )
+from paceline.types.requests import Committed
 
 
 class Drafting:
-    def __init__(self, state: RoundsState, placement: DraftPlacement, grants: CreditGrants, relay: Relay) -> None:
+    def __init__(self, state: RoundsState, placement: DraftPlacement, relay: Relay) -> None:
         self._state = state
         self._placement = placement
-        self._grants = grants
         self._relay = relay
         self._calibration: dict[str, RunningCalibration] = defaultdict(RunningCalibration)  # by drafter
 
@@ -79,7 +77,8 @@ class Drafting:
             controller.update_load(len(cohorts) + 1)
         may_use_trees = can_decode_on and self._can_draft_ahead(session, lease, verifier)
         if may_use_trees and self._prefers_trees(controller, cohorts, now):
-            task = self._request_ahead(session, cohorts, now)
+            _stop_waiting(session, cohorts)
+            task = request_ahead(session, cohorts, state.workers, state.policy, now)
         else:
             task = self._request_proposal(session, lease, cohorts, now)
             holds = _holds_batch(session, lease, cohorts, shares_processor=shares_processor)
@@ -106,13 +105,6 @@ class Drafting:
         if not (session.slot.call.on_time or session.slot.ahead_since_round):  # a slow renewal delays nothing
             return False
         return state.workers.may_draft_ahead(state.policy.draft_ahead, verifier, lease.worker)
-
-    def _request_ahead(self, session: Session, cohorts: Cohorts, now: float) -> DraftTask | None:
-        _stop_waiting(session, cohorts)
-        task = request_ahead(session, cohorts, self._state.workers, self._state.policy, now)
-        if session.slot.ahead_since_round == session.round_id and session.on_credit:
-            self._grants.renew(session, cohorts)  # merged rounds would hold its commits back
-        return task
 
     def _request_proposal(self, session: Session, lease: Lease, cohorts: Cohorts, now: float) -> DraftTask | None:
         slot = session.slot
@@ -215,22 +207,24 @@ class Drafting:
         elif interval > probe_interval(cohorts.costs):  # the usual interval was set with the request
             session.slot.pause_until(session.round_id + interval)
 
-    def observe(self, session: Session, verdict: Verdict, cohorts: Cohorts) -> None:
-        """Learn from a committed round."""
-        is_heads_turn = verdict.drafter == HEAD or not verdict.verify_len  # the largest batches get no drafts
-        if session.head is not None and is_heads_turn and session.rounds_on_verifier > 1:
-            session.head.observe(verdict.accepted)
+    def observe(self, session: Session, committed: Committed, tree_lease: Lease | None, cohorts: Cohorts) -> None:
+        """Learn from a committed round. ``tree_lease`` is set if its drafts came from a tree."""
+        verdict = committed.verdict
+        if session.head is not None and session.rounds_on_verifier > 1:
+            is_heads_turn = verdict.drafter == HEAD or not verdict.verify_len  # the largest batches get no drafts
+            if is_heads_turn:
+                session.head.observe(verdict.accepted)
         slot = session.slot
         if slot.probe is not None:
             self._score_probe(session, slot.probe, cohorts)
         if session.controller is None or not session.is_auto or not (slot.is_scored or slot.ahead_since_round):
             return
-        if slot.used_tree is not None and slot.used_tree.lease is not session.draft:  # the verdict crossed a recall
+        if tree_lease is not None and tree_lease is not session.draft:  # the verdict crossed a recall
             return
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         if slot.ahead_since_round:
-            draft_step_us = 0 if slot.used_tree is None else slot.draft_step_us
+            draft_step_us = 0 if tree_lease is None else slot.draft_step_us
             session.controller.observe_ahead(verified, accepted, draft_step_us / 1e6)
         else:
             drafted = DraftedRound(
@@ -242,9 +236,8 @@ class Drafting:
                 drafting_share=slot.batch_share,
             )
             session.controller.observe(drafted, cohorts.costs)
-        if verified and slot.proposal.confidence:
-            proposal = slot.proposal
-            self._calibration[proposal.drafter].add(proposal.confidence, verified, accepted)
+        if 0 < verified <= len(committed.confidence):
+            self._calibration[committed.drafter].add(committed.confidence, verified, accepted)
 
 
 def _can_decode_on(session: Session, lease: Lease, cohorts: Cohorts) -> bool:

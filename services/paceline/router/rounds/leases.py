@@ -6,7 +6,9 @@ Every open, on either side, takes the session's next epoch, which makes response
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from paceline.router.rounds.actions import Open
@@ -19,6 +21,9 @@ from paceline.types.errors import PacelineError
 from paceline.types.messages import SessionOpen
 from paceline.types.workers import Release, Side
 
+log = logging.getLogger(__name__)
+
+MAX_RELEASE_ATTEMPTS = 64  # with their timeouts, these outlast the default session TTL of a worker
 FIRST_RETRY_S = 0.05
 MAX_BACKOFF_DOUBLINGS = 16
 
@@ -86,6 +91,17 @@ class Leases:
     def release(self, side: Side, address: str, opening: SessionOpen) -> None:
         self._state.actions.releases.append(Release(side, address, opening.session_id, opening.lease_epoch))
 
+    def retry_releases(self, calls: Sequence[Release], now: float) -> None:
+        """Repeat failed releases to one worker. A frozen one keeps its connection, and so its sessions too."""
+        retries = [replace(call, attempt=call.attempt + 1) for call in calls if call.attempt < MAX_RELEASE_ATTEMPTS]
+        if retries:
+            self._state.schedule(now + self.backoff_s(retries[0].attempt), partial(self._release_again, retries))
+
+    def _release_again(self, calls: Sequence[Release], now: float) -> None:
+        worker = self._state.workers.by_side(calls[0].side).get(calls[0].address)
+        if worker is not None and worker.up:  # the end of a connection releases its sessions
+            self._state.actions.releases.extend(calls)
+
     def release_draining(self, session: Session) -> None:
         if (lease := session.end_migration()) is not None:
             self._state.actions.releases.append(Release(Side.VERIFIER, lease.worker, session.session_id, lease.epoch))
@@ -95,6 +111,12 @@ class Leases:
         self._state.actions.events.append((session.session_id, error))
         self._records.round_lost(session)
         self.end(session)
+
+    def fail_unexpectedly(self, session_id: str) -> None:
+        """Log the exception that is being handled, and end only the session that caused it."""
+        log.exception("internal error in session %s", session_id)
+        if (session := self._state.sessions.get(session_id)) is not None:
+            self.fail(session, PacelineError("internal error; the router's log has the details"))
 
     def end(self, session: Session) -> None:
         """Remove a session and release it on both workers."""

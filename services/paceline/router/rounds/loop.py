@@ -17,7 +17,8 @@ Output changes only on a verdict with the current round's fence. Late, duplicate
 
 from __future__ import annotations
 
-from paceline.router.rounds.cohorts import Cohorts
+from collections.abc import Sequence
+
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.drafting import Drafting
 from paceline.router.rounds.lease import Lease
@@ -26,18 +27,26 @@ from paceline.router.rounds.records import RoundRecords, network_us
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
+from paceline.types.draft_tree import FRACTIONS
 from paceline.types.errors import StaleLease, dead_end
+from paceline.types.facts import AheadOutcome, RoundFact
 from paceline.types.messages import (
     HEAD,
     Fence,
     Finish,
     Resync,
     ResyncReason,
-    Timing,
     Verdict,
     VerifyResult,
 )
 from paceline.types.requests import Committed, Completed
+
+# Looking up an enum's member costs as much as a call.
+_VERIFYING = Phase.VERIFYING
+_HIT = AheadOutcome.HIT
+_MISS = AheadOutcome.MISS
+_ABSENT = AheadOutcome.ABSENT
+_unpack_fraction = list(FRACTIONS).__getitem__
 
 
 class RoundLoop:
@@ -68,7 +77,8 @@ class RoundLoop:
             cohorts.remove(session.session_id)
             session.enter(Phase.PAUSED)
             return
-        self._next_round(session, session.verifier, now, on_credit=False)
+        session.begin_round(now, traced=self._records.traced)
+        session.record_pairing(session.verifier, session.draft)
         task = self._drafting.request(session, session.verifier.worker, now)
         awaits_draft = session.slot.is_awaited
         draft_deadline = session.slot.call.deadline if awaits_draft else None
@@ -79,20 +89,6 @@ class RoundLoop:
             session.enter(Phase.DRAFTING)
         else:
             session.enter(Phase.READY)
-
-    def _continue(self, session: Session, verifier: Lease, cohorts: Cohorts, now: float) -> None:
-        """Follow the verifier into the round that it has begun on credit."""
-        if not session.on_credit:
-            cohorts.decode_on_credit(session.session_id)
-        self._next_round(session, verifier, now, on_credit=True)
-        if self._drafting.is_due(session, now):
-            self._drafting.request(session, verifier.worker, now)
-        if session.round_id >= session.credit.renewal_round or session.slot.waits or session.backpressured:
-            self._grants.review(session, cohorts)
-
-    def _next_round(self, session: Session, verifier: Lease, now: float, *, on_credit: bool) -> None:
-        session.begin_round(now, on_credit=on_credit, traced=self._records.traced)
-        self._records.round_began(session, verifier)
 
     def dispatch(self, now: float) -> None:
         for cohorts in self._state.cohorts.values():
@@ -112,33 +108,114 @@ class RoundLoop:
                     session.slot.dispatch(drafting_share)
                     self._grants.start(session, cohorts)
 
-    def on_verdict(self, session: Session, result: VerifyResult, now: float) -> None:
-        verifier, outcome = session.verifier, result.outcome
-        if session.phase is not Phase.VERIFYING or verifier is None:
-            self._state.counters.ignored_messages += 1
-        elif not session.expects(result.fence):
-            self._on_other_round(session, verifier, result.fence, now)
-        elif isinstance(outcome, Resync):
-            self._on_resync(session, verifier, outcome.reason, now)
-        else:
-            if outcome.tree_id:
-                session.slot.take_from_tree(outcome)
-            if not _is_valid_verdict(outcome, session):
-                self._verifiers.reopen(session, now, release=True)
-                return
-            cohorts = self._state.cohorts[verifier.worker]
-            self._commit(session, outcome, result.timing, cohorts, now)
-            if outcome.finish is not None:
-                self._complete(session, outcome.finish)
-            elif result.continues:
-                self._continue(session, verifier, cohorts, now)
-            else:
-                self.begin(session, now)
+    def commit_step(self, results: Sequence[VerifyResult], now: float) -> None:  # noqa: C901, PLR0912, PLR0915
+        """Commit one step of a verifier. An ordinary round takes no other path through the router's core."""
+        state = self._state
+        events = state.actions.events
+        facts = self._records.facts
+        traced = self._records.traced
+        for result in results:
+            session = state.sessions.get(result.fence.session_id)
+            if session is None or session.phase is not _VERIFYING or session.verifier is None:
+                state.counters.ignored_messages += 1
+                continue
+            verifier = session.verifier
+            verdict = result.outcome
+            slot = session.slot
+            try:
+                # Check the lease, the round and the position.
+                if not session.expects(result.fence, verifier):
+                    self._on_other_round(session, verifier, result.fence, now)
+                    continue
+                if isinstance(verdict, Resync):
+                    self._on_resync(session, verifier, verdict.reason, now)
+                    continue
+
+                # Find out whose drafts were verified.
+                tree_lease = slot.lease_of_tree(verdict) if verdict.tree_id else None
+                if tree_lease is not None:
+                    drafted = verdict.verify_len
+                    drafter, model_id = verdict.proposer
+                    confidence = tuple(map(_unpack_fraction, verdict.confidences))
+                elif verdict.drafter:
+                    drafter = verdict.drafter
+                    drafted, model_id = _verifiers_own_drafts(session, verdict)
+                    confidence = ()
+                else:
+                    drafted = len(slot.proposal.tokens)
+                    drafter = slot.proposal.drafter
+                    model_id = slot.proposal.proposer_model_id
+                    confidence = slot.proposal.confidence
+                fits_drafts = len(verdict.tokens) - 1 <= verdict.verify_len <= drafted
+                if not fits_drafts or not (verdict.tokens or verdict.finish):  # an empty one could repeat forever
+                    self._verifiers.reopen(session, now, release=True)
+                    continue
+
+                # Commit the tokens, and queue them for the client.
+                index = session.commit(verdict, drafted)
+                committed = Committed(
+                    index, verdict, session.round_id, session.epoch, drafted, drafter, model_id, confidence
+                )
+                events.append((session.session_id, committed))
+
+                # Learn what the drafts gained.
+                cohorts = state.cohorts[verifier.worker]
+                if not session.on_credit:
+                    round_trip_us = network_us(now - session.times.sent_at, result.timing)
+                    session.times.add_network_time(round_trip_us)
+                    cohorts.network_s.add(round_trip_us / 1e6)
+                self._drafting.observe(session, committed, tree_lease, cohorts)
+
+                # Describe the round for metrics, traces and the audit log.
+                draft = tree_lease or session.draft
+                if session.on_credit or tree_lease is not None:
+                    session.record_pairing(verifier, draft)
+                ahead = None
+                if slot.ahead_since_round:
+                    ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
+                lasted_s, since_s, waits = session.times.commit(now)
+                facts.append(
+                    RoundFact(
+                        session.session_id,
+                        session.trace,
+                        session.round_id,
+                        committed,
+                        lasted_s,
+                        slot.is_missed,
+                        waits,
+                        draft.worker if draft else "",
+                        verifier.worker,
+                        verifier.expected_cached_tokens,
+                        since_s,
+                        session.pairing,
+                        ahead,
+                        slot.draft_step_us * drafted if tree_lease else 0,
+                        slot.take_scores() if slot.scores else (),
+                    )
+                )
+
+                # End the output, begin the next round, or follow the verifier into the one that it began on credit.
+                if verdict.finish is not None:
+                    self._complete(session, verdict.finish)
+                elif not result.continues:
+                    self.begin(session, now)
+                else:
+                    if not session.on_credit:
+                        cohorts.decode_on_credit(session.session_id)
+                    session.continue_on_credit(traced)
+                    if self._drafting.is_due(session, now):
+                        self._drafting.request(session, verifier.worker, now)
+                    if session.round_id >= session.credit.renewal_round or slot.waits or session.backpressured:
+                        self._grants.review(session, cohorts)
+            except Exception:  # noqa: BLE001  # it must not affect the step's other sessions
+                self._leases.fail_unexpectedly(session.session_id)
+        self._records.report(self._leases.fail_unexpectedly)
 
     def _on_other_round(self, session: Session, verifier: Lease, fence: Fence, now: float) -> None:
         self._state.counters.ignored_messages += 1
         is_this_lease = (fence.incarnation, fence.lease_epoch) == (verifier.incarnation, verifier.epoch)
-        if is_this_lease and session.round_id < fence.round_id <= session.credit.max_round:  # a verdict was lost
+        if is_this_lease and session.round_id <= fence.round_id <= session.credit.max_round:
+            # A verdict was lost, or the verifier has another text.
             self._verifiers.reopen(session, now, release=True)
 
     def _on_resync(self, session: Session, verifier: Lease, reason: ResyncReason, now: float) -> None:
@@ -152,30 +229,6 @@ class RoundLoop:
             is_held = reason in {ResyncReason.PREFIX_MISMATCH, ResyncReason.OLD_ROUND}
             self._verifiers.reopen(session, now, release=is_held)
 
-    def _commit(self, session: Session, verdict: Verdict, timing: Timing, cohorts: Cohorts, now: float) -> None:
-        proposal = session.slot.proposal
-        by_verifier = verdict.drafter  # set if the verifier drafted the tokens itself
-        drafted = len(proposal.tokens) + (verdict.verify_len if by_verifier else 0)
-        proposer_model_id = by_verifier or proposal.proposer_model_id
-        if by_verifier == HEAD and session.model.head is not None:
-            drafted, proposer_model_id = verdict.verify_len, session.model.head.model_id
-        committed = Committed(
-            index=session.output_len,
-            verdict=verdict,
-            round_id=session.round_id,
-            lease_epoch=session.epoch,
-            drafted=drafted,
-            drafter=by_verifier or proposal.drafter,
-            proposer_model_id=proposer_model_id,
-            confidence=() if by_verifier else proposal.confidence,
-        )
-        session.commit(verdict, drafted)
-        self._state.actions.events.append((session.session_id, committed))
-        self._records.round_committed(session, committed, timing, now)
-        if not session.on_credit:
-            cohorts.network_s.add(network_us(now - session.times.sent_at, timing) / 1e6)
-        self._drafting.observe(session, verdict, cohorts)
-
     def _complete(self, session: Session, finish: Finish) -> None:
         self._state.counters.answers_completed += 1
         completed = Completed(
@@ -183,14 +236,14 @@ class RoundLoop:
             prompt_tokens=len(session.spec.prompt),
             completion_tokens=session.output_len,
             stats=session.stats,
-            waits=session.times.totals,
+            waits=session.times.totals(self._state.router_us_per_session),
         )
         self._state.actions.events.append((session.session_id, completed))
         self._leases.end(session)
 
 
-def _is_valid_verdict(verdict: Verdict, session: Session) -> bool:
-    """Check a verdict against its proposal. An empty verdict is invalid, since it could be retried forever."""
-    fits = bool(verdict.drafter) or verdict.verify_len <= len(session.slot.proposal.tokens)
-    max_tokens = verdict.verify_len + 1
-    return fits and len(verdict.tokens) <= max_tokens and bool(verdict.tokens or verdict.finish)
+def _verifiers_own_drafts(session: Session, verdict: Verdict) -> tuple[int, str]:
+    """Return the number of drafts and their model id, for a round that a head or a grammar drafted."""
+    if verdict.drafter == HEAD and session.model.head is not None:
+        return verdict.verify_len, session.model.head.model_id
+    return len(session.slot.proposal.tokens) + verdict.verify_len, verdict.drafter

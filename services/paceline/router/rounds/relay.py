@@ -45,7 +45,8 @@ class Relay:
             and session.draft.epoch == trees.lease_epochs[row]
             and 0 < session.slot.ahead_since_round <= trees.ids[row]
         ]
-        self._forward(trees, current)
+        if current:
+            self._forward(trees, current)
 
     def send(self, session: Session, draft: Lease, tree: DraftTree) -> None:
         """Send a tree that the router made itself."""
@@ -71,7 +72,7 @@ class Relay:
                 continue
             by_verifier[verifier.worker][row] = verifier.epoch
             if trees.tokens[row]:
-                session.slot.record_tree(tree_id, draft, trees.positions[row], trees.draft_step_us)
+                session.slot.record_paths(trees, row, tree_id, draft)
         for address, epochs in by_verifier.items():
             part = trees if len(epochs) == len(trees.ids) else trees.select(list(epochs))
             part = part._replace(lease_epochs=list(epochs.values()), ids=[tree_id] * len(epochs))

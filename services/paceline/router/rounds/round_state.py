@@ -13,6 +13,7 @@ class RoundTimes:
 
     last_commit_at: float  # the arrival time before the first commit
     advanced_at: float  # the latest progress other than a commit
+    initial_router_us: float = 0.0  # ``RoundsState.router_us_per_session`` when the session began
     began_at: float = 0.0
     ready_at: float = 0.0
     sent_at: float = 0.0
@@ -20,11 +21,10 @@ class RoundTimes:
     _total_draft_us: int = 0
     _total_verify_us: int = 0
     _total_network_us: int = 0
-    _total_router_us: float = 0.0
 
-    @property
-    def totals(self) -> Waits:
-        return Waits(self._total_draft_us, self._total_verify_us, int(self._total_router_us), self._total_network_us)
+    def totals(self, router_us_per_session: float) -> Waits:
+        router_us = int(router_us_per_session - self.initial_router_us)
+        return Waits(self._total_draft_us, self._total_verify_us, router_us, self._total_network_us)
 
     def begin(self, now: float) -> None:
         self.began_at = now
@@ -38,21 +38,20 @@ class RoundTimes:
     def mark_sent(self, now: float) -> None:
         self.sent_at = now
 
-    def commit(self, now: float) -> tuple[int, int]:
-        """End the round, and return the microseconds that it waited for drafts and for its verdict."""
-        draft_us = int((self.ready_at - self.began_at) * 1e6)
-        verify_us = int((now - self.sent_at) * 1e6)
-        self._total_draft_us += draft_us
-        self._total_verify_us += verify_us
-        self._total_network_us += self.network_us
+    def commit(self, now: float) -> tuple[float, float, Waits]:
+        """End the round and begin the next. Return its duration, the time since the previous commit, and its waits."""
+        waits = Waits(int((self.ready_at - self.began_at) * 1e6), int((now - self.sent_at) * 1e6), 0, self.network_us)
+        self._total_draft_us += waits.draft_us
+        self._total_verify_us += waits.verify_us
+        self._total_network_us += waits.network_us
+        lasted_s = now - self.began_at
+        since_s = now - self.last_commit_at
         self.last_commit_at = now
-        return draft_us, verify_us
+        self.begin(now)
+        return lasted_s, since_s, waits
 
     def add_network_time(self, network_us: int) -> None:
         self.network_us += network_us
-
-    def add_router_time(self, router_us: float) -> None:
-        self._total_router_us += router_us
 
     def advance(self, at: float) -> None:
         self.advanced_at = max(self.advanced_at, at)

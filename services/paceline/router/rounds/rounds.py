@@ -9,10 +9,8 @@ The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Callable, Collection, Sequence
 
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState
@@ -33,11 +31,7 @@ from paceline.speculation.steering import Steering
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
-from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-
-log = logging.getLogger(__name__)
-
-ResultT = TypeVar("ResultT", DraftResult, VerifyResult)
+from paceline.types.workers import DrafterInfo, DraftInfo, Release, Side, VerifierInfo
 
 
 def _no_clock() -> float:
@@ -49,7 +43,7 @@ class Rounds:
 
     Args:
         workers: the worker table, which this class keeps up to date.
-        observers: called at the end of every round. Without observers no ``RoundFact`` is built.
+        observers: called with the rounds of every step.
         traced: whether an observer creates round spans, which then become the parents of the workers' spans.
         perf: a clock in seconds for measuring router overhead. The default measures nothing.
     """
@@ -77,7 +71,7 @@ class Rounds:
         grants = CreditGrants(state, round_spans=self._records.traced)
         self._relay = Relay(state)
         self._drafts = DraftPlacement(state, self._leases, self._relay)
-        self._drafting = Drafting(state, self._drafts, grants, self._relay)
+        self._drafting = Drafting(state, self._drafts, self._relay)
         self._loop = RoundLoop(
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )
@@ -139,7 +133,7 @@ class Rounds:
 
     def submit(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
         """Start a session. Its events, or the error that ends it, appear in ``Actions.events``."""
-        session = self.sessions[spec.session_id] = Session(spec, model, now)
+        session = self.sessions[spec.session_id] = Session(spec, model, now, self._state.router_us_per_session)
         self.counters.answers_started += 1
         self._expiry.watch(session)
         self._verifiers.place(session, now)
@@ -205,12 +199,22 @@ class Rounds:
         else:
             self._verifiers.open_failed(session, call.address, error, now)
 
+    def release_failed(self, calls: Sequence[Release], now: float) -> None:
+        self._leases.retry_releases(calls, now)
+
     def on_drafts(self, address: str, results: Sequence[DraftResult], now: float) -> None:
         worker = self.workers.draft_workers.get(address)
         if worker is not None:
             worker.breaker.record_message(now)
         for result in results:
-            self._handle_isolated(self._drafting.on_result, result, now)
+            session = self.sessions.get(result.fence.session_id)
+            if session is None:
+                self.counters.ignored_messages += 1
+                continue
+            try:
+                self._drafting.on_result(session, result, now)
+            except Exception:  # noqa: BLE001  # it must not affect the other sessions
+                self._leases.fail_unexpectedly(session.session_id)
         self._loop.dispatch(now)
 
     def relay_trees(self, trees: Trees) -> None:
@@ -226,8 +230,7 @@ class Rounds:
             verifier.record_step(step, now)
         if cohorts is not None and step.duration_us:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
-        for result in results:
-            self._handle_isolated(self._loop.on_verdict, result, now)
+        self._loop.commit_step(results, now)
         self._loop.dispatch(now)
 
     def tick(self, now: float) -> None:
@@ -236,27 +239,10 @@ class Rounds:
         self._state.run_timers(now)
         self._loop.dispatch(now)
 
-    def record_router_time(self, session_ids: Iterable[str], start: float) -> None:
-        """Split the router time since ``start`` (on the ``perf`` clock) evenly among these sessions."""
-        spent_us = (self.perf() - start) * 1e6
-        self.counters.router_us += spent_us
-        sessions = list(filter(None, map(self.sessions.get, session_ids)))
-        for session in sessions:
-            session.times.add_router_time(spent_us / len(sessions))
+    def record_router_time(self, start: float) -> None:
+        """Split the router time since ``start`` (on the ``perf`` clock) evenly among all sessions."""
+        self._state.add_router_time((self.perf() - start) * 1e6)
 
     def _resume_session(self, session: Session, now: float) -> None:
         self._loop.begin(session, now)
         self._loop.dispatch(now)
-
-    def _handle_isolated(self, handler: Callable[[Session, ResultT, float], None], result: ResultT, now: float) -> None:
-        """Run a result handler so that an unexpected exception fails only that result's session."""
-        session = self.sessions.get(result.fence.session_id)
-        if session is None:
-            self.counters.ignored_messages += 1
-            return
-        try:
-            handler(session, result, now)
-        except Exception:
-            log.exception("internal error in session %s", session.session_id)
-            if session.session_id in self.sessions:
-                self._leases.fail(session, PacelineError("internal error; the router's log has the details"))

@@ -78,10 +78,10 @@ class SessionSpec:
 class Session:
     """One sequence being generated. Times are seconds on the caller's clock.
 
-    Invariant: ``tokens`` is the prompt plus every committed token, and ``digest`` covers exactly these.
+    Invariant: ``tokens`` is the prompt plus every committed token.
     """
 
-    def __init__(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
+    def __init__(self, spec: SessionSpec, model: VerifierInfo, now: float, initial_router_us: float = 0.0) -> None:
         self.spec = spec
         self.session_id = spec.session_id
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
@@ -90,7 +90,8 @@ class Session:
         self.model = model  # from its current verifier, or from a candidate before placement
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.tokens = [*spec.prompt, *spec.committed]
-        self.digest = PrefixDigest(self.tokens)
+        self._digest = PrefixDigest()
+        self._num_digested = 0  # only tasks and endings need the digest, so it is extended on demand
         self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
@@ -106,7 +107,7 @@ class Session:
         # The current round.
         self.round_id = 0
         self.trace = NO_TRACE
-        self.times = RoundTimes(now if spec.arrived_at is None else spec.arrived_at, advanced_at=now)
+        self.times = RoundTimes(now if spec.arrived_at is None else spec.arrived_at, now, initial_router_us)
         self.credit = GrantedCredit()
         self.on_credit = False  # the verifier began it without a task
         self.pairing = UNPAIRED
@@ -122,6 +123,13 @@ class Session:
     @property
     def output_len(self) -> int:
         return len(self.tokens) - len(self.spec.prompt)
+
+    @property
+    def digest(self) -> bytes:
+        if self._num_digested < len(self.tokens):
+            self._digest.extend(self.tokens[self._num_digested :])
+            self._num_digested = len(self.tokens)
+        return self._digest.value
 
     def enter(self, phase: Phase) -> None:
         assert phase in TRANSITIONS[self.phase], (self.phase, phase)
@@ -187,20 +195,30 @@ class Session:
 
     # Rounds -------------------------------------------------------------------------------------------------------
 
-    def begin_round(self, now: float, *, on_credit: bool, traced: bool) -> None:
+    def begin_round(self, now: float, *, traced: bool) -> None:
         self.round_id += 1
-        self.on_credit = on_credit
+        self.on_credit = False
         self.trace = round_trace(self.spec.trace, self.round_id) if traced else self.spec.trace
         self.times.begin(now)
         self.slot.begin_round()
 
-    def commit(self, verdict: Verdict, num_drafted: int) -> None:
-        self.tokens.extend(verdict.tokens)
-        self.digest.extend(verdict.tokens)
+    def continue_on_credit(self, traced: bool) -> None:
+        self.round_id += 1
+        if traced:
+            self.trace = round_trace(self.spec.trace, self.round_id)
+        if not self.on_credit:
+            self.on_credit = True
+            self.slot.begin_round()
+
+    def commit(self, verdict: Verdict, num_drafted: int) -> int:
+        """Return the index of the verdict's first token in the output."""
+        index = len(self.tokens) - len(self.spec.prompt)
+        self.tokens += verdict.tokens
         self.stats.add(verdict, num_drafted, self.slot.is_missed)
-        self.round_id += verdict.num_rounds - 1
         self.rounds_on_verifier += 1
-        self.attempts.on_commit()
+        if not self.on_credit:  # every placement is followed by a task
+            self.attempts.on_commit()
+        return index
 
     def record_pairing(self, verifier: Lease, draft: Lease | None) -> None:
         """Record the workers to which the round is attributed. The draft worker may be gone by its end."""
@@ -216,20 +234,16 @@ class Session:
                 self.pairing = replace(self.pairing, head_model=head.model_id, head_fingerprint=head.fingerprint)
             self._pairing_epochs = epochs
 
-    def expects(self, fence: Fence) -> bool:
+    def expects(self, fence: Fence, lease: Lease) -> bool:
         """Whether a result belongs to the round that is being verified."""
-        lease = self.verifier
         return (
-            lease is not None
-            and fence.round_id == self.round_id
+            fence.round_id == self.round_id
             and fence.base_len == len(self.tokens)
             and fence.lease_epoch == lease.epoch
             and fence.incarnation == lease.incarnation
-            and (not fence.prefix_digest or fence.prefix_digest == self.digest.value)
+            and (not fence.prefix_digest or fence.prefix_digest == self.digest)
         )
 
     def fence(self, lease: Lease) -> Fence:
         """Return the current round's fence for the worker that holds ``lease``."""
-        return Fence(
-            self.session_id, lease.incarnation, lease.epoch, self.round_id, len(self.tokens), self.digest.value
-        )
+        return Fence(self.session_id, lease.incarnation, lease.epoch, self.round_id, len(self.tokens), self.digest)

@@ -17,6 +17,7 @@ from paceline.types.workers import VerifierInfo
 log = logging.getLogger(__name__)
 
 MIN_TIMERS_TO_PRUNE = 256
+_NO_ACTIONS = Actions()
 
 
 class RoundsState:
@@ -27,6 +28,7 @@ class RoundsState:
         self.cohorts: dict[str, Cohorts] = {}  # by verifier
         self.counters = RoundCounters()
         self.actions = Actions()
+        self.router_us_per_session = 0.0  # the share of router time of a session that has always been open
         # A heap. Timers are never cancelled: a stale one does nothing when it fires, unless it is pruned first.
         self._timers: list[tuple[float, int, Callable[[float], None], Callable[[], bool]]] = []
         self._prune_at_size = MIN_TIMERS_TO_PRUNE
@@ -48,8 +50,14 @@ class RoundsState:
 
     def take_actions(self) -> Actions:
         actions = self.actions
+        if not actions:
+            return _NO_ACTIONS
         self.actions = Actions()
         return actions
+
+    def add_router_time(self, spent_us: float) -> None:
+        self.counters.router_us += spent_us
+        self.router_us_per_session += spent_us / max(1, len(self.sessions))
 
     def next_timer(self) -> float | None:
         return self._timers[0][0] if self._timers else None

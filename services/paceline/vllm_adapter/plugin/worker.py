@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-from paceline.discovery.links import DraftAdapter, Info, Link, Task
+from paceline.discovery.links import DraftAdapter, Info, Link
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect
@@ -279,7 +279,7 @@ class Worker:
         self._info, self._router_id = None, ""
         self.release_all()
 
-    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
+    def record_encode_time(self, start: float) -> None:
         """Only routers measure this."""
 
     def _select_drafter(self, info: DraftInfo) -> str:

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.discovery.links import from_draft_results, from_verify_results
-from paceline.router.rounds import loop, rounds
+from paceline.router.rounds import rounds
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Phase
 from paceline.router.rounds.state import MIN_TIMERS_TO_PRUNE
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
 from paceline.types.facts import RoundFact
-from paceline.types.messages import Trace, round_trace
+from paceline.types.messages import StepReport, Trace, VerifyResult, round_trace
 from paceline.types.params import SpeculationMode
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
@@ -33,13 +33,14 @@ def played(*commands: str) -> Router:
     return router
 
 
-def test_an_internal_error_fails_only_its_own_session(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_fails_only_its_own_session() -> None:
     router = played("verifier v", "submit s mode=off", "submit t mode=off", "opened s", "opened t")
-    monkeypatch.setattr(loop, "_is_valid_verdict", None)
-    (line, _) = router.play("verdict s 4")
-    assert line.startswith("s: PacelineError: internal error")
-    monkeypatch.undo()
-    assert "t: 4 at 0, target_only" in router.play("verdict t 4")
+    router.play("verdict t 4 lost")
+    broken = VerifyResult(router.tasks["s"][1].fence, outcome=None)
+    router.rounds.on_verdicts("v", [broken, router.last[1]], StepReport(), router.now)
+    lines = router.drain_actions()
+    assert any(line.startswith("s: PacelineError: internal error") for line in lines)
+    assert "t: 4 at 0, target_only" in lines
 
 
 def test_auto_drafts_from_the_second_round_of_a_verifier_on() -> None:
@@ -82,7 +83,7 @@ def test_a_rounds_trace_is_a_child_of_its_requests() -> None:
 
 def test_observers_are_notified_of_every_finished_round() -> None:
     router, facts = Router(), list[RoundFact]()
-    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.append,))
+    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.extend,))
     for command in ("verifier v", "submit s mode=off", "opened s", "verdict s 4", "verdict s 5", "cancel s"):
         router.play(command)
     assert [(fact.round_id, fact.committed and fact.committed.verdict.tokens) for fact in facts] == [
@@ -95,7 +96,7 @@ def test_observers_are_notified_of_every_finished_round() -> None:
 
 def test_a_round_says_how_long_its_client_had_to_wait_for_it() -> None:
     router, facts = Router(), list[RoundFact]()
-    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.append,))
+    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.extend,))
     script = """verifier v; submit s mode=off; wait 1; opened s; wait 2; verdict s 4; wait 4; verdict s 5
                 behind s; wait 8; verdict s 6; wait 16; caught-up s; wait 32; verdict s 7"""
     for command in script.replace("\n", ";").split(";"):

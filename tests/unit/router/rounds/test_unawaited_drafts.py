@@ -3,9 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from paceline.router.rounds.draft_slot import MAX_TREES
 from paceline.speculation.controller import SpeculationController
-from paceline.types.draft_tree import MAX_PATH_TOKENS
+from paceline.types.draft_tree import Trees
 from paceline.types.messages import StepReport
 
 from tests.scripts.test_rounds import Router
@@ -32,7 +31,7 @@ def facts():
 @pytest.fixture
 def router(facts, draft):
     """Session ``s`` decodes on credit beside another one, and has asked worker ``a`` for drafts."""
-    router = Router(facts.append)
+    router = Router(facts.extend)
     ahead = "ahead" if draft == TREE else ""
     play(router, f"verifier v {VERIFIER}", f"drafter a {ahead}", f"drafter b {ahead}")
     play(router, "submit plain mode=off", "opened plain", "verdict plain 4 on")
@@ -179,7 +178,9 @@ def test_a_disabled_draft_model_is_told_to_stop_drafting_ahead(router):
     assert router.play("verdict s 9 on") == ["s: 9 at 2, target_only"]
 
 
-@pytest.mark.parametrize("claim", [{"tree_id": 7}, {"tree_id": 0}, {"tree_proposer": 1}, {"verify_len": 5}], ids=str)
+@pytest.mark.parametrize(
+    "claim", [{"tree_id": 7}, {"tree_id": 0}, {"proposer": ("model", "other")}, {"verify_len": 5}], ids=str
+)
 def test_a_verdict_on_drafts_that_were_never_sent_commits_nothing(router, claim):
     play(router, TREE, "verdict s 5 6 9 lost")
     address, result = router.last
@@ -195,15 +196,36 @@ def test_the_tokens_of_a_replaced_verifier_do_not_reach_the_draft_worker(router)
 
 def test_the_tree_of_an_ended_session_is_dropped(router):
     play(router, TREE, "cancel s")
-    router.rounds.relay_trees(list(router.trees.values()))
+    router.rounds.relay_trees(Trees.of(list(router.trees.values())))
     assert router.drain_actions() == []
 
 
-def test_trees_are_bounded_until_the_text_passes_them(router):
-    assert sum(len(router.play(TREE)) for _ in range(MAX_TREES + 5)) == MAX_TREES
-    router.trees.clear()
-    play(router, *["verdict s 9 on"] * MAX_PATH_TOKENS)
-    assert router.play(TREE)
+@pytest.mark.parametrize(
+    "claim",
+    [
+        {"lease_epoch": 2},
+        {"incarnation": "w#1"},
+        {"round_id": 1},
+        {"round_id": 3},
+        {"base_len": 5},
+        {"prefix_digest": bytes(8)},
+    ],
+    ids=str,
+)
+def test_a_row_under_a_wrong_lease_or_position_delivers_nothing(router, claim):
+    play(router, "verdict s 5 on lost")
+    address, result = router.last
+    fence = replace(result.fence, **{"prefix_digest": b""} | claim)
+    router.rounds.on_verdicts(address, [replace(result, fence=fence)], StepReport(), router.now)
+    assert router.rounds.take_actions().events == []
+
+
+def test_the_trees_of_one_message_go_to_their_own_verifiers(router):
+    play(router, "lost b", f"verifier w {VERIFIER}", "submit t mode=auto prompt=7,8", "opened t draft", "opened t")
+    play(router, "verdict t 4 on", TREE, "tree t 1,2")
+    from_worker = [update._replace(lease_epoch=2, id=2) for update in router.trees.values()]
+    router.rounds.relay_trees(Trees.of(from_worker))
+    assert router.drain_actions() == ["buffer on v: s tree 3 at 4 with 5,6,7,8", "buffer on w: t tree 3 at 3 with 1,2"]
 
 
 def test_a_request_holds_its_batch_only_after_its_prefill():
