@@ -9,6 +9,8 @@ from paceline.types import wire
 from paceline.types.draft_tree import TOKEN_BYTES, Commit, Commits, DraftTree, Paths, Trees, TreeUpdate
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
+    DraftResult,
+    DraftTask,
     Fence,
     Finish,
     FinishReason,
@@ -21,11 +23,12 @@ from paceline.types.messages import (
     TokenSource,
     Verdict,
     VerifyResult,
+    VerifyTask,
     token_sources,
 )
 from paceline.v1 import draft_pb2, verifier_pb2
 
-from tests.congruence.test_wire import draft_tasks, names, tokens, u32, u64, verify_tasks
+from tests.congruence.test_wire import draft_results, draft_tasks, names, tokens, u32, u64, verify_tasks
 
 FENCE = Fence("s", "i", 1, 2, 3, bytes(8))
 VERDICT = Verdict((5, 6), (TokenSource.ACCEPTED, TokenSource.CORRECTED), 2, 1, "ab", verifier_model_id="m")
@@ -199,3 +202,65 @@ def test_an_older_verifiers_plain_results_and_later_steps_are_read():
         [VerifyResult(FENCE, Verdict((token,), (TokenSource.TARGET_ONLY,), 0, 0, "a"), continues=True)]
         for token in (5, 6)
     ]
+
+
+@st.composite
+def batches(draw, records, columns):
+    """Unrelated records, each followed by some that differ from it only in ``columns`` and their session."""
+    batch = []
+    for first in draw(st.lists(records, max_size=2)):
+        batch.append(first)
+        for other in draw(st.lists(records, max_size=2)):
+            fence = replace(other.fence, incarnation=first.fence.incarnation)
+            batch.append(replace(first, fence=fence, **{name: getattr(other, name) for name in columns}))
+    return batch
+
+
+@given(batches(verify_tasks, ["proposal", "trimmable", "trace"]))
+def test_verify_tasks_round_trip_in_order(tasks):
+    batch = sent(wire.to_verify_batch("r", tasks))
+    assert [task for run in batch.tasks for task in wire.read_verify_tasks(run)] == tasks
+    assert wire.count_tasks(batch) == len(tasks)
+
+
+@given(batches(draft_tasks, ["appended", "append_from", "max_draft_tokens", "max_lookup_tokens", "token_us", "trace"]))
+def test_draft_tasks_round_trip_in_order(tasks):
+    batch = sent(wire.to_draft_batch("r", tasks))
+    assert [task for run in batch.tasks for task in wire.read_draft_tasks(run)] == tasks
+
+
+@given(batches(draft_results, ["outcome"]))
+def test_draft_results_round_trip_in_order(results):
+    batch = draft_pb2.DraftBatchResult()
+    wire.write_draft_results(results, batch, as_columns=True)
+    assert [result for run in sent(batch).results for result in wire.read_draft_results(run)] == results
+
+
+@pytest.mark.parametrize(("as_columns", "num_records"), [(True, 1), (False, 3)])
+def test_rounds_with_the_same_settings_share_a_record_unless_the_peer_is_older(as_columns, num_records):
+    rounds = [(replace(FENCE, session_id=str(token)), Proposal((token,))) for token in range(3)]
+    encode = wire.to_verify_batch if as_columns else wire.OlderVerifier().encode
+    requests = [DraftTask(fence, proposal.tokens, 2, 4) for fence, proposal in rounds]
+    replies = draft_pb2.DraftBatchResult()
+    wire.write_draft_results([DraftResult(*one) for one in rounds], replies, as_columns=as_columns)
+    assert len(wire.to_draft_batch("r", requests, as_columns=as_columns).tasks) == num_records
+    assert len(replies.results) == num_records
+    assert len(encode("r", [VerifyTask(*one) for one in rounds]).tasks) == num_records
+
+
+@pytest.mark.parametrize(
+    ("part", "column", "values"),
+    [
+        ("fences", "round_ids", []),
+        ("fences", "session_ids", [""]),
+        ("fences", "prefix_digests", [b""]),
+        ("proposals", "token_counts", [2]),
+        ("proposals", "confidences", [1.5]),
+    ],
+)
+def test_inconsistent_task_columns_are_refused(part, column, values):
+    task = VerifyTask(FENCE, Proposal((1,), confidence=(0.5,)), trimmable=True)
+    (run,) = wire.to_verify_batch("r", [task, task]).tasks
+    getattr(getattr(run.more, part), column)[:] = values
+    with pytest.raises(InvalidRequest):
+        wire.read_verify_tasks(run)

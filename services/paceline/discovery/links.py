@@ -73,7 +73,7 @@ TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
 
 
 class WorkerAdapter(Protocol[TaskT_contra]):
-    """The RPCs and message encoding of one kind of worker."""
+    """The RPCs and message encoding of one link, which depend on its worker's kind and release."""
 
     @property
     def side(self) -> Side: ...
@@ -411,6 +411,7 @@ class DraftAdapter:
         on_versions: Callable[[str, tuple[DrafterInfo, ...]], None] = lambda *_: None,
         on_trees: Callable[[Trees], None] = lambda _: None,
     ) -> None:
+        self._takes_columns = False
         self._on_trees = on_trees
         self._on_versions = on_versions
         self._on_redis = on_redis
@@ -427,10 +428,11 @@ class DraftAdapter:
             raise error_of(error) from error
         if description.sampler_version in OUTDATED_SAMPLER_VERSIONS:
             raise _outdated("draft worker", description, "DraftService", "DraftService")
+        self._takes_columns = description.takes_columns
         return wire.from_draft_description(description)
 
     def encode(self, router_id: str, tasks: Sequence[DraftTask | Commits]) -> Any:
-        return wire.to_draft_batch(router_id, tasks)
+        return wire.to_draft_batch(router_id, tasks, as_columns=self._takes_columns)
 
     def receive(self, address: str, message: Any, start: float) -> int:
         if self._on_redis is not None and message.HasField("redis"):
@@ -469,8 +471,6 @@ class _VerifierStub(verifier_grpc.VerifierServiceStub):
 
 
 class VerifierAdapter:
-    """Serves one link, since the encoding depends on the verifier's release."""
-
     side = Side.VERIFIER
 
     def __init__(self, on_verdicts: OnVerdicts, on_heartbeat: OnHeartbeat, on_cache: OnCache, codecs: Codecs) -> None:
@@ -521,8 +521,10 @@ class VerifierAdapter:
 
 def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:
     """Decode draft results. A malformed one becomes an empty proposal, or is dropped if its fence is invalid too."""
-    fallback = partial(DraftResult, outcome=EMPTY_PROPOSAL)
-    return list(_decode_results(message.results, wire.from_draft_result, fallback, warn))
+    runs = _decode_results(
+        message.results, wire.read_draft_results, lambda fence: [DraftResult(fence, EMPTY_PROPOSAL)], warn
+    )
+    return [result for run in runs for result in run]
 
 
 def from_verify_results(

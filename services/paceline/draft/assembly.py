@@ -124,6 +124,7 @@ def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: st
         default_drafter=config.default_drafter or ("ngram" if "ngram" in by_name else preferred),
         preferred_drafter=preferred,
         takes_cache_salt=True,
+        takes_columns=True,
         fallback_drafter=FALLBACK if FALLBACK in by_name else "",
         resources=next((wire.to_resources(entry.resources) for entry in offered if entry.resources), None),
     )

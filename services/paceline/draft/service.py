@@ -25,9 +25,10 @@ from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.worker.service import Runner, WorkerService
 from paceline.runtime.worker.streams import RouterStream, Streams, reading
 from paceline.types import wire
+from paceline.types.draft_tree import Trees
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun
-from paceline.types.messages import DraftResult
+from paceline.types.messages import EMPTY_PROPOSAL, DraftResult, DraftTask
 from paceline.types.wire import from_chunk, to_want
 from paceline.types.workers import CacheTier, unversioned
 from paceline.v1 import common_pb2 as common
@@ -74,16 +75,24 @@ class DraftStreams(Streams):
 
     def deliver(self, routed: Iterable[RoutedResult]) -> None:
         """Send one message per router. Results for disconnected routers are dropped."""
-        messages: dict[str, pb.DraftBatchResult] = defaultdict(pb.DraftBatchResult)
+        by_router: dict[str, list[DraftResult | Trees]] = defaultdict(list)
         for router_id, result in routed:
-            if isinstance(result, DraftResult):
-                messages[router_id].results.append(wire.to_draft_result(result))
-            elif (stream := self.latest(router_id)) is not None:
-                wire.write_trees(result, messages[router_id], as_columns=stream.takes_columns)
-        for router_id, message in messages.items():
-            stream = self.latest(router_id)
-            if stream is not None:
-                stream.send(message)
+            by_router[router_id].append(result)
+        for router_id, results in by_router.items():
+            if (stream := self.latest(router_id)) is not None:
+                _send(stream, results)
+
+
+def _send(stream: RouterStream, results: Sequence[DraftResult | Trees]) -> None:
+    message = pb.DraftBatchResult()
+    replies = []
+    for result in results:
+        if isinstance(result, Trees):
+            wire.write_trees(result, message, as_columns=stream.takes_columns)
+        else:
+            replies.append(result)
+    wire.write_draft_results(replies, message, as_columns=stream.takes_columns)
+    stream.send(message)
 
 
 class RedisReporter:
@@ -411,11 +420,11 @@ class DraftService(WorkerService, DraftServiceServicer):
 
     def _take(self, message: pb.DraftBatch, stream: RouterStream) -> None:
         now = self._clock()
-        submitted = [self._submit(stream.router_id, task, now) for task in message.tasks]
-        results = [result for result in submitted if result is not None]
-        if results:
-            stream.send(pb.DraftBatchResult(results=results))
         stream.takes_columns = message.takes_columns
+        tasks = [task for run in message.tasks for task in self._read_tasks(run, stream)]
+        submitted = [self._submit(stream.router_id, task, now) for task in tasks]
+        if results := [result for result in submitted if result is not None]:
+            _send(stream, results)
         for commits in message.commits:
             try:
                 self._worker.commit(stream.router_id, wire.from_commits(commits), now)
@@ -423,13 +432,20 @@ class DraftService(WorkerService, DraftServiceServicer):
                 self._warn("router %s sent malformed commits: %s", stream.router_id, error)
         self._features.wake()  # evicted features may have been requested again
 
-    def _submit(self, router_id: str, message: pb.DraftTask, now: float) -> pb.DraftResult | None:
+    def _read_tasks(self, message: pb.DraftTask, stream: RouterStream) -> list[DraftTask]:
         try:
-            result = self._worker.submit(router_id, wire.from_draft_task(message), now)
+            return wire.read_draft_tasks(message)
         except Exception as error:  # noqa: BLE001  # must not affect the other tasks in the batch
-            self._warn("router %s sent a malformed draft task: %r", router_id, error)
-            return pb.DraftResult(fence=message.fence, proposal=pb.DraftProposal())
-        return wire.to_draft_result(result) if result is not None else None
+            self._warn("router %s sent a malformed draft task: %r", stream.router_id, error)
+            stream.send(pb.DraftBatchResult(results=[pb.DraftResult(fence=message.fence, proposal=pb.DraftProposal())]))
+            return []
+
+    def _submit(self, router_id: str, task: DraftTask, now: float) -> DraftResult | None:
+        try:
+            return self._worker.submit(router_id, task, now)
+        except Exception as error:  # noqa: BLE001  # must not affect the other tasks in the batch
+            self._warn("router %s sent an invalid draft task: %r", router_id, error)
+            return DraftResult(task.fence, EMPTY_PROPOSAL)
 
     def _wake(self) -> None:
         for lane in self._lanes:

@@ -449,3 +449,33 @@ class TreeColumns(_message.Message):
     draft_step_us: int
     echo_us: int
     def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., ids: _Optional[_Iterable[int]] = ..., positions: _Optional[_Iterable[int]] = ..., proposer_indices: _Optional[_Iterable[int]] = ..., max_draft_tokens: _Optional[_Iterable[int]] = ..., tokens: _Optional[_Iterable[bytes]] = ..., confidences: _Optional[_Iterable[bytes]] = ..., row_costs: _Optional[_Iterable[bytes]] = ..., proposers: _Optional[_Iterable[_Union[Proposer, _Mapping]]] = ..., draft_step_us: _Optional[int] = ..., echo_us: _Optional[int] = ...) -> None: ...
+
+class FenceColumns(_message.Message):
+    __slots__ = ("session_ids", "lease_epochs", "round_ids", "base_lens", "prefix_digests")
+    SESSION_IDS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_IDS_FIELD_NUMBER: _ClassVar[int]
+    BASE_LENS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    session_ids: _containers.RepeatedScalarFieldContainer[str]
+    lease_epochs: _containers.RepeatedScalarFieldContainer[int]
+    round_ids: _containers.RepeatedScalarFieldContainer[int]
+    base_lens: _containers.RepeatedScalarFieldContainer[int]
+    prefix_digests: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, session_ids: _Optional[_Iterable[str]] = ..., lease_epochs: _Optional[_Iterable[int]] = ..., round_ids: _Optional[_Iterable[int]] = ..., base_lens: _Optional[_Iterable[int]] = ..., prefix_digests: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ProposalColumns(_message.Message):
+    __slots__ = ("token_counts", "tokens", "confidence_counts", "confidences", "proposer_indices", "proposers")
+    TOKEN_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCE_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_INDICES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSERS_FIELD_NUMBER: _ClassVar[int]
+    token_counts: _containers.RepeatedScalarFieldContainer[int]
+    tokens: _containers.RepeatedScalarFieldContainer[int]
+    confidence_counts: _containers.RepeatedScalarFieldContainer[int]
+    confidences: _containers.RepeatedScalarFieldContainer[float]
+    proposer_indices: _containers.RepeatedScalarFieldContainer[int]
+    proposers: _containers.RepeatedCompositeFieldContainer[Proposer]
+    def __init__(self, token_counts: _Optional[_Iterable[int]] = ..., tokens: _Optional[_Iterable[int]] = ..., confidence_counts: _Optional[_Iterable[int]] = ..., confidences: _Optional[_Iterable[float]] = ..., proposer_indices: _Optional[_Iterable[int]] = ..., proposers: _Optional[_Iterable[_Union[Proposer, _Mapping]]] = ...) -> None: ...

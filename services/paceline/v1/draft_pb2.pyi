@@ -26,7 +26,7 @@ class DrafterDescription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ..., grows_trees: _Optional[bool] = ...) -> None: ...
 
 class DraftDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources", "takes_cache_salt", "takes_columns")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -37,6 +37,7 @@ class DraftDescription(_message.Message):
     FALLBACK_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     RESOURCES_FIELD_NUMBER: _ClassVar[int]
     TAKES_CACHE_SALT_FIELD_NUMBER: _ClassVar[int]
+    TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -47,10 +48,11 @@ class DraftDescription(_message.Message):
     fallback_drafter: str
     resources: _common_pb2.ComputeResources
     takes_cache_salt: bool
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ...) -> None: ...
+    takes_columns: bool
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., takes_cache_salt: _Optional[bool] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens", "tree_interval_us")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens", "load", "max_streamed_tokens", "tree_interval_us", "more")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +70,7 @@ class DraftTask(_message.Message):
     LOAD_FIELD_NUMBER: _ClassVar[int]
     MAX_STREAMED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TREE_INTERVAL_US_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -85,7 +88,28 @@ class DraftTask(_message.Message):
     load: VerifierLoad
     max_streamed_tokens: int
     tree_interval_us: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., max_streamed_tokens: _Optional[int] = ..., tree_interval_us: _Optional[int] = ...) -> None: ...
+    more: DraftTaskColumns
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ..., load: _Optional[_Union[VerifierLoad, _Mapping]] = ..., max_streamed_tokens: _Optional[int] = ..., tree_interval_us: _Optional[int] = ..., more: _Optional[_Union[DraftTaskColumns, _Mapping]] = ...) -> None: ...
+
+class DraftTaskColumns(_message.Message):
+    __slots__ = ("fences", "appended_counts", "appended", "append_from", "max_draft_tokens", "max_lookup_tokens", "token_us", "traceparents")
+    FENCES_FIELD_NUMBER: _ClassVar[int]
+    APPENDED_COUNTS_FIELD_NUMBER: _ClassVar[int]
+    APPENDED_FIELD_NUMBER: _ClassVar[int]
+    APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
+    MAX_DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MAX_LOOKUP_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_US_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENTS_FIELD_NUMBER: _ClassVar[int]
+    fences: _common_pb2.FenceColumns
+    appended_counts: _containers.RepeatedScalarFieldContainer[int]
+    appended: _containers.RepeatedScalarFieldContainer[int]
+    append_from: _containers.RepeatedScalarFieldContainer[int]
+    max_draft_tokens: _containers.RepeatedScalarFieldContainer[int]
+    max_lookup_tokens: _containers.RepeatedScalarFieldContainer[int]
+    token_us: _containers.RepeatedScalarFieldContainer[int]
+    traceparents: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., appended_counts: _Optional[_Iterable[int]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[_Iterable[int]] = ..., max_draft_tokens: _Optional[_Iterable[int]] = ..., max_lookup_tokens: _Optional[_Iterable[int]] = ..., token_us: _Optional[_Iterable[int]] = ..., traceparents: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Commits(_message.Message):
     __slots__ = ("session_ids", "lease_epochs", "positions", "counts", "tokens", "ended_us", "step_us", "draft_round_trip_us")
@@ -172,7 +196,7 @@ class DraftCandidates(_message.Message):
     def __init__(self, candidates: _Optional[_Iterable[_Union[DraftCandidate, _Mapping]]] = ...) -> None: ...
 
 class DraftResult(_message.Message):
-    __slots__ = ("fence", "proposal", "resync", "candidates", "timing", "prefill_us", "prefill_deferred", "continues")
+    __slots__ = ("fence", "proposal", "resync", "candidates", "timing", "prefill_us", "prefill_deferred", "continues", "more")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     RESYNC_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +205,7 @@ class DraftResult(_message.Message):
     PREFILL_US_FIELD_NUMBER: _ClassVar[int]
     PREFILL_DEFERRED_FIELD_NUMBER: _ClassVar[int]
     CONTINUES_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     proposal: DraftProposal
     resync: _common_pb2.Resync
@@ -189,7 +214,16 @@ class DraftResult(_message.Message):
     prefill_us: int
     prefill_deferred: bool
     continues: bool
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ...) -> None: ...
+    more: DraftResultColumns
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ..., prefill_us: _Optional[int] = ..., prefill_deferred: _Optional[bool] = ..., continues: _Optional[bool] = ..., more: _Optional[_Union[DraftResultColumns, _Mapping]] = ...) -> None: ...
+
+class DraftResultColumns(_message.Message):
+    __slots__ = ("fences", "proposals")
+    FENCES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSALS_FIELD_NUMBER: _ClassVar[int]
+    fences: _common_pb2.FenceColumns
+    proposals: _common_pb2.ProposalColumns
+    def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., proposals: _Optional[_Union[_common_pb2.ProposalColumns, _Mapping]] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
     __slots__ = ("results", "leaving", "redis", "versions", "trees", "tree_columns")

@@ -117,7 +117,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves", "credit", "is_update", "round_spans", "max_merged_rounds", "max_head_drafts", "takes_columns", "more")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -134,6 +134,7 @@ class VerifyTask(_message.Message):
     MAX_MERGED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MAX_HEAD_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     draft_tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
@@ -150,7 +151,18 @@ class VerifyTask(_message.Message):
     max_merged_rounds: int
     max_head_drafts: int
     takes_columns: bool
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
+    more: VerifyTaskColumns
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ..., credit: _Optional[int] = ..., is_update: _Optional[bool] = ..., round_spans: _Optional[bool] = ..., max_merged_rounds: _Optional[int] = ..., max_head_drafts: _Optional[int] = ..., takes_columns: _Optional[bool] = ..., more: _Optional[_Union[VerifyTaskColumns, _Mapping]] = ...) -> None: ...
+
+class VerifyTaskColumns(_message.Message):
+    __slots__ = ("fences", "proposals", "traceparents")
+    FENCES_FIELD_NUMBER: _ClassVar[int]
+    PROPOSALS_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENTS_FIELD_NUMBER: _ClassVar[int]
+    fences: _common_pb2.FenceColumns
+    proposals: _common_pb2.ProposalColumns
+    traceparents: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, fences: _Optional[_Union[_common_pb2.FenceColumns, _Mapping]] = ..., proposals: _Optional[_Union[_common_pb2.ProposalColumns, _Mapping]] = ..., traceparents: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
     __slots__ = ("router_id", "tasks", "trees", "tree_columns")

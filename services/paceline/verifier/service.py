@@ -176,20 +176,19 @@ class VerifierService(WorkerService, VerifierServiceServicer):
                 response.results.append(self._results.encode(failure))
         for task in message.tasks:  # submitted without yielding, so that they share a step
             stream.takes_columns = task.takes_columns
-            result = self._submit(stream.router_id, task)
-            if result is not None:
-                response.results.append(result)
+            response.results.extend(self._submit(stream.router_id, task))
         if response.results:
             stream.send(response)
 
-    def _submit(self, router_id: str, message: pb.VerifyTask) -> pb.VerifyResult | None:
+    def _submit(self, router_id: str, message: pb.VerifyTask) -> list[pb.VerifyResult]:
         try:
-            task = wire.from_verify_task(message)
+            tasks = wire.read_verify_tasks(message)
         except Exception as error:  # noqa: BLE001  # a malformed round must not affect the rest of its batch
             self._warn("router %s sent a malformed round: %r", router_id, error)
-            return pb.VerifyResult(fence=message.fence, resync=wire.to_resync(Resync(ResyncReason.UNKNOWN_SESSION)))
-        result = self._verifier.submit(router_id, task, self._clock())
-        return self._results.encode(result) if result is not None else None
+            return [pb.VerifyResult(fence=message.fence, resync=wire.to_resync(Resync(ResyncReason.UNKNOWN_SESSION)))]
+        now = self._clock()
+        results = [self._verifier.submit(router_id, task, now) for task in tasks]
+        return [self._results.encode(result) for result in results if result is not None]
 
     def _wake(self) -> None:
         self._step_loop.wake()

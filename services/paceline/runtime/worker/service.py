@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.worker.streams import RouterStream, Streams, reading
+from paceline.types import wire
 from paceline.types.errors import InvalidRequest, draining_refusal
 from paceline.v1 import common_pb2 as common
 
@@ -188,7 +189,7 @@ class WorkerService(ABC):
         async for message in requests:
             if message is None:  # undecodable; see ``runtime.calls``
                 continue
-            stream.num_received_tasks += len(message.tasks)
+            stream.num_received_tasks += wire.count_tasks(message)
             try:
                 stream.name(message.router_id)
             except InvalidRequest as error:

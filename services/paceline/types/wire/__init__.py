@@ -5,6 +5,7 @@ optimised: they are written field by field ``into`` their batch, because protobu
 repeated fields are read by slicing, three times faster than iterating; error text is formatted only on failure.
 """
 
+from paceline.types.wire.batches import *  # noqa: F403
 from paceline.types.wire.columns import *  # noqa: F403
 from paceline.types.wire.common import *  # noqa: F403
 from paceline.types.wire.draft import *  # noqa: F403

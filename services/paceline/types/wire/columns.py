@@ -28,7 +28,7 @@ _VERDICT_COLUMNS = {  # with the field of a result that each holds
 _verdict_columns = attrgetter(*_VERDICT_COLUMNS)
 _verdict_row = attrgetter(*_VERDICT_COLUMNS.values(), "outcome.proposer", "outcome.tokens")
 
-_HasProposers = common_pb2.TreeColumns | verifier_pb2.VerdictColumns
+_HasProposers = common_pb2.TreeColumns | common_pb2.ProposalColumns | verifier_pb2.VerdictColumns
 
 
 def to_verdicts(results: Iterable[VerifyResult], into: verifier_pb2.VerdictColumns) -> list[VerifyResult]:
@@ -56,7 +56,7 @@ def to_verdicts(results: Iterable[VerifyResult], into: verifier_pb2.VerdictColum
         *columns, proposers, tokens = zip(*rows, strict=True)
         for field, column in zip(_verdict_columns(into), columns, strict=True):
             field.extend(column)
-        _to_proposers(proposers, into)
+        write_proposers(proposers, into)
         into.tokens.extend(list(chain.from_iterable(tokens)))
     return others
 
@@ -64,8 +64,8 @@ def to_verdicts(results: Iterable[VerifyResult], into: verifier_pb2.VerdictColum
 def from_verdicts(message: verifier_pb2.VerdictColumns) -> list[VerifyResult]:
     """The results have no prefix digests."""
     columns = [column[:] for column in _verdict_columns(message)]
-    proposers = _from_proposers(message)
-    _require_equal_lengths("verdicts", [*columns, proposers])
+    proposers = read_proposers(message)
+    require_equal_lengths("verdicts", [*columns, proposers])
     named = dict(zip(_VERDICT_COLUMNS, columns, strict=True))
     tokens = tuple(message.tokens[:])
     num_tokens = sum(named["accepted"]) + len(proposers)
@@ -123,7 +123,7 @@ def to_trees(trees: Trees, into: common_pb2.TreeColumns) -> None:
     into.lease_epochs.extend(trees.lease_epochs)
     into.ids.extend(trees.ids)
     into.positions.extend(trees.positions)
-    _to_proposers(trees.proposers, into)
+    write_proposers(trees.proposers, into)
     into.max_draft_tokens.extend(trees.max_draft_tokens)
     into.tokens.extend(trees.tokens)
     into.confidences.extend(trees.confidences)
@@ -138,7 +138,7 @@ def from_trees(message: common_pb2.TreeColumns) -> Trees:
         message.lease_epochs[:],
         message.ids[:],
         message.positions[:],
-        _from_proposers(message),
+        read_proposers(message),
         message.max_draft_tokens[:],
         message.tokens[:],
         message.confidences[:],
@@ -146,7 +146,7 @@ def from_trees(message: common_pb2.TreeColumns) -> Trees:
         message.draft_step_us,
         message.echo_us,
     )
-    _require_equal_lengths("trees", trees.columns)
+    require_equal_lengths("trees", trees.columns)
     sizes = list(map(len, trees.tokens))
     expected_sizes = [TOKEN_BYTES * len(confidences) for confidences in trees.confidences]
     require(sizes == expected_sizes, "trees.tokens", "four bytes for each confidence", sizes)
@@ -168,25 +168,25 @@ def from_commits(message: draft_pb2.Commits) -> Commits:
     tokens = message.tokens[:]
     counts = message.counts[:]
     columns = message.session_ids[:], message.lease_epochs[:], message.positions[:], counts
-    _require_equal_lengths("commits", columns)
+    require_equal_lengths("commits", columns)
     require(sum(counts) == len(tokens), "commits.tokens", "as many as the counts add up to", len(tokens))
     return Commits(*columns, tokens, message.ended_us, message.step_us, message.draft_round_trip_us)
 
 
-def _to_proposers(proposers: Sequence[Proposer], into: _HasProposers) -> None:
+def write_proposers(proposers: Sequence[tuple[str, str]], into: _HasProposers) -> None:
     distinct = list(dict.fromkeys(proposers))
     into.proposer_indices.extend(list(map(distinct.index, proposers)))
-    for proposer in distinct:
-        into.proposers.add(drafter=proposer.drafter, model_id=proposer.model_id)
+    for drafter, model_id in distinct:
+        into.proposers.add(drafter=drafter, model_id=model_id)
 
 
-def _from_proposers(message: _HasProposers) -> list[Proposer]:
+def read_proposers(message: _HasProposers) -> list[Proposer]:
     distinct = [Proposer(proposer.drafter, proposer.model_id) for proposer in message.proposers[:]]
     indices = message.proposer_indices[:]
     require(max(indices, default=-1) < len(distinct), "proposer_indices", "indices into proposers", indices)
     return [distinct[index] for index in indices]
 
 
-def _require_equal_lengths(field: str, columns: Iterable[Sized]) -> None:
+def require_equal_lengths(field: str, columns: Iterable[Sized]) -> None:
     lengths = set(map(len, columns))
     require(len(lengths) == 1, field, "columns of equal length", lengths)

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from paceline.types.draft_tree import Commits
 from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, VerifierLoad
-from paceline.types.wire.columns import to_commits
 from paceline.types.wire.common import (
     check_protocol,
     from_confidence,
@@ -27,17 +23,6 @@ from paceline.types.wire.common import (
 )
 from paceline.types.workers import DrafterInfo, DraftInfo
 from paceline.v1 import draft_pb2
-
-
-def to_draft_batch(router_id: str, tasks: Iterable[DraftTask | Commits]) -> draft_pb2.DraftBatch:
-    batch = draft_pb2.DraftBatch(router_id=router_id, takes_columns=True)
-    add = batch.tasks.add
-    for task in tasks:
-        if isinstance(task, Commits):
-            to_commits(task, batch.commits.add())
-        else:
-            to_draft_task(task, add())
-    return batch
 
 
 def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> draft_pb2.DraftTask:

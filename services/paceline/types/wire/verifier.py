@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
-from paceline.types.draft_tree import Trees
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import (
     Proposal,
@@ -19,7 +18,6 @@ from paceline.types.messages import (
     VerifyTask,
     are_valid_sources,
 )
-from paceline.types.wire.columns import to_trees
 from paceline.types.wire.common import (
     EncodedLogprobs,
     check_protocol,
@@ -54,17 +52,6 @@ _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "con
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
 _UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
 _step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
-
-
-def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask | Trees]) -> verifier_pb2.VerifyBatch:
-    batch = verifier_pb2.VerifyBatch(router_id=router_id)
-    add = batch.tasks.add
-    for task in tasks:
-        if isinstance(task, Trees):
-            to_trees(task, batch.tree_columns.add())
-        else:
-            to_verify_task(task, add())
-    return batch
 
 
 def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None) -> verifier_pb2.VerifyTask:
