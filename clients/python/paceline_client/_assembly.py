@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from paceline.v1 import generation_pb2
 
 from paceline_client._chat_assembly import MessageAssembler
 from paceline_client._errors import ServerError
 from paceline_client._types import Chunk, Finish, SpeculationMetrics, Started, Token, TokenLogprobs, TokenSource, Usage
-from paceline_client._wire import parse_finish, parse_logprobs, parse_metrics, parse_source, parse_started, parse_usage
+from paceline_client._unfrozen import fast_constructor
+from paceline_client._wire import SOURCES, parse_finish, parse_logprobs, parse_metrics, parse_started, parse_usage
 
-
-class _RoundCounts(NamedTuple):
-    drafted: int
-    verified: int
-    accepted: int
+_RoundCounts = tuple[int, int, int]  # Drafted, verified and accepted.
+_new_token = fast_constructor(Token)
+_new_chunk = fast_constructor(Chunk)
+_ACCEPTED = TokenSource.ACCEPTED
+_UNKNOWN = TokenSource.UNKNOWN  # A source that a newer server has added must not fail the request.
 
 
 class OutputAssembler:
@@ -75,50 +74,52 @@ class OutputAssembler:
         """Add a round's tokens and return them as a chunk, or return None if the round contains nothing new."""
         if not self._stream_started:
             raise self._protocol_error("Tokens came before Started")
-        if len(message.sources) != len(message.token_ids):
-            raise self._protocol_error(f"sources: expected {len(message.token_ids)}, got {len(message.sources)}")
-        if len(message.logprobs) not in {0, len(message.token_ids)}:
-            raise self._protocol_error(f"logprobs: expected {len(message.token_ids)}, got {len(message.logprobs)}")
-        self.lease_epoch = max(self.lease_epoch, message.lease_epoch)
-        num_received = len(self.tokens)
-        if message.index > num_received:
-            raise self._protocol_error(
-                f"index: expected {num_received}, the tokens received so far, got {message.index}"
-            )
-        num_repeated = num_received - message.index
-        if num_repeated >= len(message.token_ids) and (num_repeated or not message.text):
-            self._check_repeat(message, len(message.token_ids))
-            return None
+        # Reading a protobuf field is slow, so each is read once. A slice copies a repeated field fastest.
+        index = len(self.tokens)
         text = message.text
-        if num_repeated:
-            if message.deltas:
-                raise self._protocol_error("deltas: expected those of new tokens only, got a partly repeated round")
-            self._check_repeat(message, num_repeated)
-            text = self._new_text(message)
-        tokens = self._parse_tokens(message, num_repeated)
-        self.lossy |= message.lossy
-        self.unaudited |= message.unaudited
-        prompt_logprobs = () if self.prompt_logprobs else parse_logprobs(message.prompt_logprobs)
-        self.prompt_logprobs = self.prompt_logprobs or prompt_logprobs
-        self._text_index[num_received] = len(self._text_parts)
+        round_id = message.round_id
+        drafter = message.drafter
+        tokens = self._parse_tokens(message, round_id, drafter)
+        self.lease_epoch = max(self.lease_epoch, message.lease_epoch)
+        if not tokens or tokens[0].index != index:
+            new_text = self._skip_repeat(message)
+            if new_text is None:
+                return None
+            text = new_text
+            tokens = tokens[index - message.index :]
+        drafted = message.drafted
+        verified = message.verified
+        accepted = message.accepted
+        if lossy := message.lossy:
+            self.lossy = True
+        if unaudited := message.unaudited:
+            self.unaudited = True
+        prompt_logprobs: tuple[TokenLogprobs, ...] = ()
+        if not self._rounds and not self.prompt_logprobs:  # They come with a stream's first round.
+            prompt_logprobs = self.prompt_logprobs = parse_logprobs(message.prompt_logprobs)
+        self._text_index[index] = len(self._text_parts)
         self._text_parts.append(text)
-        self.tokens.extend(tokens)
-        num_rounds = len(tokens) if _is_merged(message) else 1
-        self._rounds += [_RoundCounts(message.drafted, message.verified, message.accepted)] * num_rounds
-        return Chunk(
-            index=num_received,
-            tokens=tokens,
-            text=text,
-            round_id=message.round_id,
-            drafter=message.drafter,
-            drafted=message.drafted,
-            verified=message.verified,
-            accepted=message.accepted,
-            lossy=message.lossy,
-            unaudited=message.unaudited,
-            prompt_logprobs=prompt_logprobs,
-            confidence=tuple(message.confidence),
-            **(self.message.add(message.deltas) if message.deltas else {}),
+        self.tokens += tokens
+        self._rounds.append((drafted, verified, accepted))
+        confidence = tuple(message.confidence[:])
+        deltas = message.deltas
+        reasoning, content, tool_calls = self.message.add(deltas[:]) if deltas else ("", "", ())
+        return _new_chunk(
+            index,
+            tokens,
+            text,
+            round_id,
+            drafter,
+            drafted,
+            verified,
+            accepted,
+            lossy,
+            unaudited,
+            prompt_logprobs,
+            confidence,
+            reasoning,
+            content,
+            tool_calls,
         )
 
     def complete(self, message: generation_pb2.Completed) -> None:
@@ -130,26 +131,42 @@ class OutputAssembler:
         self.message.call_truncated = message.tool_call_truncated
         self.metrics = parse_metrics(message.speculation, self._earlier_metrics)
 
-    def _parse_tokens(self, message: generation_pb2.Tokens, skip: int) -> tuple[Token, ...]:
+    def _parse_tokens(self, message: generation_pb2.Tokens, round_id: int, drafter: str) -> tuple[Token, ...]:
+        token_ids = message.token_ids[:]
+        sources = message.sources[:]
+        if len(sources) != len(token_ids):
+            raise self._protocol_error(f"sources: expected {len(token_ids)}, got {len(sources)}")
+        logprobs = parse_logprobs(message.logprobs) if message.logprobs else ()
+        if logprobs and len(logprobs) != len(token_ids):
+            raise self._protocol_error(f"logprobs: expected {len(token_ids)}, got {len(logprobs)}")
+        index = message.index
+        verifier = message.verifier_model_id
+        draft_model = message.proposer_model_id
         tokens = []
-        logprobs = parse_logprobs(message.logprobs)
-        index, round_id, is_merged = message.index, message.round_id, _is_merged(message)
-        verifier, drafter = message.verifier_model_id, message.drafter
-        pairs = zip(message.token_ids[skip:], map(parse_source, message.sources[skip:]), strict=True)
-        for offset, (token_id, source) in enumerate(pairs, skip):
-            tokens.append(
-                Token(
-                    id=token_id,
-                    index=index + offset,
-                    source=source,
-                    proposer_model_id=message.proposer_model_id if source is TokenSource.ACCEPTED else None,
-                    verifier_model_id=verifier,
-                    round_id=round_id + offset if is_merged else round_id,
-                    drafter=drafter,
-                    logprobs=logprobs[offset] if logprobs else None,
-                )
-            )
+        for offset, token_id in enumerate(token_ids):
+            source = SOURCES.get(sources[offset], _UNKNOWN)
+            proposer = draft_model if source is _ACCEPTED else None
+            scores = logprobs[offset] if logprobs else None
+            tokens.append(_new_token(token_id, index + offset, source, proposer, verifier, round_id, drafter, scores))
         return tuple(tokens)
+
+    def _skip_repeat(self, message: generation_pb2.Tokens) -> str | None:
+        """Check a round that does not begin with the next token. Return its new text, or None if nothing is new."""
+        num_received = len(self.tokens)
+        if message.index > num_received:
+            raise self._protocol_error(
+                f"index: expected {num_received}, the tokens received so far, got {message.index}"
+            )
+        num_repeated = num_received - message.index
+        if not num_repeated:  # It has no tokens, but may release text that was held back.
+            return message.text or None
+        if num_repeated >= len(message.token_ids):
+            self._check_repeat(message, len(message.token_ids))
+            return None
+        if message.deltas:
+            raise self._protocol_error("deltas: expected those of new tokens only, got a partly repeated round")
+        self._check_repeat(message, num_repeated)
+        return self._new_text(message)
 
     def _check_repeat(self, message: generation_pb2.Tokens, count: int) -> None:
         expected_ids = [token.id for token in self.tokens[message.index : message.index + count]]
@@ -176,23 +193,18 @@ class OutputAssembler:
         return ServerError(f"{problem}; the server violated the protocol; report this with request {request_id}")
 
 
-def _is_merged(message: generation_pb2.Tokens) -> bool:
-    """Return whether each of several tokens is a round of its own."""
-    return len(message.sources) > 1 and parse_source(message.sources[0]) is TokenSource.TARGET_ONLY
-
-
 def _count_rounds(before: SpeculationMetrics, rounds: list[_RoundCounts], tokens: list[Token]) -> SpeculationMetrics:
-    verify_rounds = [round_ for round_ in rounds if round_.verified]
+    verify_rounds = [(verified, accepted) for _, verified, accepted in rounds if verified]
     sources = [token.source for token in tokens]  # Committed tokens are final, so these counts are totals.
     return SpeculationMetrics(
         rounds=before.rounds + len(rounds),
         verify_rounds=before.verify_rounds + len(verify_rounds),
-        drafted_tokens=before.drafted_tokens + sum(round_.drafted for round_ in rounds),
-        verified_tokens=before.verified_tokens + sum(round_.verified for round_ in rounds),
+        drafted_tokens=before.drafted_tokens + sum(drafted for drafted, _, _ in rounds),
+        verified_tokens=before.verified_tokens + sum(verified for verified, _ in verify_rounds),
         accepted_tokens=sources.count(TokenSource.ACCEPTED),
         corrected_tokens=sources.count(TokenSource.CORRECTED),
         bonus_tokens=sources.count(TokenSource.BONUS),
         target_only_tokens=sources.count(TokenSource.TARGET_ONLY),
-        per_round_verified=before.per_round_verified + tuple(round_.verified for round_ in verify_rounds),
-        per_round_accepted=before.per_round_accepted + tuple(round_.accepted for round_ in verify_rounds),
+        per_round_verified=before.per_round_verified + tuple(verified for verified, _ in verify_rounds),
+        per_round_accepted=before.per_round_accepted + tuple(accepted for _, accepted in verify_rounds),
     )

@@ -15,7 +15,7 @@ from paceline_client import _async_transport as transport
 from paceline_client._base_stream import BaseStream
 from paceline_client._chat import ChatResponse
 from paceline_client._chat_requests import MessageLike
-from paceline_client._config import BATCHED_ROUNDS, MODELS_TIMEOUT_S, Config, Metadata
+from paceline_client._config import BATCHED_ROUNDS, MODELS_TIMEOUT_S, WAITING_ROUNDS, Config, Metadata
 from paceline_client._errors import TRUNCATED, PacelineError, RpcFailure, StreamClosedError
 from paceline_client._failover import Connection, Failover
 from paceline_client._options import ChatOptions, GenerateOptions, build_chat_request, build_request, check_timeout
@@ -61,7 +61,7 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
         if self._error is not None:
             raise self._error
         try:
-            chunk = await self._next_chunk()
+            chunk = self._buffered_chunk() or await self._next_chunk()
         except PacelineError as error:
             self._error = error
             self.close()
@@ -94,6 +94,9 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
                     raise self._state.closed_error()
                 self._open_call()
         return self._call
+
+    def _buffered_chunk(self) -> Chunk | None:
+        return None if self._is_closed() else self._state.next_chunk()
 
     async def _next_chunk(self) -> Chunk | None:
         # The loop is bounded: the deadline or the watchdog ends every call, and the retry policy limits new ones.
@@ -193,8 +196,8 @@ class AsyncClient:
     ) -> Generation:
         """Generate a completion and return it once it is finished. Raises ``PacelineError``.
 
-        The server sends 16 rounds or more at once, so an error's ``received`` may lack some. Use ``stream`` to
-        get every round immediately.
+        The server sends 16 rounds at once, so an error's ``received`` may lack some. Use ``stream`` to
+        get the rounds as they are generated.
 
         Args:
             prompt: Text, which is tokenised without a chat template, or token ids. Omit it when passing ``messages``.
@@ -208,7 +211,7 @@ class AsyncClient:
 
         An invalid argument raises ``InvalidRequestError`` here. All other errors are raised while reading.
         """
-        return self._stream(prompt, options, ())
+        return self._stream(prompt, options, WAITING_ROUNDS)
 
     async def chat(
         self, messages: Sequence[MessageLike], *, response_type: type[T] | None = None, **options: Unpack[ChatOptions]
@@ -227,7 +230,7 @@ class AsyncClient:
         self, messages: Sequence[MessageLike], *, response_type: type[T] | None = None, **options: Unpack[ChatOptions]
     ) -> AsyncChatStream[T]:
         """Stream the assistant's next message. Takes the arguments of ``chat``; see also ``stream``."""
-        return self._chat_stream(messages, response_type, options, ())
+        return self._chat_stream(messages, response_type, options, WAITING_ROUNDS)
 
     async def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:
         """List the served models. ``timeout`` is in seconds and includes retries. Raises ``PacelineError``."""

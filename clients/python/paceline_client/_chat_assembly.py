@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from paceline.v1 import generation_pb2
 
@@ -21,20 +20,22 @@ class MessageAssembler:
         self._content: list[str] = []
         self._calls: list[list[ToolCallDelta]] = []
 
-    def add(self, deltas: Iterable[generation_pb2.ChatDelta]) -> dict[str, Any]:
-        """Add a round's deltas, and return them as the fields of a ``Chunk``."""
+    def add(self, deltas: Iterable[generation_pb2.ChatDelta]) -> tuple[str, str, tuple[ToolCallDelta, ...]]:
+        """Add a round's deltas, and return its reasoning, its content and its fragments of calls."""
         reasoning = content = ""
         fragments = []
         for delta in deltas:
-            reasoning += delta.reasoning
-            content += delta.content
-            if delta.HasField("tool_call"):
+            if text := delta.content:
+                content += text
+            elif text := delta.reasoning:
+                reasoning += text
+            elif delta.HasField("tool_call"):
                 call = delta.tool_call
                 fragments.append(ToolCallDelta(call.index, call.id, call.name, call.arguments))
                 self._add_fragment(fragments[-1])
         self._reasoning.append(reasoning)
         self._content.append(content)
-        return {"reasoning": reasoning, "content": content, "tool_calls": tuple(fragments)}
+        return reasoning, content, tuple(fragments)
 
     def result(self) -> tuple[Message, ToolCall | None]:
         """Return the message, and the truncated call that it omits, if any."""

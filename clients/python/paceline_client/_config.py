@@ -16,11 +16,12 @@ from paceline_client._options import RequestOptions, baggage_metadata, check_tim
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
 from paceline_client.proxies import DIRECT, is_local_target
-from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
+from paceline_client.transport import GATHER_KEY, KEEP_ALIVE_KEY, ROUNDS_KEY
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
 MODELS_TIMEOUT_S = 10.0
-BATCHED_ROUNDS = ((ROUNDS_KEY, "16"), (MERGED_ROUNDS_KEY, "true"))  # For non-streaming requests.
+BATCHED_ROUNDS = ((ROUNDS_KEY, "16"),)  # For non-streaming requests.
+WAITING_ROUNDS = ((GATHER_KEY, "true"),)  # For streams.
 
 Metadata = tuple[tuple[str, str], ...]
 

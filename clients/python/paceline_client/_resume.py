@@ -11,6 +11,7 @@ the tokens received, the seed, the numerics class and the lease. The server cont
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from paceline.v1 import generation_pb2
@@ -49,6 +50,8 @@ class RequestState:
         self._deadline = Deadline(timeout_s, now)
         self._retry = RetryState(policy, random)
         self._resuming = False
+        self._unread: deque[generation_pb2.Tokens] = deque()  # The remaining rounds of the latest message.
+        self._progress_at: float | None = None  # When that arrived, until one of its rounds has counted as progress.
 
     @property
     def received(self) -> Partial:
@@ -82,12 +85,34 @@ class RequestState:
         return self._retry.stall_s(now)
 
     def feed(self, response: generation_pb2.GenerateResponse, now: float) -> Chunk | None:
-        """Process a message and return its new output, if any. Raises ServerError on a protocol violation."""
+        """Process a message and return its first new round, if any. Exhaust ``next_chunk`` before the next message.
+
+        Raises ServerError on a protocol violation.
+        """
         try:
-            return self._dispatch(response, now)
+            self._dispatch(response, now)
         except PacelineError as error:
             error.received = self.received
             raise
+        self._progress_at = now
+        return self.next_chunk()
+
+    def next_chunk(self) -> Chunk | None:
+        """Return the latest message's next new round, if any. Only now does that become part of ``received``."""
+        while self._unread:
+            try:
+                chunk = self.output.add(self._unread.popleft())
+            except PacelineError as error:
+                error.received = self.received
+                raise
+            if chunk is None:
+                continue
+            if self._progress_at is not None and chunk.tokens:
+                self._deadline.on_token()
+                self._retry.on_progress(self._progress_at)
+                self._progress_at = None
+            return chunk
+        return None
 
     def on_failure(self, failure: RpcFailure, now: float) -> float:
         """Return the seconds to wait before retrying, or raise the PacelineError that ends the request."""
@@ -129,7 +154,8 @@ class RequestState:
             unaudited=output.unaudited,
         )
 
-    def _dispatch(self, response: generation_pb2.GenerateResponse, now: float) -> Chunk | None:
+    def _dispatch(self, response: generation_pb2.GenerateResponse, now: float) -> None:
+        """Ignore a keep-alive, and any event of a newer server."""
         event = response.WhichOneof("event")
         if event == "started":
             self.output.start(response.started)
@@ -137,22 +163,13 @@ class RequestState:
             self.resumes += self._resuming
             self._resuming = False  # A later Started on this stream is a session migration, not a resume.
         elif event == "tokens":
-            return self._add_round(response.tokens, now)
-        elif event == "rounds":  # Only generate() requests batched rounds, and it needs no chunks.
-            for message in response.rounds.rounds:
-                self._add_round(message, now)
+            self._unread.append(response.tokens)
+        elif event == "rounds":
+            self._unread.extend(response.rounds.rounds[:])
         elif event == "completed":
             self.output.complete(response.completed)
             self._retry.on_progress(now)
             self.done = True
-        return None  # A keep-alive, or an event of a newer server, which is safe to ignore.
-
-    def _add_round(self, message: generation_pb2.Tokens, now: float) -> Chunk | None:
-        chunk = self.output.add(message)
-        if chunk is not None and chunk.tokens:
-            self._deadline.on_token()
-            self._retry.on_progress(now)
-        return chunk
 
     def _permanent_error(self, failure: RpcFailure) -> PacelineError:
         error = failure.to_error(self.received)

@@ -18,7 +18,7 @@ from paceline_client._types import (
     Usage,
 )
 
-_SOURCES: dict[int, TokenSource] = {
+SOURCES: dict[int, TokenSource] = {
     common_pb2.TOKEN_SOURCE_ACCEPTED: TokenSource.ACCEPTED,
     common_pb2.TOKEN_SOURCE_CORRECTED: TokenSource.CORRECTED,
     common_pb2.TOKEN_SOURCE_BONUS: TokenSource.BONUS,
@@ -28,11 +28,6 @@ _REASONS: dict[int, FinishReason] = {
     common_pb2.FINISH_REASON_STOP: FinishReason.STOP,
     common_pb2.FINISH_REASON_LENGTH: FinishReason.LENGTH,
 }
-
-
-def parse_source(value: int) -> TokenSource:
-    """Convert a token source. A value added by a newer server becomes UNKNOWN instead of failing the request."""
-    return _SOURCES.get(value, TokenSource.UNKNOWN)
 
 
 def parse_started(message: generation_pb2.Started) -> Started:

@@ -6,7 +6,8 @@ import re
 from urllib.parse import unquote
 
 ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
-MERGED_ROUNDS_KEY = "paceline-merged-rounds"
+GATHER_KEY = "paceline-gather-rounds"
+MERGED_ROUNDS_KEY = "paceline-merged-rounds"  # Of the 0.4 SDK. Routers accept and ignore it.
 KEEP_ALIVE_KEY = "paceline-keep-alive"
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.

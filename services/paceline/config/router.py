@@ -168,9 +168,9 @@ class RouterConfig(ServiceConfig):
     credit: int = Field(128, ge=1, le=256)
     """Rounds that a verifier may decode ahead of the router while a request waits for no drafts. With 1, every step
     waits for the router."""
-    stream_merge_ms: float = Field(20.0, ge=0, le=1_000)
-    """While a router serves over 4,000 rounds per second, an HTTP stream may get the tokens of this many milliseconds
-    in one chunk, which saves CPU time. With 0, every round has its own chunk."""
+    stream_merge_ms: float = Field(30.0, ge=0, le=1_000)
+    """While a router serves over 500 rounds per second, it gathers a stream's tokens for up to this long and sends them
+    in one write, which saves CPU time. A first token and an ending are never held. With 0, nothing is."""
     cohorts: int = Field(0, ge=0, le=2)
     """Groups of sessions verified in turn: 1 alternates drafting and verification, 2 overlaps them, and 0 chooses from
     measured step times."""

@@ -20,7 +20,7 @@ from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Event, Request, Started
+from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Request, Started, StreamEvent
 
 MAX_REJECTIONS_PER_MINUTE = 600  # recorded per tenant; a rejected request costs its sender nothing
 _UNWRITABLE = "the audit log cannot be written at the moment"
@@ -112,7 +112,7 @@ class Auditor:
             session.dropped = not self.writer.append(records)
             session.log_position = self.writer.appended
 
-    async def wait_recorded(self, session_id: str, event: Event, timeout_s: float) -> Event:
+    async def wait_recorded(self, session_id: str, event: StreamEvent, timeout_s: float) -> StreamEvent:
         """Return the event once its record is written. Else mark it unaudited, or raise if blocking."""
         if isinstance(event, Started):
             return event

@@ -14,7 +14,7 @@ from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.requests import UNRESTRICTED, Event, Model, Quota, Request
+from paceline.types.requests import UNRESTRICTED, Model, Quota, Request, StreamEvent
 
 log = logging.getLogger(__name__)
 
@@ -24,8 +24,8 @@ _NOT_CONNECTED = "the router is not connected to a verifier yet"
 
 
 class Backend(Protocol):
-    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
-        """Yield Started, one Committed per round, then Completed. Closing the generator aborts the request."""
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+        """Yield Started, the chunks of the output, then Completed. Closing the generator aborts the request."""
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
         """Return the models and routes that the tenant can use, without naming any other model."""
@@ -103,8 +103,8 @@ class LazyBackend:
             return self.refusal()
         return self._connect_error if self._router is None else "no verifier is up"
 
-    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
-        return self._connected().generate(request, meter)
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+        return self._connected().stream(request, meter)
 
     def models(self, tenant: str = "", quota: Quota = UNRESTRICTED) -> Sequence[Model]:
         return self._router.models(tenant, quota) if self._router else ()

@@ -52,7 +52,7 @@ class Driver:
         self,
         config: RouterConfig,
         rounds: Rounds,
-        deliver: Callable[[str, Event | PacelineError], None],
+        deliver: Callable[[Sequence[tuple[str, Event | PacelineError]]], None],
         *,
         router_id: str,
         clock: Callable[[], float],
@@ -274,8 +274,8 @@ class Driver:
         for calls in releases.values():
             if len(self._calls) < MAX_PENDING_CALLS:
                 self._spawn(self._release(calls))
-        for session_id, event in actions.events:
-            self._deliver(session_id, event)
+        if actions.events:
+            self._deliver(actions.events)
 
     def _arm_timer(self) -> None:
         deadline = self._rounds.next_deadline()

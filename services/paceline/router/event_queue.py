@@ -1,4 +1,4 @@
-"""Carries one request's events from the rounds to its client."""
+"""Carries one request's events from the rounds to its client, and groups the rounds into chunks."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from paceline.router.pacer import Pacer
 from paceline.router.rounds.session import SessionSpec
 from paceline.types.messages import Finish
-from paceline.types.requests import Completed, Event, Started
+from paceline.types.requests import Chunk, Committed, Completed, Delivery, Event, Started, StreamEvent
 from paceline.types.workers import VerifierInfo
 
 HIGH_WATERMARK = 256  # unread events, one per round, at which a session is paused
@@ -21,44 +22,85 @@ class EventQueue:
     ``set_paused`` applies backpressure. No round starts while the session is paused, which bounds the queue.
     """
 
-    def __init__(self, set_paused: Callable[[bool], None]) -> None:
+    def __init__(self, delivery: Delivery, pacer: Pacer, set_paused: Callable[[bool], None]) -> None:
+        self.is_gathering = False
+        self._delivery = delivery
+        self._pacer = pacer
         self._events: deque[Event] = deque()
+        self._num_due = 0  # leading events that the reader is to get without further delay
+        self._max_rounds = 1
+        self._is_held = False  # the pacer will release it
         self._error: BaseException | None = None
         self._loop = asyncio.get_running_loop()
-        self._reader: asyncio.Future[None] | None = None  # at most one, woken every round
+        self._reader: asyncio.Future[None] | None = None  # at most one
         self._set_paused = set_paused
         self._paused = False
 
-    def put(self, event: Event) -> None:
-        self._events.append(event)
-        self._wake()
-        if len(self._events) >= HIGH_WATERMARK and not self._paused:
+    def start_gathering(self) -> None:
+        """Until this is called, each round is a chunk of its own and is due at once."""
+        self.is_gathering = True
+        self._max_rounds = self._delivery.max_rounds
+
+    def put_round(self, committed: Committed) -> None:
+        self._events.append(committed)
+        num_events = len(self._events)
+        if num_events - self._num_due >= self._max_rounds:
+            self._flush()
+        elif not self._is_held and self._delivery.is_stream:
+            self._is_held = True
+            self._pacer.hold(self._release)
+        if num_events >= HIGH_WATERMARK and not self._paused:
             self._paused = True
             self._set_paused(True)
+
+    def put(self, event: Started | Completed) -> None:
+        self._events.append(event)
+        self._flush()
 
     def fail(self, error: BaseException) -> None:
         if self._error is None:
             self._error = error
-            self._wake()
+            self._flush()
 
-    async def get(self) -> Event:
-        while not self._events:
+    async def get(self) -> StreamEvent:
+        """Wait until an event is due. A round comes with all those that are waiting behind it, as far as they fit."""
+        while not self._num_due:
             if self._error is not None:
                 raise self._error
             self._reader = self._loop.create_future()
             await self._reader
-        event = self._events.popleft()
+        events = self._events
+        rounds: list[Committed] = []
+        while events and len(rounds) < self._max_rounds:
+            event = events[0]
+            if not isinstance(event, Committed):
+                if rounds:
+                    break
+                events.popleft()
+                self._note_read(1)
+                return event
+            rounds.append(event)
+            events.popleft()
+        self._note_read(len(rounds))
+        return Chunk.of(rounds)
+
+    def _note_read(self, num_events: int) -> None:
+        self._num_due = max(0, self._num_due - num_events)
         if self._paused and len(self._events) <= LOW_WATERMARK:
             self._paused = False
             self._set_paused(False)
-        return event
 
-    def _wake(self) -> None:
+    def _release(self) -> None:
+        self._is_held = False
+        self._flush()
+
+    def _flush(self) -> None:
+        self._num_due = len(self._events)
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)
 
 
-def already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> EventQueue:
+def already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> tuple[Started, Completed]:
     """Return the events of a resumed request whose output was already complete."""
     started = Started(
         request_id=spec.request_id,
@@ -71,7 +113,4 @@ def already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> 
         lease_epoch=spec.lease_epoch,
         sampling=spec.sampling,
     )
-    queue = EventQueue(lambda _: None)
-    queue.put(started)
-    queue.put(Completed(finish, len(spec.prompt), len(spec.committed)))
-    return queue
+    return started, Completed(finish, len(spec.prompt), len(spec.committed))

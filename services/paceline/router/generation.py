@@ -22,9 +22,10 @@ from paceline.speculation.prediction import PredictionUsage
 from paceline.types.deadline import Deadline
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.facts import RequestFact
-from paceline.types.requests import Committed, Completed, Event, Request, Started
+from paceline.types.requests import Chunk, Completed, Request, Started, StreamEvent
 
 MAX_OPENING_PAUSE_S = 0.05
+MAX_SILENT_FIRST_TOKENS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,7 @@ class Generation:
         self._openings = asyncio.Semaphore()
         self._last_opening_s = 0.0
 
-    async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[Event, None]:
+    async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[StreamEvent, None]:
         """Route a choice, and return the generator of its events."""
         deadline = self._deadline(request)
         if (routing := await self._preparation.route(request)) is None:
@@ -71,7 +72,9 @@ class Generation:
             return Deadline(at=self._clock() + timeout_s)
         return Deadline(progress_timeout_s=config.progress_timeout_s)
 
-    async def _attempt(self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt) -> AsyncGenerator[Event, None]:
+    async def _attempt(
+        self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt
+    ) -> AsyncGenerator[StreamEvent, None]:
         """Serve a choice with the one model that the attempt names."""
         context, request, auditor = self._context, attempt.request, self._context.monitors.auditor
         arrived_at = self._clock()
@@ -84,15 +87,17 @@ class Generation:
             async with self._turn_to_open(request.tenant):
                 queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
                 attempt.on_submitted()
-                first: Event | None = await queue.get()
+                first: StreamEvent | None = await queue.get()
             while not choice.completed:
                 event, first = turn.parse(first or await queue.get()), None
                 if auditor is not None:
                     event = await auditor.wait_recorded(fact.session_id, event, deadline.timeout_s(self._clock()))
                 if prediction is not None:
                     event = count_usage(prediction, event)
-                if isinstance(event, Committed):
-                    choice.deliver(event.verdict.tokens)
+                if isinstance(event, Chunk):
+                    choice.deliver(event.tokens)
+                    if not queue.is_gathering and _has_shown_output(fact, event):
+                        queue.start_gathering()
                 elif isinstance(event, Started):
                     choice.start()
                     event = replace(event, route=request.route)
@@ -169,15 +174,12 @@ class Generation:
         context, fact = self._context, choice.fact
         prompt = await self._preparation.check(fact.request)
         spec, finish = await self._preparation.resolve(fact.request, deadline)
-        merges = fact.buffered or fact.request.merges_rounds
         spec = replace(
             spec,
             deadline=deadline.at,
             progress_timeout_s=deadline.progress_timeout_s,
             trace=fact.trace,
             arrived_at=arrived_at,
-            merges_rounds=merges or fact.request.merges_when_busy,
-            is_stream=not merges,
         )
         turn = prompt.turn
         if prompt.codec is not None:
@@ -191,9 +193,11 @@ class Generation:
             fact.prompt_cache = prompt.audit_cache
         context.sessions.bind(fact, spec, prompt.codec)
         context.spans.bind_session(span, spec.session_id, spec.sampling)
-        return context.sessions.submit(spec, prompt.model, finish), turn, prediction
+        return context.sessions.submit(spec, prompt.model, finish, fact.request.delivery), turn, prediction
 
-    async def _complete(self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: Deadline) -> Event:
+    async def _complete(
+        self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: Deadline
+    ) -> StreamEvent:
         """Save the charge and the end record before the client sees the end, so that a crash cannot lose them."""
         model = (await self._preparation.check(choice.fact.request)).model
         if event.prompt_tokens + event.completion_tokens >= model.context_length:
@@ -217,3 +221,8 @@ class Generation:
         elif fact.request.model not in self._refused_models:  # one record stands for all choices
             self._refused_models.add(fact.request.model)
             context.monitors.record_end(fact)
+
+
+def _has_shown_output(fact: RequestFact, chunk: Chunk) -> bool:
+    """To a stream's reader, the first token is the first with text. Markers or parts of a character may precede it."""
+    return bool(chunk.deltas) or not fact.request.delivery.is_stream or fact.delivered_tokens >= MAX_SILENT_FIRST_TOKENS

@@ -24,19 +24,26 @@ async def keeping_alive(
         return
     loop, lock = asyncio.get_running_loop(), asyncio.Lock()
     due_at = loop.time() + interval_s
+    is_writing = False
 
     async def write_in_turn(message: T) -> None:
-        nonlocal due_at
-        async with lock:
-            await write(message)
-            due_at = loop.time() + interval_s
+        nonlocal due_at, is_writing
+        if lock.locked():  # only pings hold the lock, because taking it for every chunk is slow
+            await lock.acquire()
+            lock.release()
+        is_writing = True
+        await write(message)
+        is_writing = False
+        due_at = loop.time() + interval_s
 
     async def ping_when_due() -> None:
         nonlocal due_at
         while True:
             await asyncio.sleep(due_at - loop.time())
             async with lock:
-                if loop.time() >= due_at:
+                if is_writing:
+                    due_at = loop.time() + interval_s
+                elif loop.time() >= due_at:
                     try:
                         await ping()
                     except Exception:  # noqa: BLE001  # the stream is broken, which the next write reports

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from paceline.router.rounds.session import SessionSpec
 from paceline.speculation.prediction import PredictionUsage
-from paceline.types.requests import Committed, Completed, Event
+from paceline.types.requests import Chunk, Completed, StreamEvent
 
 _REPLAY_BATCH_TOKENS = 32  # of a resumed output, between yields to the event loop
 
@@ -23,9 +23,9 @@ async def start_usage(spec: SessionSpec) -> PredictionUsage | None:
     return usage
 
 
-def count_usage(usage: PredictionUsage, event: Event) -> Event:
-    if isinstance(event, Committed):
-        usage.extend(event.verdict.tokens)
+def count_usage(usage: PredictionUsage, event: StreamEvent) -> StreamEvent:
+    if isinstance(event, Chunk):
+        usage.extend(event.tokens)
     elif isinstance(event, Completed):
         return replace(event, accepted_prediction_tokens=usage.accepted, rejected_prediction_tokens=usage.rejected)
     return event

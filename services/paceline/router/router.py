@@ -21,6 +21,7 @@ from paceline.router.driver import Driver
 from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
+from paceline.router.pacer import Pacer
 from paceline.router.preparation import PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats
@@ -49,7 +50,7 @@ from paceline.types.errors import (
     Unavailable,
 )
 from paceline.types.facts import RequestFact
-from paceline.types.requests import UNRESTRICTED, Event, Model, Quota, Request
+from paceline.types.requests import EACH_ROUND, UNRESTRICTED, Chunk, Event, Model, Quota, Request, StreamEvent
 from paceline.types.workers import Side
 
 CONNECT_TIMEOUT_S = 10.0
@@ -68,7 +69,6 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         default_draft_tokens=config.default_draft_tokens,
         max_lookup_tokens=config.max_lookup_tokens,
         credit=config.credit,
-        stream_merge_s=config.stream_merge_ms / 1000,
         cohorts=config.cohorts,
         affinity=config.affinity,
         draft_ahead=config.draft_ahead,
@@ -124,7 +124,8 @@ class Router:
         self._owns_texts = texts is None
         self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
         self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting)
-        self._sessions = Sessions(self._rounds, self._monitors, self._affinity, flush=self._flush, clock=clock)
+        pacer = Pacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
+        self._sessions = Sessions(self._rounds, self._monitors, self._affinity, pacer, flush=self._flush, clock=clock)
         self._driver = Driver(
             config, self._rounds, self._sessions.deliver, router_id=self.router_id, clock=clock, rng=self._rng
         )
@@ -215,8 +216,14 @@ class Router:
             return request
         return replace(request, model=aliases[name])
 
-    def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
-        """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
+    async def generate(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[Event, None]:
+        """As ``stream``, but yield each round at once and unparsed, for callers in this process that time rounds."""
+        async with aclosing(self.stream(replace(request, delivery=EACH_ROUND), meter)) as events:
+            async for event in events:
+                yield event.rounds[0] if isinstance(event, Chunk) else event
+
+    def stream(self, request: Request, meter: Meter | None = None) -> AsyncGenerator[StreamEvent, None]:
+        """Yield Started, the chunks of the output, then Completed. Closing the generator releases the session.
 
         The choices of one client request share its ``meter``.
 
@@ -234,7 +241,7 @@ class Router:
         )
         return self._generate(request, meter or Meter())
 
-    async def _generate(self, request: Request, meter: Meter) -> AsyncGenerator[Event, None]:
+    async def _generate(self, request: Request, meter: Meter) -> AsyncGenerator[StreamEvent, None]:
         generation = self._generations.get(meter) or self._open(meter)
         choice = meter.add_choice(request)
         try:

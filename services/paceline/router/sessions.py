@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
+from paceline.router.pacer import Pacer
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.session import SessionSpec
 from paceline.text.codec import TextCodec
 from paceline.types.errors import NotFound, PacelineError, StaleLease
 from paceline.types.facts import RequestFact
 from paceline.types.messages import Finish
-from paceline.types.requests import Event
+from paceline.types.requests import Committed, Delivery, Event
 from paceline.types.workers import VerifierInfo
 
 
@@ -27,6 +28,7 @@ class Sessions:
         rounds: Rounds,
         monitors: Monitors,
         affinity: AffinityIndex | None,
+        pacer: Pacer,
         *,
         flush: Callable[[], None],
         clock: Callable[[], float],
@@ -34,6 +36,7 @@ class Sessions:
         self._rounds = rounds
         self._monitors = monitors
         self._affinity = affinity
+        self._pacer = pacer
         self._flush = flush
         self._clock = clock
         self._queues: dict[str, EventQueue] = {}
@@ -54,7 +57,7 @@ class Sessions:
         self._monitors.session_started(fact, codec)
         self._facts[spec.session_id] = fact
 
-    def submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> EventQueue:
+    def submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None, delivery: Delivery) -> EventQueue:
         """Start the session's rounds, unless it had already finished, and return its event queue."""
         session_id, now = spec.session_id, self._clock()
         previous = self._rounds.sessions.get(session_id)
@@ -62,9 +65,12 @@ class Sessions:
             spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
             self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
             self._rounds.cancel(session_id, now)
+        queue = EventQueue(delivery, self._pacer, partial(self._set_backpressure, session_id))
         if finish is not None:
-            return already_finished(spec, model, finish)
-        queue = self._queues[session_id] = EventQueue(partial(self._set_backpressure, session_id))
+            for event in already_finished(spec, model, finish):
+                queue.put(event)
+            return queue
+        self._queues[session_id] = queue
         self._rounds.submit(spec, model, now)
         session = self._rounds.sessions.get(session_id)
         if self._affinity is not None and session is not None and session.verifier is not None:
@@ -72,12 +78,22 @@ class Sessions:
         self._flush()
         return queue
 
-    def deliver(self, session_id: str, event: Event | PacelineError) -> None:
-        if (queue := self._queues.get(session_id)) is not None:
-            if isinstance(event, PacelineError):
+    def deliver(self, events: Iterable[tuple[str, Event | PacelineError]]) -> None:
+        """Queue the events of a step, each with its session id, and wake the readers whose turn it is."""
+        num_rounds = 0
+        for session_id, event in events:
+            queue = self._queues.get(session_id)
+            if queue is None:
+                continue
+            if isinstance(event, Committed):
+                queue.put_round(event)
+                num_rounds += 1
+            elif isinstance(event, PacelineError):
                 queue.fail(event)
             else:
                 queue.put(event)
+        if num_rounds:
+            self._pacer.step_ended(num_rounds)
 
     def end(self, fact: RequestFact, queue: EventQueue | None) -> None:
         """Release the session on both workers if it is still running and was not resumed on another stream."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from paceline.types.static_frozen import static_frozen_dataclass
+
 ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 ReasoningFormat = Literal["separate", "raw", "hidden"]
 
@@ -29,17 +31,17 @@ class ChatOptions:
     reasoning_format: ReasoningFormat | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class ParsedText:
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class ParsedReasoning:
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class ParsedCall:
     """The start of the output's ``index``-th tool call."""
 
@@ -48,7 +50,7 @@ class ParsedCall:
     call_id: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class ParsedArguments:
     """A fragment of a call's arguments, which may not be valid JSON."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -179,6 +179,21 @@ class RouteChoice:
     failed: tuple[FailedModel, ...] = ()  # the models tried before; if there are any, this one is a fallback
 
 
+MAX_CHUNK_ROUNDS = 64  # about 1 MB with all log probabilities
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """How a frontend wants rounds grouped into chunks. The first round is always a chunk of its own."""
+
+    max_rounds: int = MAX_CHUNK_ROUNDS
+    is_stream: bool = True  # otherwise a chunk waits until it is full, or the output ends
+    by_round: bool = False  # the client sees each round's parsed output apart
+
+
+EACH_ROUND = Delivery(max_rounds=1, by_round=True)
+
+
 @dataclass(frozen=True, slots=True)
 class Request:
     """A request for one completion. Exactly one of text, messages and tokens is set."""
@@ -206,8 +221,7 @@ class Request:
     content: ContentPolicy = "ids"  # the tenant's
     route: RouteChoice | None = None  # set by the router, together with ``model``
     repeats_prompt: bool = False  # an earlier choice of the same client request has this prompt
-    merges_rounds: bool = False  # an event may cover several rounds; see ``Verdict``
-    merges_when_busy: bool = False  # the same for a stream: only a few rounds, and only under load
+    delivery: Delivery = Delivery()
     bills_output: bool = True  # false if the frontend discards the output
     prediction: str = ""  # text that much of the output is expected to repeat
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
@@ -252,15 +266,48 @@ class Committed:
     drafter: str = ""  # may be the verifier's own drafter
     proposer_model_id: str = ""  # the drafter's model
     confidence: tuple[float, ...] = ()  # estimated conditional acceptance of each draft token, if there is one
-    unaudited: bool = False  # this or an earlier round was sent before the audit log recorded it
-    parsed: tuple[Delta, ...] | None = None  # None if the output is plain text
+
+
+@dataclass(slots=True)
+class Chunk:
+    """Consecutive rounds of one request, which are parsed, counted and written together."""
+
+    rounds: Sequence[Committed]
+    tokens: list[int]
+    text: str
+    parsed: Sequence[Delta] | None = None  # None if the output is plain text
+    parsed_by_round: Sequence[Sequence[Delta]] = ()  # the same deltas, if ``Delivery.by_round`` is set
+    unaudited: bool = False  # this or an earlier chunk was sent before the audit log recorded it
+
+    @classmethod
+    def of(cls, rounds: Sequence[Committed]) -> Chunk:
+        tokens: list[int] = []
+        text = ""
+        for committed in rounds:
+            tokens += committed.verdict.tokens
+            text += committed.verdict.text
+        return cls(rounds, tokens, text)
 
     @property
-    def deltas(self) -> tuple[Delta, ...]:
-        """What this round adds to a chat message."""
+    def index(self) -> int:
+        """The position of its first token within the output."""
+        return self.rounds[0].index
+
+    @property
+    def deltas(self) -> Sequence[Delta]:
+        """What it adds to a chat message."""
         if self.parsed is not None:
             return self.parsed
-        return (ParsedText(self.verdict.text),) if self.verdict.text else ()
+        return (ParsedText(self.text),) if self.text else ()
+
+    def split(self) -> list[Chunk]:
+        """Return a chunk for each round. It needs ``Delivery.by_round``."""
+        parts = [Chunk.of([committed]) for committed in self.rounds]
+        for offset, part in enumerate(parts):
+            part.unaudited = self.unaudited
+            if self.parsed is not None:
+                part.parsed = self.parsed_by_round[offset]
+        return parts
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -295,7 +342,8 @@ class Completed:
     context_full: bool = False  # a higher ``max_tokens`` would not have made the output longer
 
 
-Event = Started | Committed | Completed
+Event = Started | Committed | Completed  # as the rounds produce them
+StreamEvent = Started | Chunk | Completed  # as the frontends get them
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,8 +57,9 @@ class GenerationServiceServicer:
         If the stream breaks before `Completed`, call again with `resume`. Status UNAVAILABLE with the trailing metadata
         `paceline-retry-after-ms: 0` means that this router is shutting down, and the client should resume immediately.
 
-        To reduce per-message overhead on both sides, set the metadata `paceline-rounds-per-message` (1 to 64). Rounds
-        after the first are then grouped into `Rounds` messages.
+        Two metadata keys reduce the per-message overhead on both sides, by grouping the rounds after the first into
+        `Rounds` messages. With `paceline-gather-rounds: true`, a message has all the rounds that are waiting, which suits
+        a stream. With `paceline-rounds-per-message` (1 to 64), which takes precedence, it waits for that many.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -17,13 +17,14 @@ from paceline.text.output_processor import TokenReader
 from paceline.types.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
 from paceline.types.params import SamplingParams
 from paceline.types.requests import (
+    Chunk,
     Committed,
     Completed,
-    Event,
     Model,
     Request,
     SamplingRequest,
     Started,
+    StreamEvent,
     Waits,
 )
 
@@ -76,7 +77,7 @@ class ScriptedRouter:
     """Set when a generator is closed before completion."""
     shut: bool = False
 
-    async def generate(self, request: Request, meter: object = None) -> AsyncGenerator[Event, None]:
+    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent, None]:
         self.requests.append(request)
         self.asked.set()
         if self.refuse is not None:
@@ -88,7 +89,7 @@ class ScriptedRouter:
             self.closed.set()
             raise
 
-    async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
         seed = request.sampling.seed or 7
         session = "session-1"
         model = MODEL
@@ -101,7 +102,7 @@ class ScriptedRouter:
             await asyncio.sleep(self.pause_s)
             verdict = _scored(scripted.verdict(), request.sampling, prompt if not index else ())
             stats.add(verdict, scripted.drafted, missed=False)
-            yield _committed(scripted, verdict, index, number)
+            yield Chunk.of([_committed(scripted, verdict, index, number)])
             index += len(verdict.tokens)
         if self.fail is not None:
             raise self.fail
@@ -187,7 +188,7 @@ class FixedTextRouter(ScriptedRouter):
     per_round: int = 3
     tools_as: str = "hermes"
 
-    async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
         turn = ChatTurn(request, ChatFormat(self.tools_as))
         self.requests[-1] = turn.request
         session = SessionSpec("s-1", (1, 2, 3), SamplingParams(), request.speculation)
@@ -201,7 +202,7 @@ class FixedTextRouter(ScriptedRouter):
             sources = (TokenSource.ACCEPTED,) * (len(chunk) - 1) + (TokenSource.CORRECTED,)
             finish = Finish(self.finish.reason) if index + self.per_round >= len(tokens) else None
             verdict = Verdict(numbers, sources, len(chunk), len(chunk) - 1, spelled, finish, verifier_model_id="fake")
-            yield turn.parse(Committed(index, verdict, index, 1))
+            yield turn.parse(Chunk.of([Committed(index, verdict, index, 1)]))
         yield turn.parse(Completed(self.finish, 3, len(tokens), RoundStats()))
 
 

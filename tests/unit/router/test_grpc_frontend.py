@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -265,19 +265,6 @@ async def test_a_malformed_trace_counts_as_none() -> None:
             call = wire.stub.Generate(generation.GenerateRequest(text="x"), metadata=(("traceparent", parent),))
             assert [_ async for _ in call]
     assert {request.trace.traceparent for request in router.requests} == {""}
-
-
-@pytest.mark.parametrize("fail", [None, errors.Leaving("about to stop")])
-async def test_rounds_are_batched_on_request_and_flushed_at_the_end(fail: Exception | None) -> None:
-    router, received = ScriptedRouter(rounds=[Round(letter) for letter in "abcdef"], fail=fail), []
-    async with served(router) as wire:
-        with suppress(grpc.aio.AioRpcError):
-            async for response in wire.stub.Generate(
-                generation.GenerateRequest(text="x"), metadata=((ROUNDS_KEY, "3"),)
-            ):
-                text = response.tokens.text + "".join(one.text for one in response.rounds.rounds)
-                received.append(text or response.WhichOneof("event"))
-    assert received == ["started", "a", "bcd", "ef", *([] if fail else ["completed"])]
 
 
 @pytest.mark.parametrize("count", ["0", "65", "many", "-1"])

@@ -49,14 +49,14 @@ async def test_a_backend_connects_in_the_background() -> None:
     router = ScriptedRouter()
     backend = LazyBackend(connects_at(2, router, attempts))
     with pytest.raises(Unavailable, match="not connected to a verifier"):
-        await anext(backend.generate(Request(text="x")))
+        await anext(backend.stream(Request(text="x")))
     assert (backend.models(), backend.stats()["connected"]) == ((), False)
 
     async def connected() -> bool:
         return not backend.unready_reason
 
     await until(connected)
-    events = [event async for event in backend.generate(Request(text="x"))]
+    events = [event async for event in backend.stream(Request(text="x"))]
     assert isinstance(events[-1], Completed)
     assert attempts == [1, 2]
     assert backend.stats()["connected"]

@@ -8,9 +8,8 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.router.event_queue import HIGH_WATERMARK, LOW_WATERMARK, EventQueue
 from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work
-from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
+from paceline.types.errors import DeadlineExceeded, Overloaded
 from paceline.types.messages import TokenSource, Verdict
 from paceline.types.requests import Committed, Quota
 
@@ -118,27 +117,3 @@ async def test_no_slot_is_leaked_or_granted_twice(steps: list[str], max_running:
     ends = await bounded(asyncio.gather(*requests, return_exceptions=True))
     assert all(isinstance(end, None | DeadlineExceeded | Overloaded | asyncio.CancelledError) for end in ends), ends
     assert (slots.num_running, slots.num_waiting) == (0, 0)
-
-
-async def test_events_come_out_in_order_and_the_error_last() -> None:
-    queue = EventQueue(lambda _: None)
-    queue.put(committed(0))
-    queue.put(committed(1))
-    queue.fail(Unavailable("gone"))
-    assert [(await queue.get()), (await queue.get())] == [committed(0), committed(1)]
-    with pytest.raises(Unavailable):
-        await queue.get()
-
-
-async def test_a_slow_reader_pauses_its_session_until_it_catches_up() -> None:
-    pauses = list[bool]()
-    queue = EventQueue(pauses.append)
-    for index in range(HIGH_WATERMARK + 2):  # a round in flight may still finish
-        queue.put(committed(index))
-    assert pauses == [True]
-    read = [await queue.get() for _ in range(HIGH_WATERMARK + 1 - LOW_WATERMARK)]
-    assert pauses == [True]
-    read.append(await queue.get())
-    assert pauses == [True, False]
-    read += [await queue.get() for _ in range(LOW_WATERMARK)]
-    assert read == [committed(index) for index in range(HIGH_WATERMARK + 2)]

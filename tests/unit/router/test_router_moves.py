@@ -10,7 +10,7 @@ import httpx
 import pytest
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.types.requests import Committed, Event, Request, Started
+from paceline.types.requests import Chunk, Request, Started, StreamEvent
 
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import PATIENCE_S
@@ -19,13 +19,13 @@ from tests.waiting import PATIENCE_S
 class Moving(ScriptedRouter):
     """Migrates to class "other" after its first round."""
 
-    async def generate(self, request: Request, meter: object = None) -> AsyncGenerator[Event, None]:
+    async def stream(self, request: Request, meter: object = None) -> AsyncGenerator[StreamEvent, None]:
         started: Started | None = None
-        async for event in super().generate(request):
+        async for event in super().stream(request):
             yield event
             if isinstance(event, Started):
                 started = event
-            elif isinstance(event, Committed) and started is not None:
+            elif isinstance(event, Chunk) and started is not None:
                 yield replace(started, numerics_class="other-class", class_changed=True, lease_epoch=3)
                 started = None
 

@@ -7,6 +7,7 @@ import copy
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.session import SessionSpec
@@ -16,10 +17,11 @@ from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
-from paceline.types.chat import ChatOptions, ParsedText, ReasoningEffort, ReasoningFormat
+from paceline.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest
+from paceline.types.messages import Finish
 from paceline.types.params import GrammarKind, SamplingParams
-from paceline.types.requests import Committed, Completed, Event, MessageBody, Request, Toolbox, ToolResult
+from paceline.types.requests import Chunk, Completed, MessageBody, Request, StreamEvent, Toolbox, ToolResult
 
 EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
 """Reasoning tokens by effort, for templates that have no such setting. Higher efforts are unlimited."""
@@ -120,21 +122,19 @@ class ChatTurn:
         """Report an error in the grammar under the client's field, since the router may have generated the grammar."""
         return error.renamed(self._grammar_field) if error.field.startswith("grammar.") else error
 
-    def parse(self, event: Event) -> Event:
+    def parse(self, event: StreamEvent) -> StreamEvent:
         """Return the event with its parsed output."""
         parser = self._parser
         if parser is None:
             return event
-        if isinstance(event, Committed):
-            verdict, finish = event.verdict, event.verdict.finish
-            has_stop_token = finish is not None and finish.stop_token_id is not None
-            deltas = parser.feed(
-                verdict.tokens[:-1] if has_stop_token and not self._spec.include_stop else verdict.tokens
-            )
-            deltas += parser.finish(ended_turn=has_stop_token) if finish is not None else ()
-            if self._spec.reasoning_format == "raw" and not self._spec.tools:
-                deltas = [ParsedText(verdict.text)] if verdict.text else []  # omits markers that are special tokens
-            return replace(event, parsed=tuple(deltas))
+        if isinstance(event, Chunk):
+            if self.request.delivery.by_round:
+                verdicts = [committed.verdict for committed in event.rounds]
+                event.parsed_by_round = [self._feed(parser, one.tokens, one.text, one.finish) for one in verdicts]
+                event.parsed = list(chain.from_iterable(event.parsed_by_round))
+            else:
+                event.parsed = self._feed(parser, event.tokens, event.text, event.rounds[-1].verdict.finish)
+            return event
         if isinstance(event, Completed):
             # A resumed output may have ended before this stream began.
             parser.finish(ended_turn=event.finish.stop_token_id is not None)
@@ -145,6 +145,15 @@ class ChatTurn:
                 call_truncated=parser.call_truncated,
             )
         return event
+
+    def _feed(self, parser: ChatOutputParser, tokens: Sequence[int], text: str, finish: Finish | None) -> list[Delta]:
+        has_stop_token = finish is not None and finish.stop_token_id is not None
+        deltas = parser.feed(tokens[:-1] if has_stop_token and not self._spec.include_stop else tokens)
+        if finish is not None:
+            deltas += parser.finish(ended_turn=has_stop_token)
+        if self._spec.reasoning_format == "raw" and not self._spec.tools:
+            return [ParsedText(text)] if text else []  # omits markers that are special tokens
+        return deltas
 
 
 def ineffective_options(options: ChatOptions, chat_format: ChatFormat) -> list[str]:

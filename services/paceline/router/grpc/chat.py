@@ -10,7 +10,7 @@ from paceline.router.chat.options import dump_template_kwargs, parse_effort
 from paceline.router.chat.tools import MAX_TOOLS_CHARS, parse_tools
 from paceline.router.validation import MAX_ITEMS, check_count
 from paceline.runtime.strict_json import parse_json
-from paceline.types.chat import ChatOptions, Delta, ParsedArguments, ParsedCall, ParsedReasoning, ParsedText
+from paceline.types.chat import ChatOptions, Delta, ParsedCall, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Request
 from paceline.v1 import generation_pb2 as generation
@@ -73,16 +73,15 @@ def client_error(error: Exception) -> Exception:
     return error
 
 
-def to_delta(delta: Delta) -> generation.ChatDelta:
-    match delta:
-        case ParsedText(text):
-            return generation.ChatDelta(content=text)
-        case ParsedReasoning(text):
-            return generation.ChatDelta(reasoning=text)
-        case ParsedCall(index, name, call_id):
-            return generation.ChatDelta(tool_call=generation.ToolCallDelta(index=index, id=call_id, name=name))
-        case ParsedArguments(index, text):
-            return generation.ChatDelta(tool_call=generation.ToolCallDelta(index=index, arguments=text))
+def add_delta(delta: Delta, tokens: generation.Tokens) -> None:
+    if isinstance(delta, ParsedText):
+        tokens.deltas.add().content = delta.text
+    elif isinstance(delta, ParsedReasoning):
+        tokens.deltas.add().reasoning = delta.text
+    elif isinstance(delta, ParsedCall):
+        tokens.deltas.add(tool_call=generation.ToolCallDelta(index=delta.index, id=delta.call_id, name=delta.name))
+    else:
+        tokens.deltas.add(tool_call=generation.ToolCallDelta(index=delta.index, arguments=delta.text))
 
 
 def _message_json(message: generation.ChatMessage) -> dict[str, Any]:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from paceline_client.transport import KEEP_ALIVE_KEY, MERGED_ROUNDS_KEY, ROUNDS_KEY
+from paceline_client.transport import GATHER_KEY, KEEP_ALIVE_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
-from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
+from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
 from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.auth import Keys
@@ -21,17 +21,14 @@ from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abor
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.offload import offload
 from paceline.runtime.server import WorkerServer
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
-from paceline.types.requests import Committed, Event, Request
+from paceline.types.errors import DeadlineExceeded, InvalidRequest
+from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
-MAX_ROUNDS_PER_MESSAGE = 64  # per message, which is about 1 MB with all log probabilities
 MAX_ID_CHARS = 128
 _KEEP_ALIVE = generation.GenerateResponse()
-
-Write = Callable[[generation.GenerateResponse], Awaitable[None]]
 
 
 class GenerationService(generation_grpc.GenerationServiceServicer):
@@ -55,14 +52,14 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         try:
             headers = merge_headers(context.invocation_metadata() or ())
             request, meter = await self._parse_request(message, headers, context)
-            rounds_per_message = _rounds_per_message(headers)
             keep_alive_s = self._keep_alive_s if headers.get(KEEP_ALIVE_KEY) == "true" else 0.0
             async with (
                 writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
                 keeping_alive(write, partial(write, _KEEP_ALIVE), keep_alive_s) as write_event,
-                aclosing(self._backend.generate(request, meter)) as events,
+                aclosing(self._backend.stream(request, meter)) as events,
             ):
-                await _send(events, write_event, rounds_per_message, with_deltas=request.chat is not None)
+                async for event in events:
+                    await write_event(to_response(event, with_deltas=request.chat is not None))
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
@@ -101,8 +98,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
             self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
             raise
-        merges_rounds = headers.get(MERGED_ROUNDS_KEY) == "true"
-        return replace(request, baggage=parse_baggage(headers), merges_rounds=merges_rounds), meter
+        return replace(request, baggage=parse_baggage(headers), delivery=_delivery(headers)), meter
 
 
 def grpc_ingress(
@@ -131,39 +127,11 @@ def grpc_ingress(
     )
 
 
-def _rounds_per_message(headers: Mapping[str, str]) -> int:
-    value = headers.get(ROUNDS_KEY, "1")
-    if value not in map(str, range(1, MAX_ROUNDS_PER_MESSAGE + 1)):
-        raise InvalidRequest(ROUNDS_KEY, expected=f"a whole number from 1 to {MAX_ROUNDS_PER_MESSAGE}", got=value)
-    return int(value)
-
-
-async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: int, *, with_deltas: bool) -> None:
-    """Write the events in order, batching rounds.
-
-    The first round is sent alone: it shows the client progress, and prompt log probabilities can make it large.
-    """
-    batch: list[Committed] = []
-    batching = False
-
-    async def flush() -> None:
-        if batch:
-            await write(to_rounds(batch))
-            batch.clear()
-
-    try:
-        async for event in events:
-            if with_deltas and isinstance(event, Committed) and event.parsed is None:
-                event = replace(event, parsed=event.deltas)  # noqa: PLW2901
-            if batching and isinstance(event, Committed):
-                batch.append(event)
-                num_rounds = event.round_id + event.verdict.num_rounds - batch[0].round_id
-                if len(batch) == rounds_per_message or num_rounds >= MAX_ROUNDS_PER_MESSAGE:
-                    await flush()
-            else:
-                await flush()
-                await write(to_response(event))
-                batching = rounds_per_message > 1 and isinstance(event, Committed)
-    except PacelineError:
-        await flush()  # the client resumes after the last committed token
-        raise
+def _delivery(headers: Mapping[str, str]) -> Delivery:
+    """Only a client that asks for ``Rounds`` messages gets them. Others would ignore them, and lose tokens."""
+    value = headers.get(ROUNDS_KEY)
+    if value is None:
+        return Delivery(by_round=True) if headers.get(GATHER_KEY) == "true" else EACH_ROUND
+    if value not in map(str, range(1, MAX_CHUNK_ROUNDS + 1)):
+        raise InvalidRequest(ROUNDS_KEY, expected=f"a whole number from 1 to {MAX_CHUNK_ROUNDS}", got=value)
+    return Delivery(max_rounds=int(value), is_stream=False, by_round=True)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import asdict
 
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from paceline.router.grpc.chat import check_chat_counts, from_chat, to_delta, with_chat_options
+from paceline.router.grpc.chat import add_delta, check_chat_counts, from_chat, with_chat_options
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count, validate_id
 from paceline.types.cache_salt import digest_cache_salt
@@ -25,15 +24,16 @@ from paceline.types.params import (
     VerificationMode,
 )
 from paceline.types.requests import (
+    Chunk,
     Committed,
     Completed,
-    Event,
     Model,
     PromptOptions,
     Request,
     Resume,
     SamplingRequest,
     Started,
+    StreamEvent,
 )
 from paceline.types.wire import SAMPLING_FIELDS, from_grammar, sorted_biases, to_finish, to_logprobs
 from paceline.v1 import common_pb2 as common
@@ -185,21 +185,27 @@ def _resume(message: generation.Resume) -> Resume:
     )
 
 
-def to_response(event: Event) -> generation.GenerateResponse:
+def to_response(event: StreamEvent, *, with_deltas: bool = False) -> generation.GenerateResponse:
+    if isinstance(event, Chunk):
+        return _chunk(event, with_deltas)
     if isinstance(event, Started):
         return generation.GenerateResponse(started=_started(event))
-    if isinstance(event, Committed):
-        response = generation.GenerateResponse()
-        _fill_tokens(event, response.tokens)
-        return response
     return generation.GenerateResponse(completed=_completed(event))
 
 
-def to_rounds(events: Iterable[Committed]) -> generation.GenerateResponse:
+def _chunk(chunk: Chunk, with_deltas: bool) -> generation.GenerateResponse:
     response = generation.GenerateResponse()
-    add = response.rounds.rounds.add
-    for event in events:
-        _fill_tokens(event, add())
+    rounds = response.rounds.rounds if len(chunk.rounds) > 1 else None
+    for offset, committed in enumerate(chunk.rounds):
+        tokens = response.tokens if rounds is None else rounds.add()
+        _fill_tokens(committed, tokens)
+        if chunk.unaudited:
+            tokens.unaudited = True
+        if chunk.parsed is not None:
+            for delta in chunk.parsed_by_round[offset]:
+                add_delta(delta, tokens)
+        elif with_deltas and committed.verdict.text:
+            tokens.deltas.add().content = committed.verdict.text
     return response
 
 
@@ -224,20 +230,19 @@ def _fill_tokens(event: Committed, tokens: generation.Tokens) -> None:
     tokens.index = event.index
     tokens.token_ids.extend(verdict.tokens)
     tokens.sources.extend(verdict.sources)  # type: ignore[arg-type]  # the values are the same
-    tokens.proposer_model_id = event.proposer_model_id
     tokens.verifier_model_id = verdict.verifier_model_id
     tokens.text = verdict.text
     tokens.round_id = event.round_id
-    tokens.drafter = event.drafter
-    tokens.drafted = event.drafted
-    tokens.verified = verdict.verify_len
-    tokens.accepted = verdict.accepted
     tokens.lease_epoch = event.lease_epoch
-    tokens.lossy = verdict.lossy
-    if event.unaudited:
-        tokens.unaudited = True
-    if event.parsed:
-        tokens.deltas.extend(map(to_delta, event.parsed))
+    if event.drafted or event.drafter or event.proposer_model_id:
+        tokens.proposer_model_id = event.proposer_model_id
+        tokens.drafter = event.drafter
+        tokens.drafted = event.drafted
+    if verdict.verify_len:
+        tokens.verified = verdict.verify_len
+        tokens.accepted = verdict.accepted
+    if verdict.lossy:
+        tokens.lossy = True
     if event.confidence:
         tokens.confidence.extend(event.confidence)
     if verdict.logprobs or verdict.prompt_logprobs:

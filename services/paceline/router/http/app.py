@@ -49,7 +49,7 @@ from paceline.runtime.offload import offload
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, quoted
-from paceline.types.requests import Model, Request
+from paceline.types.requests import Delivery, Model, Request
 
 T = TypeVar("T")
 ParsedBody = tuple[dict[str, Any], ParsedRequest]
@@ -195,7 +195,7 @@ class _Api:
             admin=caller.admin,
             trace=parse_trace_context(headers),
             baggage=parse_baggage(headers),
-            merges_when_busy=not parsed.include_provenance,
+            delivery=Delivery(is_stream=parsed.stream, by_round=parsed.include_provenance),
         )
         return GenerationResponse(
             self._backend,

@@ -31,17 +31,15 @@ class ChatMessage:
 
     def delta_json(self, delta: Delta) -> dict[str, Any]:
         """Return the stream's form of a delta that has been added. It is empty if that is held back."""
-        match delta:
-            case ParsedText(text):
-                return {"content": text}
-            case ParsedReasoning(text):
-                return dict.fromkeys(REASONING_FIELDS, text)
-            case ParsedCall(index):
-                return {"tool_calls": [{"index": index, **self._call_json(delta, "")}]}
-            case ParsedArguments(index, text):
-                if self._calls[index][0].name in self._custom_tools:
-                    return {}
-                return {"tool_calls": [{"index": index, "function": {"arguments": text}}]}
+        if isinstance(delta, ParsedText):
+            return {"content": delta.text}
+        if isinstance(delta, ParsedReasoning):
+            return dict.fromkeys(REASONING_FIELDS, delta.text)
+        if isinstance(delta, ParsedCall):
+            return {"tool_calls": [{"index": delta.index, **self._call_json(delta, "")}]}
+        if self._calls[delta.index][0].name in self._custom_tools:
+            return {}
+        return {"tool_calls": [{"index": delta.index, "function": {"arguments": delta.text}}]}
 
     def held_deltas(self, complete_ids: Set[str]) -> list[dict[str, Any]]:
         return [

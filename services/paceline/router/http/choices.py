@@ -11,10 +11,9 @@ from dataclasses import replace
 from paceline.router.backend import Backend
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.tenants.meter import Meter
-from paceline.types.requests import MAX_CHOICES, SEED_BITS, Event, Request
+from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, StreamEvent
 
-ChoiceEvent = tuple[int, Event]  # the index of a choice, and one of its events
-_BUFFERED_EVENTS_PER_CHOICE = 4
+ChoiceEvent = tuple[int, StreamEvent]  # the index of a choice, and one of its events
 _MAX_RUNNING_CHOICES = MAX_CHOICES  # per HTTP request; further choices wait here instead of in the admission queue
 
 
@@ -37,8 +36,8 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
     return requests
 
 
-def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
-    """Yield the events of all choices as they arrive. An error in one, or closing this generator, cancels them all.
+def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
+    """Yield the waiting events of all choices. An error in one, or closing this generator, cancels them all.
 
     Each choice's generator runs in a single task from start to close, because the deadlines and trace contexts inside
     it are bound to a task. A lone choice runs in the caller's task.
@@ -46,39 +45,51 @@ def generate_choices(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEve
     return _single_choice(backend, meter) if len(meter.requests) == 1 else _merged_choices(backend, meter)
 
 
-async def _single_choice(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
-    async with aclosing(backend.generate(meter.requests[0], meter)) as events:
+async def _single_choice(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
+    async with aclosing(backend.stream(meter.requests[0], meter)) as events:
         async for event in events:
-            yield 0, event
+            yield [(0, event)]
 
 
-async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[ChoiceEvent, None]:
+async def _merged_choices(backend: Backend, meter: Meter) -> AsyncGenerator[list[ChoiceEvent], None]:
     requests = meter.requests
-    queue: asyncio.Queue[ChoiceEvent | Exception | None] = asyncio.Queue()  # None marks a finished choice
-    room = asyncio.Semaphore(_BUFFERED_EVENTS_PER_CHOICE * min(len(requests), _MAX_RUNNING_CHOICES))  # in the queue
+    waiting: list[ChoiceEvent] = []  # at most one of each choice; later rounds gather in its own queue, unbilled
+    errors: list[Exception] = []
+    num_running = len(requests)
+    changed = asyncio.Event()
+    taken = asyncio.Event()
     slots = asyncio.Semaphore(_MAX_RUNNING_CHOICES)
 
     async def run_choice(index: int) -> None:
         """An event has been billed when it arrives here, so none may be dropped or queued after an error."""
+        nonlocal num_running
         try:
-            async with slots, aclosing(backend.generate(requests[index], meter)) as events:
+            async with slots, aclosing(backend.stream(requests[index], meter)) as events:
                 async for event in events:
-                    queue.put_nowait((index, event))
-                    await room.acquire()
-            queue.put_nowait(None)
+                    waiting.append((index, event))
+                    changed.set()
+                    await taken.wait()
+            num_running -= 1
         except Exception as error:  # noqa: BLE001 - the consumer raises it
             for task in tasks:
                 task.cancel()
-            queue.put_nowait(error)
+            errors.append(error)
+        changed.set()
 
     tasks = [asyncio.ensure_future(run_choice(index)) for index in range(len(requests))]
     try:
-        for _ in tasks:
-            while (item := await queue.get()) is not None:
-                if isinstance(item, Exception):
-                    raise item
-                room.release()
-                yield item
+        while num_running:
+            if waiting:
+                batch = waiting.copy()
+                waiting.clear()
+                taken.set()
+                taken.clear()
+                yield batch
+            elif errors:
+                raise errors[0]
+            else:
+                changed.clear()
+                await changed.wait()
     finally:
         for task in tasks:
             task.cancel()

@@ -15,7 +15,7 @@ from paceline.router.validation import check_logprob_count
 from paceline.runtime.http.errors import error_body
 from paceline.text.output_processor import TokenReader
 from paceline.types.messages import FinishReason, TokenLogprobs
-from paceline.types.requests import Committed, Completed, Event, Started
+from paceline.types.requests import Chunk, Completed, Started, StreamEvent
 
 _FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16
@@ -32,7 +32,7 @@ class _Choice:
     started: Started
     message: ChatMessage  # of a chat completion
     models: ContributingModels = field(default_factory=ContributingModels)
-    text: list[str] = field(default_factory=list)  # of a text completion; one entry per round
+    text: list[str] = field(default_factory=list)  # of a text completion; one entry per chunk
     num_output_tokens: int = 0
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
     pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
@@ -49,19 +49,21 @@ class _Choice:
     def complete_call_ids(self) -> set[str]:
         return {call.call_id for call in self.completed.calls} if self.completed else set()
 
-    def add_round(self, event: Committed, *, is_chat: bool) -> None:
-        self.models.add(event)
-        verdict = event.verdict
+    def add_output(self, event: Chunk, *, is_chat: bool) -> None:
+        self.models.add(*event.rounds)
         if is_chat:
             self.message.add(event.deltas)
         else:
-            self.text.append(verdict.text)
-        self.num_output_tokens += len(verdict.tokens)
-        self.pending_token_ids += verdict.tokens
-        if verdict.logprobs:
-            self.pending_logprob_tokens += verdict.tokens
-            self.pending_logprobs += verdict.logprobs
-        self.prompt_logprobs = self.prompt_logprobs or verdict.prompt_logprobs
+            self.text.append(event.text)
+        self.num_output_tokens += len(event.tokens)
+        self.pending_token_ids += event.tokens
+        for committed in event.rounds:
+            verdict = committed.verdict
+            if verdict.logprobs:
+                self.pending_logprob_tokens += verdict.tokens
+                self.pending_logprobs += verdict.logprobs
+            if verdict.prompt_logprobs and not self.prompt_logprobs:
+                self.prompt_logprobs = verdict.prompt_logprobs
 
     def echo(self, prompt: str, *, discard_output: bool) -> None:
         """Prepend the prompt and its log probabilities to the first round's output."""
@@ -97,14 +99,14 @@ class CompletionBuilder:
     def finished(self) -> bool:
         return sum(choice.completed is not None for choice in self._choices.values()) == self._request.num_choices
 
-    def add_event(self, index: int, event: Event) -> None:
+    def add_event(self, index: int, event: StreamEvent) -> None:
         """Raises InvalidRequest if the prompts' log probabilities or token ids are too many for one response."""
         if isinstance(event, Started):
             self._start_choice(index, event)
             return
         choice = self._choices[index]
-        if isinstance(event, Committed):
-            choice.add_round(event, is_chat=self._is_chat)
+        if isinstance(event, Chunk):
+            choice.add_output(event, is_chat=self._is_chat)
             if self._request.echo and len(choice.text) == 1:
                 choice.echo(self._prompt_text(choice), discard_output=self._request.echo_only)
         else:
@@ -122,7 +124,7 @@ class CompletionBuilder:
                 parent["prompt_token_ids"] = prompt
         return body
 
-    def chunks(self, index: int, event: Event) -> list[dict[str, Any]]:
+    def chunks(self, index: int, event: StreamEvent) -> list[dict[str, Any]]:
         choice = self._choices[index]
         if isinstance(event, Started):
             if choice.opened or not self._is_chat:
@@ -130,8 +132,8 @@ class CompletionBuilder:
             choice.opened = True
             prompt = {"prompt_token_ids": event.prompt_tokens} if self._request.return_token_ids else {}
             return [self._chunk(choice, {"delta": {"role": "assistant", "content": ""}}) | prompt]
-        if isinstance(event, Committed):
-            return [self._chunk(choice, content) for content in self._round_contents(choice, event)]
+        if isinstance(event, Chunk):
+            return [self._chunk(choice, content) for content in self._output_contents(choice, event)]
         empty: dict[str, Any] = {"delta": {}} if self._is_chat else {"text": ""}
         chunks = [self._chunk(choice, {"delta": held}) for held in choice.message.held_deltas(choice.complete_call_ids)]
         chunks.append(self._chunk(choice, empty, self._finish_reason(choice)))
@@ -186,8 +188,8 @@ class CompletionBuilder:
             return {"message": choice.message.to_json(choice.complete_call_ids)}
         return {"text": "".join(choice.text)}
 
-    def _round_contents(self, choice: _Choice, event: Committed) -> list[dict[str, Any]]:
-        """Return the content of each chunk of a round. Per-token data is sent even if the text is being held back."""
+    def _output_contents(self, choice: _Choice, event: Chunk) -> list[dict[str, Any]]:
+        """Return the content of each server-sent event. Per-token data is sent even if the text is being held back."""
         request = self._request
         contents: list[dict[str, Any]]
         if self._is_chat:
@@ -296,11 +298,12 @@ def _kept_text(prompt: str, pieces: Sequence[str]) -> str:
     return after_first if decoded not in prompt and after_first in prompt else decoded
 
 
-def _provenance(event: Committed, reader: TokenReader | None) -> dict[str, Any]:
+def _provenance(chunk: Chunk, reader: TokenReader | None) -> dict[str, Any]:
     """Describe a round with the fields of gRPC's ``Tokens``, plus each token's text if there is a ``reader``.
 
     The reader must have been fed all earlier tokens.
     """
+    (event,) = chunk.rounds
     verdict = event.verdict
     return {
         "index": event.index,
@@ -316,6 +319,6 @@ def _provenance(event: Committed, reader: TokenReader | None) -> dict[str, Any]:
         "verified": verdict.verify_len,
         "accepted": verdict.accepted,
         "lossy": verdict.lossy,
-        "unaudited": event.unaudited,
+        "unaudited": chunk.unaudited,
         "confidence": [round(confidence, _CONFIDENCE_DIGITS) for confidence in event.confidence],
     }

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 
 from starlette.types import Send
 
+from paceline.runtime.http.connections import ChunkWriter
+
 COMMENT = b": keep-alive\n\n"
 _HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
@@ -17,14 +19,17 @@ _HEADERS = {
 class EventStream:
     """The status and ``headers`` are sent with the first bytes. Until then, another response can take its place."""
 
-    def __init__(self, send: Send, headers: Callable[[], Mapping[str, str]]) -> None:
+    def __init__(
+        self, send: Send, headers: Callable[[], Mapping[str, str]], try_write: ChunkWriter | None = None
+    ) -> None:
         self.started = False
         self._send = send
+        self._try_write = try_write
         self._headers = headers
         self._within_event = False
 
     async def write(self, piece: bytes) -> None:
-        """Send an event, or a part of one. An empty piece only starts the response."""
+        """Send events, or a part of one. An empty piece only starts the response."""
         if not self.started:
             self.started = True
             headers = {**_HEADERS, **self._headers()}
@@ -32,7 +37,8 @@ class EventStream:
             await self._send({"type": "http.response.start", "status": 200, "headers": raw_headers})
         if piece:
             self._within_event = not piece.endswith(b"\n\n")
-            await self._send({"type": "http.response.body", "body": piece, "more_body": True})
+            if self._try_write is None or not self._try_write(piece):
+                await self._send({"type": "http.response.body", "body": piece, "more_body": True})
 
     async def comment(self) -> None:
         """Send bytes that only proxies notice, unless they would split an event."""

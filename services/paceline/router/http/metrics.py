@@ -27,17 +27,17 @@ class ContributingModels:
     proposers: list[str] = field(default_factory=list)
     drafters: list[str] = field(default_factory=list)
 
-    def add(self, event: Committed) -> None:
-        _append_unique(self.verifiers, event.verdict.verifier_model_id)
-        if event.verdict.accepted:
-            _append_unique(self.proposers, event.proposer_model_id)
-        if event.drafted:
-            _append_unique(self.drafters, event.drafter)
-
-
-def _append_unique(names: list[str], name: str) -> None:
-    if name and name not in names:
-        names.append(name)
+    def add(self, *rounds: Committed) -> None:
+        for committed in rounds:
+            verifier = committed.verdict.verifier_model_id
+            if verifier and verifier not in self.verifiers:
+                self.verifiers.append(verifier)
+            proposer = committed.proposer_model_id
+            if proposer and proposer not in self.proposers and committed.verdict.accepted:
+                self.proposers.append(proposer)
+            drafter = committed.drafter
+            if drafter and drafter not in self.drafters and committed.drafted:
+                self.drafters.append(drafter)
 
 
 def total(stats: Sequence[RoundStats]) -> RoundStats:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
+from pydantic_core import PydanticSerializationError, to_json
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
@@ -19,10 +20,11 @@ from paceline.router.http.event_stream import EventStream
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.keep_alive import Write, keeping_alive
 from paceline.router.tenants.meter import Meter
+from paceline.runtime.http.connections import chunk_writer
 from paceline.runtime.http.errors import Json, dump
-from paceline.runtime.http.large_json import LargeJson, dump_pieces
+from paceline.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
 from paceline.runtime.offload import offload
-from paceline.types.requests import Committed, Event, Request, RouteChoice, Started
+from paceline.types.requests import Chunk, Request, RouteChoice, Started, StreamEvent
 
 log = logging.getLogger(__name__)
 
@@ -46,13 +48,13 @@ class OutputBuilder(Protocol):
     def finished(self) -> bool:
         """Whether every choice has completed."""
 
-    def add_event(self, index: int, event: Event) -> None:
+    def add_event(self, index: int, event: StreamEvent) -> None:
         """Record an event of choice ``index``."""
 
     def body(self) -> dict[str, Any]:
         """Return the body of a non-streaming response."""
 
-    def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
+    def chunks(self, index: int, event: StreamEvent) -> Sequence[Mapping[str, Any]]:
         """Return the stream chunks for the event that was just added."""
 
     def keep_alive_chunks(self, request_id: str, model: str) -> Sequence[Mapping[str, Any]]:
@@ -114,7 +116,7 @@ class GenerationResponse:
         return self._headers()
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        stream = EventStream(send, self._stream_headers)
+        stream = EventStream(send, self._stream_headers, chunk_writer(scope))
         response = None
         try:
             async with aclosing(generate_choices(self.backend, self.meter)) as events:
@@ -130,7 +132,7 @@ class GenerationResponse:
                 response = self.error_response(self.parsed.client_error(error), self._headers())
         await (stream.end() if response is None else response(scope, receive, send))
 
-    def _add_event(self, index: int, event: Event) -> None:
+    def _add_event(self, index: int, event: StreamEvent) -> None:
         if isinstance(event, Started):
             self._start(event)
         else:
@@ -149,15 +151,16 @@ class GenerationResponse:
             if route.failed:
                 self._route_headers[FALLBACK_HEADER] = route.failed[0].reason
 
-    async def _add_echoing_event(self, index: int, event: Event) -> None:
-        if self.parsed.echo and isinstance(event, Committed) and event.index == 0:  # this decodes the prompt
+    async def _add_echoing_event(self, index: int, event: StreamEvent) -> None:
+        if self.parsed.echo and isinstance(event, Chunk) and event.index == 0:  # this decodes the prompt
             await offload(self.requests[0].tenant, partial(self._add_event, index, event))
         else:
             self._add_event(index, event)
 
-    async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> Response:
-        async for index, event in events:  # exhaust it: closing it early would count as a cancellation
-            await self._add_echoing_event(index, event)
+    async def _collect(self, events: AsyncIterator[list[ChoiceEvent]]) -> Response:
+        async for batch in events:  # exhaust it: closing it early would count as a cancellation
+            for index, event in batch:
+                await self._add_echoing_event(index, event)
         assert self.builder.finished, "the router's events ended without Completed"
         has_logprobs = self.parsed.sampling.logprobs is not None or self.parsed.return_prompt_logprobs
         if not (self.echoes_request or has_logprobs or len(self.requests) > 1):
@@ -165,23 +168,42 @@ class GenerationResponse:
         pieces = await offload(self.requests[0].tenant, lambda: dump_pieces(self._marked(self.builder.body())))
         return LargeJson(pieces, self._headers())
 
-    async def _send_stream(self, events: AsyncIterator[ChoiceEvent], stream: EventStream) -> None:
+    async def _send_stream(self, events: AsyncIterator[list[ChoiceEvent]], stream: EventStream) -> None:
         """A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
         async with keeping_alive(stream.write, partial(self._keep_alive, stream), self.keep_alive_s) as write:
-            async for index, event in events:
+            async for batch in events:
                 self._awaits_event = False
-                if isinstance(event, Committed) and event.index:
-                    self._add_event(index, event)
-                    for chunk in self.builder.chunks(index, event):
-                        await write(self._frame(chunk))
-                else:
-                    await self._add_echoing_event(index, event)
-                    await write(b"")
-                    await self._send_edge(partial(self.builder.chunks, index, event), write)
+                frames = b""
+                for index, event in batch:
+                    if isinstance(event, Chunk) and event.index:
+                        frames += self._output_frames(index, event)
+                        if len(frames) < PIECE_BYTES:
+                            continue
+                        await write(frames)
+                        await asyncio.sleep(0)  # a backlog of log probabilities must not block the event loop
+                    else:
+                        if frames:
+                            await write(frames)
+                        await self._add_echoing_event(index, event)
+                        await write(b"")
+                        await self._send_edge(partial(self.builder.chunks, index, event), write)
+                    frames = b""
+                if frames:
+                    await write(frames)
                 self._awaits_event = True
         assert self.builder.finished, "the router's events ended without Completed"
         if not self.builder.named_events:
             await stream.write(b"data: [DONE]\n\n")
+
+    def _output_frames(self, index: int, output: Chunk) -> bytes:
+        """Provenance describes one round, so with it each round has its own server-sent event."""
+        self._unaudited |= output.unaudited
+        frames = b""
+        for part in output.split() if self.parsed.include_provenance else (output,):
+            self.builder.add_event(index, part)
+            for chunk in self.builder.chunks(index, part):
+                frames += self._frame(chunk)
+        return frames
 
     async def _keep_alive(self, stream: EventStream) -> None:
         is_between_events = self._awaits_event and not self.builder.finished
@@ -197,8 +219,7 @@ class GenerationResponse:
     async def _send_edge(self, make_chunks: _MakeChunks, write: Write[bytes]) -> None:
         """Send chunks that may echo the request: a keep-alive, or those of a choice's start, first round or end."""
         if not self.echoes_request:
-            for chunk in make_chunks():
-                await write(self._frame(chunk))
+            await write(b"".join(map(self._frame, make_chunks())))
             return
         for piece in await offload(self.requests[0].tenant, partial(self._frame_pieces, make_chunks)):
             await write(piece)
@@ -213,7 +234,12 @@ class GenerationResponse:
         return pieces
 
     def _frame(self, chunk: Mapping[str, Any]) -> bytes:
-        return self._frame_start(chunk) + dump(self._marked(chunk)) + b"\n\n"
+        content = self._marked(chunk)
+        try:
+            data = to_json(content, inf_nan_mode="null")  # several times faster than ``dump``
+        except PydanticSerializationError:  # a client may send an unpaired surrogate
+            data = dump(content)
+        return self._frame_start(chunk) + data + b"\n\n"
 
     def _frame_start(self, chunk: Mapping[str, Any]) -> bytes:
         return f"event: {chunk['type']}\ndata: ".encode() if self.builder.named_events else b"data: "

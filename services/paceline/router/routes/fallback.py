@@ -18,7 +18,7 @@ from paceline.types.errors import (
     PacelineError,
     Unavailable,
 )
-from paceline.types.requests import Event, FailedModel, FallbackReason, Request, RouteChoice, Started
+from paceline.types.requests import FailedModel, FallbackReason, Request, RouteChoice, Started, StreamEvent
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class Attempt:
     on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
 
 
-Generate = Callable[[Attempt], AsyncGenerator[Event, None]]
+Generate = Callable[[Attempt], AsyncGenerator[StreamEvent, None]]
 
 
 class _FirstTokenTimeout(DeadlineExceeded):
@@ -57,7 +57,7 @@ async def generate_with_fallbacks(
     *,
     generate: Generate,
     is_up: Callable[[str], bool],
-) -> AsyncGenerator[Event, None]:
+) -> AsyncGenerator[StreamEvent, None]:
     """Yield the events of the first model that answers. If none does, raise the error of the first one.
 
     While a fallback remains, ``Started`` is held back until the first token, so a client only ever sees one model.
@@ -95,7 +95,9 @@ async def generate_with_fallbacks(
     raise first_error
 
 
-async def _until_first_token(events: AsyncGenerator[Event, None], attempt: Attempt, route: Route) -> list[Event]:
+async def _until_first_token(
+    events: AsyncGenerator[StreamEvent, None], attempt: Attempt, route: Route
+) -> list[StreamEvent]:
     try:
         async with asyncio.timeout(None) as timer:
             if (timeout_s := route.first_token_timeout_s) is not None:

@@ -16,7 +16,7 @@ from paceline.runtime.strict_json import parse_json
 from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import FinishReason
-from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
+from paceline.types.requests import Chunk, Completed, Started, StreamEvent, ToolCall
 
 _ERROR_TYPES = {
     400: "invalid_request_error",
@@ -65,10 +65,10 @@ class MessageBuilder:
         self._fragments: list[str] = []  # of the open block
         self._events: list[dict[str, Any]] = []  # produced by the latest router event
 
-    def add_event(self, index: int, event: Event) -> None:
+    def add_event(self, index: int, event: StreamEvent) -> None:
         self._events = []
-        if isinstance(event, Committed):
-            self._add_round(event)
+        if isinstance(event, Chunk):
+            self._add_output(event)
         elif isinstance(event, Completed):
             self._finish(event)
         elif not self._message:  # Started is repeated when a request moves to another numerics class
@@ -77,7 +77,7 @@ class MessageBuilder:
     def body(self) -> dict[str, Any]:
         return self._message
 
-    def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
+    def chunks(self, index: int, event: StreamEvent) -> Sequence[Mapping[str, Any]]:
         return self._events
 
     def keep_alive_chunks(self, request_id: str, model: str) -> list[dict[str, Any]]:
@@ -100,9 +100,9 @@ class MessageBuilder:
         }
         self._emit("message_start", message=self._message)
 
-    def _add_round(self, event: Committed) -> None:
+    def _add_output(self, event: Chunk) -> None:
         for delta in event.deltas:
-            if isinstance(delta, ParsedText | ParsedReasoning):
+            if isinstance(delta, (ParsedText, ParsedReasoning)):
                 self._add_text("text" if isinstance(delta, ParsedText) else "thinking", delta.text)
             elif isinstance(delta, ParsedCall):
                 if delta.name in self._eager_tools and delta.index == self._num_eager_calls:

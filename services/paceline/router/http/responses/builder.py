@@ -9,7 +9,7 @@ from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import ParsedRequest
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
-from paceline.types.requests import Completed, Event
+from paceline.types.requests import Completed, StreamEvent
 
 # Clients decide by these codes whether to retry, wait or shorten the history.
 _FAILURE_CODES = (CONTEXT_LENGTH_EXCEEDED, "insufficient_quota", "rate_limit_exceeded")
@@ -40,7 +40,7 @@ class ResponseBuilder:
     def finished(self) -> bool:
         return self._chat.finished
 
-    def add_event(self, index: int, event: Event) -> None:
+    def add_event(self, index: int, event: StreamEvent) -> None:
         self._chat.add_event(index, event)
         self._events = []
         self._call_truncated = isinstance(event, Completed) and event.call_truncated
@@ -50,7 +50,7 @@ class ResponseBuilder:
     def body(self) -> dict[str, Any]:
         return self._response
 
-    def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
+    def chunks(self, index: int, event: StreamEvent) -> Sequence[Mapping[str, Any]]:
         return self._events
 
     def keep_alive_chunks(self, request_id: str, model: str) -> list[dict[str, Any]]:
