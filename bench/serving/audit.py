@@ -56,7 +56,7 @@ from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.params import SamplingParams
-from paceline.types.requests import Committed, Request, SamplingRequest
+from paceline.types.requests import Chunk, Committed, Request, SamplingRequest
 from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench.lib import stats
@@ -156,8 +156,8 @@ async def measure_log(folder: Path, sizes: Sizes) -> bool:
             round_fact = replace(fact, session_id=session_id, committed=committed)
             auditor.session_started(request_fact, None)
             for _ in range(ROUNDS_PER_SESSION):
-                auditor.round_ended(round_fact)
-                await auditor.wait_recorded(session_id, committed, 60)
+                auditor.rounds_ended([round_fact])
+                await auditor.wait_recorded(session_id, Chunk.of([committed]), 60)
                 num_tokens += len(committed.verdict.tokens)
             auditor.request_ended(request_fact)
 

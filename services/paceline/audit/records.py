@@ -21,6 +21,7 @@ import json
 from array import array
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, fields
+from functools import lru_cache
 from typing import Any
 
 from paceline.audit.shared_inputs import INPUT_FIELDS, SHARED, SharedInput, numeric_options
@@ -138,10 +139,10 @@ class SessionRecords:
         record: Record = {
             "kind": "round",
             "session": session,
-            "time": round(now, 3),
+            "time": now,
             "round": committed.round_id,
             "index": committed.index,
-            "sources": "".join(map(SOURCE_LETTERS.__getitem__, verdict.sources)),
+            "sources": _spell(verdict.sources),
             "us": int(1e6 * since_s),
         }
         self._output_hash.update(array("I", verdict.tokens))
@@ -176,6 +177,11 @@ class SessionRecords:
         if isinstance(outcome, Completed):
             record |= {"cached_tokens": outcome.stats.cached, "reasoning_tokens": outcome.reasoning_tokens}
         return record | {"answer_hash": self._output_hash.hexdigest()}
+
+
+@lru_cache(maxsize=512)
+def _spell(sources: tuple[TokenSource, ...]) -> str:
+    return "".join(SOURCE_LETTERS[source] for source in sources)
 
 
 def _fits_size_limit(value: object) -> bool:

@@ -8,7 +8,7 @@ import re
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from importlib import metadata
 from typing import Any
@@ -105,11 +105,20 @@ class Auditor:
         session.dropped = not self.writer.append([session.records.request(time.time(), self._versions())])
         session.log_position = self.writer.appended
 
-    def round_ended(self, fact: RoundFact) -> None:
-        session = self._sessions.get(fact.session_id)
-        if session is not None and fact.committed is not None and not session.dropped:
-            records = session.records.round(fact.committed, fact.pairing, fact.since_s, time.time())
-            session.dropped = not self.writer.append(records)
+    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        now = round(time.time(), 3)
+        records: list[Record] = []
+        sessions = []
+        for fact in facts:
+            session = self._sessions.get(fact.session_id)
+            if session is not None and fact.committed is not None and not session.dropped:
+                records += session.records.round(fact.committed, fact.pairing, fact.since_s, now)
+                sessions.append(session)
+        if not records:
+            return
+        dropped = not self.writer.append(records)
+        for session in sessions:
+            session.dropped = dropped
             session.log_position = self.writer.appended
 
     async def wait_recorded(self, session_id: str, event: StreamEvent, timeout_s: float) -> StreamEvent:

@@ -72,7 +72,7 @@ class Generation:
             return Deadline(at=self._clock() + timeout_s)
         return Deadline(progress_timeout_s=config.progress_timeout_s)
 
-    async def _attempt(
+    async def _attempt(  # noqa: C901 - it shows the path of a chunk from top to bottom
         self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt
     ) -> AsyncGenerator[StreamEvent, None]:
         """Serve a choice with the one model that the attempt names."""

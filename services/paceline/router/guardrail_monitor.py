@@ -131,7 +131,12 @@ class GuardrailMonitor:
     def session_started(self, fact: RequestFact) -> None:
         self._sessions[fact.session_id] = _new_session(fact)
 
-    def round_ended(self, fact: RoundFact) -> None:
+    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        now = time.time()
+        for fact in facts:
+            self._read_round(fact, now)
+
+    def _read_round(self, fact: RoundFact, now: float) -> None:
         session, committed = self._sessions.get(fact.session_id), fact.committed
         if session is None or committed is None:
             return
@@ -153,7 +158,8 @@ class GuardrailMonitor:
             selected=session.drafter,
         )
         session.num_rounds += 1
-        self._apply(self.guardrails.add(reading, time.time()), fact.session_id)
+        if decisions := self.guardrails.add(reading, now):
+            self._apply(decisions, fact.session_id)
         if verdict.verify_len and not session.fact.drifted:
             session.fact.drifted = self.guardrails.drifted(session.scope, committed.proposer_model_id)
 

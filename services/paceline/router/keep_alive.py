@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
 Write = Callable[[T], Awaitable[None]]
@@ -22,47 +22,51 @@ async def keeping_alive(
     if not interval_s:
         yield write
         return
-    loop, lock = asyncio.get_running_loop(), asyncio.Lock()
-    due_at = loop.time() + interval_s
-    is_writing = False
-
-    async def write_in_turn(message: T) -> None:
-        nonlocal due_at, is_writing
-        if lock.locked():  # only pings hold the lock, because taking it for every chunk is slow
-            await lock.acquire()
-            lock.release()
-        is_writing = True
-        await write(message)
-        is_writing = False
-        due_at = loop.time() + interval_s
-
-    async def ping_when_due() -> None:
-        nonlocal due_at
-        while True:
-            await asyncio.sleep(due_at - loop.time())
-            async with lock:
-                if is_writing:
-                    due_at = loop.time() + interval_s
-                elif loop.time() >= due_at:
-                    try:
-                        await ping()
-                    except Exception:  # noqa: BLE001  # the stream is broken, which the next write reports
-                        return
-                    due_at = loop.time() + interval_s
-
-    pinging: asyncio.TimerHandle | asyncio.Task[None]
-
-    def start_pinging() -> None:
-        nonlocal pinging
-        pinging = loop.create_task(ping_when_due())
-
-    pinging = loop.call_at(due_at, start_pinging)  # most streams end sooner
+    stream = _Stream(write, ping, interval_s)
     try:
-        yield write_in_turn
+        yield stream.write
     except Exception:
-        await lock.acquire()
+        await stream.ping_lock.acquire()
         raise
     else:
-        await lock.acquire()
+        await stream.ping_lock.acquire()
     finally:
-        pinging.cancel()
+        stream.pinging.cancel()
+
+
+class _Stream(Generic[T]):
+    def __init__(self, write: Write[T], ping: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        self._write = write
+        self._ping = ping
+        self._interval_s = interval_s
+        self._loop = asyncio.get_running_loop()
+        self._due_at = self._loop.time() + interval_s
+        self._is_writing = False
+        self.ping_lock = asyncio.Lock()  # writes only wait for it, because taking it for every chunk is slow
+        # Most streams end before their first ping, and so need no task.
+        self.pinging: asyncio.TimerHandle | asyncio.Task[None] = self._loop.call_at(self._due_at, self._start_pinging)
+
+    async def write(self, message: T) -> None:
+        self._is_writing = True
+        if self.ping_lock.locked():
+            await self.ping_lock.acquire()
+            self.ping_lock.release()
+        await self._write(message)
+        self._is_writing = False
+        self._due_at = self._loop.time() + self._interval_s
+
+    def _start_pinging(self) -> None:
+        self.pinging = self._loop.create_task(self._ping_when_due())
+
+    async def _ping_when_due(self) -> None:
+        while True:
+            await asyncio.sleep(self._due_at - self._loop.time())
+            async with self.ping_lock:
+                if self._loop.time() < self._due_at:
+                    continue
+                if not self._is_writing:
+                    try:
+                        await self._ping()
+                    except Exception:  # noqa: BLE001  # the stream is broken, which the next write reports
+                        return
+                self._due_at = self._loop.time() + self._interval_s

@@ -7,7 +7,7 @@ import itertools
 import logging
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -66,13 +66,16 @@ class LearningMonitor:
         else:
             self._outputs.pop(fact.session_id, None)
 
-    def round_ended(self, fact: RoundFact) -> None:
-        if (committed := fact.committed) is None:
-            return
-        if (recording := self._outputs.get(fact.session_id)) and len(recording[1]) < traffic.MAX_OUTPUT_TOKENS:
-            recording[1].extend(committed.verdict.tokens)
-        if committed.verdict.verify_len and committed.proposer_model_id in self._served:
-            self._served[committed.proposer_model_id].update(rounds=1, tokens=len(committed.verdict.tokens))
+    def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        for fact in facts:
+            if (committed := fact.committed) is None:
+                continue
+            verdict = committed.verdict
+            if (recording := self._outputs.get(fact.session_id)) and len(recording[1]) < traffic.MAX_OUTPUT_TOKENS:
+                recording[1].extend(verdict.tokens)
+            if verdict.verify_len and (served := self._served.get(committed.proposer_model_id)) is not None:
+                served["rounds"] += 1
+                served["tokens"] += len(verdict.tokens)
 
     def request_ended(self, fact: RequestFact) -> None:
         recording = self._outputs.get(fact.session_id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
@@ -14,7 +14,7 @@ from paceline.router.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.router.spans import RouterSpans
 from paceline.speculation.steering import Steering
 from paceline.text.codec import TextCodec
-from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.facts import RequestFact
 
 
 class Monitors:
@@ -42,8 +42,8 @@ class Monitors:
             if config.learn_folder:
                 self.learning = LearningMonitor(config.learn_folder, router_id, self._guard)
         self._controls = [monitor for monitor in (self._guard, self.learning) if monitor is not None]
-        self._monitors = [monitor for monitor in (self.auditor, self._guard, self.learning) if monitor is not None]
-        self.observers = [self._rounds_ended] if self._monitors else []
+        monitors = (self.auditor, self._guard, self.learning)
+        self.observers = [monitor.rounds_ended for monitor in monitors if monitor is not None]
 
     async def start(self) -> None:
         for control in self._controls:
@@ -86,11 +86,6 @@ class Monitors:
             await control.close()
         if self.auditor is not None:
             await self.auditor.writer.close()
-
-    def _rounds_ended(self, facts: Sequence[RoundFact]) -> None:
-        for fact in facts:
-            for monitor in self._monitors:
-                monitor.round_ended(fact)
 
     def _on_decision(self, decision: GuardrailDecision, session_id: str) -> None:
         self._spans.record_decision(session_id, str(decision), decision.guardrails)

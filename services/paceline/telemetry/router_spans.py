@@ -116,25 +116,24 @@ class OtelRouterSpans:
             handle.attributes |= {names.SESSION_ID: session_id, **_effective_sampling(sampling)}
 
     def rounds_ended(self, facts: Sequence[RoundFact]) -> None:
+        now_ns = time.time_ns()
         for fact in facts:
-            self.round_ended(fact)
-
-    def round_ended(self, fact: RoundFact) -> None:
-        handle = self._handles.get(fact.session_id)
-        if handle is None:
-            return
-        start_ns = handle.last_round_end_ns or handle.start_ns
-        handle.last_round_end_ns = time.time_ns()
-        if fact.committed is not None:
-            start_ns = handle.last_round_end_ns - int(fact.lasted_s * 1e9)
-            handle.add(fact.committed, fact.pairing.verifier_incarnation)
-        if self._level != "request":
-            handle.rounds.append((fact, start_ns, handle.last_round_end_ns))
-        if handle.span is not None:
-            self._export_rounds(handle, handle.span)
-        elif len(handle.rounds) > TAIL_ROUNDS:
-            handle.rounds.popleft()
-            handle.truncated["rounds"] += 1
+            handle = self._handles.get(fact.session_id)
+            if handle is None:
+                continue
+            if fact.committed is None:
+                start_ns = handle.last_round_end_ns or handle.start_ns
+            else:
+                start_ns = now_ns - int(fact.lasted_s * 1e9)
+                handle.add(fact.committed, fact.pairing.verifier_incarnation)
+            handle.last_round_end_ns = now_ns
+            if self._level != "request":
+                handle.rounds.append((fact, start_ns, now_ns))
+            if handle.span is not None:
+                self._export_rounds(handle, handle.span)
+            elif len(handle.rounds) > TAIL_ROUNDS:
+                handle.rounds.popleft()
+                handle.truncated["rounds"] += 1
 
     def _export_rounds(self, handle: OtelRequestSpan, parent: Span) -> None:
         """Export the buffered rounds, each under the span id that its worker spans, if any, name as their parent."""

@@ -91,6 +91,9 @@ class ChatOutputParser:
 
     def feed(self, tokens: Sequence[int]) -> list[Delta]:
         """Parse more tokens, without a stop token that has no text, and return the deltas that became final."""
+        if self._tags.keys().isdisjoint(tokens) and all(map(self._reader.is_text, tokens)):
+            self._feed_text_tokens(tokens)
+            return self._take_deltas()
         for token in tokens:
             tag = self._tags.get(token, "")
             text = self._decode(token, bool(tag))
@@ -118,6 +121,26 @@ class ChatOutputParser:
             if self._tools is not None:
                 self._add_tool_deltas(self._tools.finish(ended_turn=ended_turn))
         return self._take_deltas()
+
+    def _feed_text_tokens(self, tokens: Sequence[int]) -> None:
+        """Parse them as one text, unless the reasoning may begin or end among them, since its tokens are counted."""
+        texts = list(map(self._reader.feed, tokens))
+        if self._spec.stop:
+            texts = [self._before_stop(text, flush=False) for text in texts]
+        joined = "".join(texts)
+        splitter = self._splitter
+        if splitter is None or splitter.is_plain_content(joined):
+            self._add_content(joined)
+            return
+        budget = self._spec.budget
+        is_within_budget = budget is None or self._budget_used + len(tokens) <= budget.num_tokens
+        if is_within_budget and splitter.is_plain_reasoning(joined):
+            self._budget_used += len(tokens)
+            self.num_reasoning_tokens += len(tokens)
+            self._add_reasoning(self._unclosed.feed(joined))
+            return
+        for token, text in zip(tokens, texts, strict=True):
+            self._split(splitter, token, text, "")
 
     def _decode(self, token: int, is_marker: bool) -> str:
         """Return a token's text, within the stop strings. Special tokens may be skipped outside markers and calls."""

@@ -51,6 +51,8 @@ class ReasoningSplitter:
         if self._stray_header:
             self._reasoning_ends = (self._stray_header, *self._reasoning_ends)
             self._content_markers = (self._stray_header, *self._content_markers)
+        self._reasoning_initials = frozenset(marker[:1] for marker in self._reasoning_ends)
+        self._content_initials = frozenset(marker[:1] for marker in self._content_markers)
         self._opened = block is Block.OPEN
         self._held = ""
         self._parts: list[Part] = []
@@ -71,6 +73,16 @@ class ReasoningSplitter:
     def in_marker(self) -> bool:
         """Whether the text ends within a marker that began with a token."""
         return any(ord(character) in self._tags for character in self._held)
+
+    def is_plain_content(self, text: str) -> bool:
+        """Whether ``feed`` would return all of the text as content and change no state, so that it can be skipped."""
+        return not self._held and self._state == self._content and self._content_initials.isdisjoint(text)
+
+    def is_plain_reasoning(self, text: str) -> bool:
+        """As ``is_plain_content``, for reasoning."""
+        if self._held or self._at_block_start or text.endswith("\n"):
+            return False
+        return self._state == self._reasoning and self._reasoning_initials.isdisjoint(text)
 
     def feed(self, text: str, tag: str = "") -> list[Part]:
         """Append text and then ``tag``, a key of ``token_ids``. Return the parts that became final."""

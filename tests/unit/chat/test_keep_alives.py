@@ -53,9 +53,9 @@ class SlowRouter(ScriptedRouter):
         wanted = self.sent.count(self.keep_alive) + 2
         await until(lambda: self.sent.count(self.keep_alive) >= wanted)
 
-    async def generate(self, *args):
+    async def stream(self, *args):
         await self.wait()
-        async for event in super().generate(*args):
+        async for event in super().stream(*args):
             yield event
             if not isinstance(event, Completed):
                 await self.wait()

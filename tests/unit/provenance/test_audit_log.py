@@ -140,7 +140,7 @@ async def test_files_are_rotated_compressed_and_deleted_except_the_open_one(tmp_
 def auditor_with_session(writer: AuditWriter, *, blocking: bool = False) -> Auditor:
     auditor = Auditor(writer, dict, blocking=blocking)
     auditor.session_started(RequestFact(session_id="s", sampling=SamplingParams()), None)
-    auditor.round_ended(ROUND)
+    auditor.rounds_ended([ROUND])
     return auditor
 
 
@@ -179,7 +179,7 @@ async def test_degrade_policy_marks_the_response_unaudited_and_counts_dropped_re
     marked = replace(completed(), unaudited=True)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     writer.append([{}] * MAX_PENDING)
-    auditor.round_ended(ROUND)
+    auditor.rounds_ended([ROUND])
     disk.responsive.set()
     await until(lambda: writer.done == writer.appended)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked

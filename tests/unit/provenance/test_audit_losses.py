@@ -86,7 +86,7 @@ async def test_a_running_request_whose_records_were_deleted_is_marked_or_fails(t
     auditor = auditor_with_session(writer_of(tmp_path), blocking=blocking)
     assert not (await auditor.wait_recorded("s", completed(), FOREVER_S)).unaudited
     next(iter(list_log_files(tmp_path).values())).unlink()
-    auditor.round_ended(ROUND)
+    auditor.rounds_ended([ROUND])
     if blocking:
         with pytest.raises(Unavailable):
             await auditor.wait_recorded("s", completed(), FOREVER_S)

@@ -113,7 +113,7 @@ async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> 
                 round_fact.committed, verdict=replace(round_fact.committed.verdict, lossy=anomaly == "lossy")
             )
             pairing = Pairing(verifier_incarnation=str(anomaly == "moved" and number))
-            spans.round_ended(replace(round_fact, committed=committed, pairing=pairing))
+            spans.rounds_ended([replace(round_fact, committed=committed, pairing=pairing)])
         spans.end_request(handle, Unavailable() if anomaly == "failed" else completed(), drifted=anomaly == "drift")
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
     assert all(received.span.trace_id.hex() in handle.trace().traceparent for received in collector.spans)

@@ -11,7 +11,7 @@ import openai
 import pytest
 from paceline.types.errors import Overloaded
 from paceline.types.messages import RoundStats, TokenSource, Verdict
-from paceline.types.requests import Committed, Completed, Event, Request, Started
+from paceline.types.requests import Chunk, Committed, Completed, Request, Started, StreamEvent
 
 from tests.unit.router.scripted_router import MODEL, STOPPED, ScriptedRouter
 from tests.unit.router.test_http_api import TEXT, client_of
@@ -26,7 +26,7 @@ class PerChoiceRouter(ScriptedRouter):
 
     fails: int = -1
 
-    async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
+    async def _events(self, request: Request) -> AsyncGenerator[StreamEvent, None]:
         choice, sampling = request.choice, request.sampling
         prompt = request.tokens or (1, 2, 3)
         ids = (request.request_id, f"s{choice}", "fake", MODEL.fingerprint, MODEL.numerics_class)
@@ -36,7 +36,8 @@ class PerChoiceRouter(ScriptedRouter):
             await asyncio.sleep(0.001 * (3 - choice))
             source = (TokenSource.TARGET_ONLY,)
             stats.by_source[source[0]] += 1
-            yield Committed(index, Verdict((choice,), source, 0, 0, f"{choice} ", verifier_model_id="fake"), index, 1)
+            verdict = Verdict((choice,), source, 0, 0, f"{choice} ", verifier_model_id="fake")
+            yield Chunk.of([Committed(index, verdict, index, 1)])
             if choice == self.fails:
                 raise Overloaded("no room for this one", retry_after_s=2)
         if self.fails >= 0:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding
 from paceline.types.messages import RoundStats
-from paceline.types.requests import Committed, Completed, Request, Started
+from paceline.types.requests import Chunk, Completed, Request, Started
 
 from tests.unit.router.scripted_router import ROUNDS, STOPPED, Round, ScriptedRouter
 
@@ -54,11 +54,11 @@ def test_a_response_without_drafts_has_zeros() -> None:
 async def test_the_paceline_record_distinguishes_drafted_from_verified() -> None:
     models = ContributingModels()
     started: Started | None = None
-    async for event in ScriptedRouter().generate(Request(request_id="r", text="x")):
+    async for event in ScriptedRouter().stream(Request(request_id="r", text="x")):
         if isinstance(event, Started):
             started = event
-        elif isinstance(event, Committed):
-            models.add(event)
+        elif isinstance(event, Chunk):
+            models.add(*event.rounds)
     assert isinstance(event, Completed)
     assert started is not None
     ours = record(started, event, models)

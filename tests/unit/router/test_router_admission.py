@@ -10,14 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work
 from paceline.types.errors import DeadlineExceeded, Overloaded
-from paceline.types.messages import TokenSource, Verdict
-from paceline.types.requests import Committed, Quota
+from paceline.types.requests import Quota
 
 from tests.waiting import PATIENCE_S, bounded
-
-
-def committed(index: int) -> Committed:
-    return Committed(index, Verdict((1,), (TokenSource.TARGET_ONLY,), 0, 0, verifier_model_id="m"), index, 1)
 
 
 def make_admission(max_running: int, max_waiting: int) -> tuple[ConcurrencySlots, Admission]:

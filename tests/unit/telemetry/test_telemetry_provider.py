@@ -63,7 +63,7 @@ def serve(tracing: Tracing, rounds: int) -> None:
     for number in range(rounds):
         round_fact = fact(handle.trace(), number=number)
         verifier.verify_step(step(part(round_fact.trace)))
-        router.round_ended(round_fact)
+        router.rounds_ended([round_fact])
     router.end_request(handle, completed())
 
 

@@ -9,6 +9,7 @@ are passed on as written, which is not valid JSON, so that the client can report
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -92,7 +93,7 @@ class ToolCallParser:
         is_prose = self._deltas.num_calls or not is_json
         layouts = [layout for layout in self._format.layouts if layout.trigger and (is_prose or not layout.after_prose)]
         initials = "".join(sorted({layout.trigger[0] for layout in layouts}))
-        plain = run_without(initials + SPACE)
+        plain = re.compile(f"(?:[{SPACE}]*+[^{re.escape(initials)}{SPACE}]++)*+")  # words, without trailing space
         while (yield from scanner.peek()):
             if not scanner.available(plain):
                 yield from scanner.space()  # it is dropped if a call follows
