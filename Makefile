@@ -91,6 +91,7 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	cd proto && ../$(BIN)/buf lint
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/72f6b42.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/cc9e22e.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/58cdeba.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/82cfeeb.binpb

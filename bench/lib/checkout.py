@@ -23,7 +23,9 @@ from bench.lib.tether import tethered
 
 THIS = "this"
 BASELINE = "baseline"
-RELEASE = "cc9e22e7"  # 0.3.0
+RELEASE = "72f6b428"
+RELEASE_VERSION = "0.4.0"
+RELEASE_0_3 = "cc9e22e7"  # for bars that demand a gain over that release
 _READY_PREFIX = "paceline ready "
 _SOURCE_FOLDERS = ("services", "clients/python")
 _STOP_TIMEOUT_S = 60.0

@@ -76,7 +76,7 @@ def open_segments():
 
 def test_fixtures_are_small_and_contain_no_machine_paths():
     files = snapshot()
-    assert sum(map(len, files.values())) < 600_000
+    assert sum(map(len, files.values())) < 750_000
     contents = [*files.values(), *(line for path in Path().glob("*/audit/*.zst") for line in read_log_lines(path))]
     assert not [data[:80] for data in contents if re.search(rb"(?<![\w}])/(tmp|work|root|home|Users)/", data)]
 

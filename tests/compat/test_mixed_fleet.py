@@ -1,4 +1,4 @@
-"""Routers and workers of the last two releases serve with today's, as real processes, and the text does not change."""
+"""Routers and workers of recent releases serve with today's, as real processes, and the text does not change."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import httpx
 import pytest
@@ -25,12 +26,14 @@ from tests.waiting import PATIENCE_S, PATIENT_ROUTER, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
 
-TARGET, DRAFT = "fake:step_ms=2", "fake:quality=0.8"
+TARGET, DRAFT = "fake:step_ms=8", "fake:quality=0.8"
 NUM_REQUESTS = 8
+MIN_TREE_HITS = 10
 MAX_TOKENS = 200  # more than one grant of credit
 PLAIN, FIXED, AUTO = Speculation(mode="off"), Speculation(mode="fixed", max_draft_tokens=4), Speculation(mode="auto")
 NEW_OPTIONS = ({"cache_salt": "s"}, {"skip_special_tokens": False}, {"include_stop_str_in_output": True})
-REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": ()}  # by release
+REFUSED_OPTIONS = {"58cdeba": NEW_OPTIONS, "cc9e22e": (), "72f6b42": ()}  # by release
+RELEASES_WITH_TREES = ("72f6b42",)
 
 
 @pytest.fixture(scope="module", params=REFUSED_OPTIONS)
@@ -43,8 +46,17 @@ def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return folder
 
 
+class Fleet(NamedTuple):
+    client: AsyncClient
+    http_address: str
+
+    async def counters(self) -> dict[str, int]:
+        async with httpx.AsyncClient(base_url=f"http://{self.http_address}", timeout=PATIENCE_S) as http:
+            return (await http.get("/internal/status")).json()["stats"]["rounds"]
+
+
 @asynccontextmanager
-async def fleet(folder: Path, *, router: Path, verifier: Path, draft: Path) -> AsyncIterator[AsyncClient]:
+async def fleet(folder: Path, *, router: Path, verifier: Path, draft: Path) -> AsyncIterator[Fleet]:
     """Start the services from these checkouts. Fails if a worker was lost, since failover hides protocol errors."""
 
     def process(service: str, checkout: Path, **settings: object) -> ProcessSpec:
@@ -68,9 +80,9 @@ async def fleet(folder: Path, *, router: Path, verifier: Path, draft: Path) -> A
         )
         async with logs_on_failure(lambda: log_tails(folder)), AsyncClient(ready.address) as client:
             await until(has_draft_worker, "the draft worker to be up")
-            yield client
-            async with httpx.AsyncClient(base_url=f"http://{ready.http}", timeout=PATIENCE_S) as http:
-                counters = (await http.get("/internal/status")).json()["stats"]["rounds"]
+            running = Fleet(client, ready.http)
+            yield running
+            counters = await running.counters()
             assert (counters["verifiers_lost"], counters["drafts_lost"]) == (0, 0)
             assert (counters["verifier_resyncs"], counters["draft_resyncs"]) == (0, 0)
     finally:
@@ -91,18 +103,37 @@ async def generate_all(client: AsyncClient, speculation: Speculation) -> list[Ge
     return await bounded(asyncio.gather(*map(generate, range(NUM_REQUESTS))))
 
 
-@pytest.mark.parametrize("released", ["router", "verifier", "draft", "verifier draft"])
+async def check_drafting_ahead(running: Fleet, expected: tuple[int, ...]) -> None:
+    """Repeat the first request until its rounds take drafts from trees. A busy machine delays some trees."""
+    options = {"max_tokens": MAX_TOKENS, "ignore_eos": True, "temperature": 0, "speculation": AUTO}
+    enough = (await running.counters())["ahead_hits"] + MIN_TREE_HITS
+    proposers = set()
+    while (await running.counters())["ahead_hits"] < enough:
+        response = await running.client.generate([1, 2, 3], **options)
+        assert response.token_ids == expected
+        proposers |= {token.proposer_model_id for token in response.tokens if token.source.value == "accepted"}
+    assert proposers == {DRAFT}
+
+
+@pytest.mark.parametrize(
+    "released", ["router", "verifier", "draft", "verifier draft", "router verifier", "router draft"]
+)
 async def test_a_mixed_fleet_generates_the_same_text(released: str, release: Path, tmp_path: Path) -> None:
+    if released.startswith("router ") and release.name not in RELEASES_WITH_TREES:
+        pytest.skip("without trees, nothing that one worker sends reaches the other unchanged")
     async with small_cluster(TARGET, DRAFT) as (_, client):
         expected = [(response.text, response.token_ids) for response in await generate_all(client, PLAIN)]
     assert all(text and len(token_ids) == MAX_TOKENS for text, token_ids in expected)
     checkouts = {name: release if name in released.split() else ROOT for name in ("router", "verifier", "draft")}
-    async with fleet(tmp_path, **checkouts) as client:
+    async with fleet(tmp_path, **checkouts) as running:
+        client = running.client
         for speculation in (PLAIN, FIXED, AUTO):
             responses = await generate_all(client, speculation)
             assert [(response.text, response.token_ids) for response in responses] == expected, speculation
             if speculation is FIXED:
                 assert all(response.speculation.accepted_tokens for response in responses)
+        if release.name in RELEASES_WITH_TREES:
+            await bounded(check_drafting_ahead(running, expected[0][1]))
         for options in () if released == "draft" else REFUSED_OPTIONS[release.name]:
             with pytest.raises(InvalidRequestError, match=r"older release|newer than the server"):
                 await client.generate("a", **options)

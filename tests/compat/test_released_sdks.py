@@ -43,7 +43,13 @@ print(json.dumps(dict(
 
 @pytest.mark.parametrize(
     ("commit", "verifiers_field"),
-    [("6cae906", "targets"), ("82cfeeb", "verifiers"), ("58cdeba", "verifiers"), ("cc9e22e", "verifiers")],
+    [
+        ("6cae906", "targets"),
+        ("82cfeeb", "verifiers"),
+        ("58cdeba", "verifiers"),
+        ("cc9e22e", "verifiers"),
+        ("72f6b42", "verifiers"),
+    ],
 )
 async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, tmp_path):
     unpack_release(commit, SDK_PATHS, tmp_path)

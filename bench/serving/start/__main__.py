@@ -35,7 +35,7 @@ from bench.engine.families.random_files import random_file
 from bench.engine.families.shapes import LARGE
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
-from bench.lib.checkout import BASELINE, RELEASE, THIS, add_against_option, checkouts_to_compare, release_checkout
+from bench.lib.checkout import BASELINE, RELEASE_0_3, THIS, add_against_option, checkouts_to_compare, release_checkout
 from bench.lib.idle_memory import MAX_BEYOND_WEIGHTS_MB, weight_bytes
 from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
@@ -142,7 +142,7 @@ def run(arguments: argparse.Namespace) -> bool:
     """A quick run starts only this checkout, and by default with the demo model."""
     name = arguments.model or (resolver.DEMO if arguments.quick else converted("HuggingFaceTB/SmolLM3-3B", "Q4_K_M"))
     model = resolver.resolve(name)
-    against = arguments.against or (None if arguments.quick else release_checkout(RELEASE))
+    against = arguments.against or (None if arguments.quick else release_checkout(RELEASE_0_3))
     repeats = max(arguments.repeats, stats.MIN_REPEATS) if against else arguments.repeats
     options = ["--model", name, *(["--draft-model", arguments.draft_model] if arguments.draft_model else [])]
     with ExitStack() as stack:

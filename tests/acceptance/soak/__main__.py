@@ -2,7 +2,7 @@
 
 Two routers, two verifiers and two draft workers run the fake engine with tenants, budgets, the audit log and every tier
 of the prefix cache. 192 clients use the SDK and all four HTTP APIs, streamed and not; some ask for several choices, and
-some cancel. One member of each pair is only ever paused. The other begins as release 0.3.0, and is killed, paused,
+some cancel. One member of each pair is only ever paused. The other begins as the last release, and is killed, paused,
 drained and upgraded. Independently, Sentinel fails Redis over. Caches are small, so that they fill early.
 
 The bars:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from prometheus_client.parser import text_string_to_metric_families
 
 from bench.lib import stats
+from bench.lib.checkout import RELEASE_VERSION
 from tests.acceptance.soak.audit import Session
 from tests.acceptance.soak.cluster import Cluster
 from tests.acceptance.soak.faults import KILL, Fault
@@ -55,7 +56,7 @@ def check_members(cluster: Cluster, sessions: Sequence[Session], halfway_at: flo
     released = [member for member in cluster.members if member.is_release]
     num_old = sum(any(map(session.used, released)) for session in sessions)
     upgraded = num_old > 0 and not any(member.is_release for member in cluster.running)
-    met &= stats.bars({f"the release served sessions, and was replaced: {num_old}": upgraded})
+    met &= stats.bars({f"release {RELEASE_VERSION} served sessions, and was replaced: {num_old}": upgraded})
     logs = [cluster.children[member.host].log for member in cluster.members if not member.is_release]
     bugs = (f"{log.name}: {line}" for log in logs for line in _BUG.findall(log.read_text(errors="replace")))
     return check_none("internal error in this version's logs", bugs) and met

@@ -272,5 +272,117 @@ with owning(config):
 expected["status"] = folder.read().status(now)
 Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
 PY
+
+release 72f6b42 <<'PY'
+import asyncio, json, os, shutil, sys, time
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from threading import Event
+os.environ["PACELINE_HOME"] = "cache"
+import paceline, torch, transformers
+from paceline.config.learner import LearnerConfig
+from paceline.engine import numerics
+from paceline.engine.fake.engine import FakeEngine, parse_options
+from paceline.guardrails.state import Arm, Outcome, TrialState
+from paceline.learner import cycle
+from paceline.learner.loop import Learner
+from paceline.learner.offline.job import adapt
+from paceline.learner.offline.options import Options
+from paceline.learner.offline.progress import AdaptProgress
+from paceline.learner.responses import HELD_OUT, TRAINING
+from paceline.learner.serving import owning
+from paceline.learner_store.folder import LearningFolder
+from paceline.training.adaptation.model import AdaptedModel
+from tests.congruence import test_recurrent_served as recurrent
+from tests.congruence.engine_tiny import tiny_model
+from tests.unit.drafters.translation.kit import tokenizer_files
+from tests.unit.engine.test_engine_fake import generate
+from tests.unit.learner.kit import prompts, record
+from tests.unit.learner.test_loop import Process
+assert paceline.__file__.startswith(sys.argv[1])
+now = time.time()
+expected = {"time": now}
+
+files = tokenizer_files("gpt2", merges=0)
+files["generation_config.json"] = b'{"eos_token_id": [257], "temperature": 0}'
+torch.manual_seed(0)
+for name in ("target", "draft"):
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(
+        vocab_size=258, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1,
+        max_position_embeddings=32, initializer_range=0.2, eos_token_id=257,
+    )).requires_grad_(False)
+    if name == "target":  # it repeats one token, which a draft learns in a few steps
+        model.model.embed_tokens.weight[:, 0] = 100
+    model.lm_head.weight[50, 0] = 5 if name == "target" else 1
+    model.to(torch.bfloat16).save_pretrained(name)
+    for file, content in files.items():
+        Path(name, file).write_bytes(content)
+
+def describe(adapter):
+    """An adapter names a local base by its absolute path, which is made relative here."""
+    config = adapter / "config.json"
+    config.write_text(config.read_text().replace(f"{Path.cwd()}/", "./"))
+    return {"folder": os.path.relpath(adapter), "logits": AdaptedModel(str(adapter)).logits([40, 41], [42])[0, 48:56].tolist()}
+
+class Interrupting(AdaptProgress):
+    def show(self, share, status):
+        if status.startswith("evaluating"):
+            raise KeyboardInterrupt
+
+Path("prompts.jsonl").write_text("".join(f'{{"prompt": "{n}"}}\n' for n in range(12)))
+options = Options("./target", (Path("prompts.jsonl"),), draft_model="./draft", minutes=1000)
+outcome = adapt(options, AdaptProgress(), lambda: nullcontext(Event()))
+expected["adapted"] = describe(outcome.installed)
+expected["training_tokens"] = outcome.num_training_tokens
+with suppress(KeyboardInterrupt):
+    adapt(options, Interrupting(), lambda: nullcontext(Event()))
+
+expected["learner"] = {
+    "folder": "learn", "tenants": ["acme"], "min_new_tokens": 100, "min_gain": 0, "epochs": 4, "draft_model": "./draft",
+    "engine": {"model": "./target", "dtype": "float32", "threads": 1},
+}
+config, folder = LearnerConfig(**expected["learner"]), LearningFolder("learn")
+save = AdaptedModel.save
+
+def save_relative(self, path, **fields):  # before the learner takes the version's checksum
+    saved = save(self, path, **fields)
+    describe(path)
+    return saved
+
+AdaptedModel.save = save_relative
+with owning(config):
+    learner = Learner(config, Process)
+    record(folder.traffic, "acme", *((prompt, (50,) * 10) for prompt in [*prompts(HELD_OUT, 4), *prompts(TRAINING, 20)]))
+    learner.tick(now)
+    assert not cycle.main(config)
+    learner.tick(now)
+    canary = folder.read().newest("canary").model_id
+    promotion = TrialState(outcome=Outcome(event="promoted", message="faster"), arms={"router-1": (Arm(), Arm())})
+    folder.write_trial(canary, "router-1", promotion)
+expected["learned"] = describe(folder.versions / canary)
+expected["status"] = folder.read().status(now)
+
+async def store_states(family):
+    store = recurrent.DictStore()
+    async with recurrent.node(family, store) as served:
+        await recurrent.run(served, [recurrent.Request(recurrent.source("s", tuple(range(3, 19)), 8))], max_steps=4)
+        await served.connector.flush()
+    Path("states", family).mkdir(parents=True)
+    for key, content in store.records.items():
+        Path("states", family, key.hex()).write_bytes(content)
+    model = tiny_model(recurrent.config_of(family).get_text_config(), torch.float32)
+    return sum(weight.sum().item() for weight in model.parameters())
+
+numerics.numerics_class = lambda facts: "class-a"  # the real one depends on the machine
+expected["weight_sums"] = {family: asyncio.run(store_states(family)) for family in ("qwen3_5", "lfm2")}
+expected["fake"] = {
+    name: [" ".join(map(str, generate(FakeEngine(parse_options(name)), 40, temperature=t))) for t in (0, 1)]
+    for name in ("fake:eos=0.1", "fake:order=6,quality=0.9")
+}
+for path in Path("cache").iterdir():
+    if path.name != "adapted":
+        shutil.rmtree(path)
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
 # 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.
 rm -r home 82cfeeb/cache 82cfeeb/run 82cfeeb/cache.answers.jsonl 82cfeeb/prompts.jsonl

@@ -13,7 +13,7 @@ from bench.everyday.collector import Collector, Samples
 from bench.everyday.options import TARGET, default_server
 from bench.everyday.paceline_server import PacelineServer
 from bench.everyday.sides import Side
-from bench.lib.checkout import RELEASE, release_checkout
+from bench.lib.checkout import RELEASE_0_3, release_checkout
 from bench.speculation.pair.client import PLAIN, fixed
 from bench.speculation.pair.everyday import bars, rounds
 
@@ -47,7 +47,7 @@ def _timed_sides(arguments: Namespace, server: PacelineServer, measures: Abstrac
     length = arguments.max_tokens
     sides = []
     if "release" in measures:
-        checkout = arguments.against or release_checkout(RELEASE)
+        checkout = arguments.against or release_checkout(RELEASE_0_3)
         sides.append(Side("release", PacelineServer(server.model, kernels=server.kernels, checkout=checkout), length))
     if measures & {"plain", "untuned"}:
         sides.append(Side("plain", server, length, {"speculation": PLAIN}))

@@ -1,0 +1,111 @@
+"""The formats that 72f6b42 introduced still open, with nothing lost. See formats/README.md."""
+
+import json
+import shutil
+from contextlib import nullcontext
+from pathlib import Path
+from threading import Event
+
+import pytest
+import torch
+from paceline.config.learner import LearnerConfig
+from paceline.engine import numerics
+from paceline.engine.fake.engine import FakeEngine, parse_options
+from paceline.engine.loader import resolver
+from paceline.learner.cycle import run_cycle
+from paceline.learner.loop import Learner
+from paceline.learner.offline.job import adapt
+from paceline.learner.offline.options import Options
+from paceline.learner.offline.progress import AdaptProgress
+from paceline.learner.responses import HELD_OUT, TRAINING
+from paceline.learner.run import Origin, Run
+from paceline.learner.serving import owning
+from paceline.learner_store.folder import LearningFolder, checksum
+from paceline.local.adapted_drafts import find_adapted
+from transformers import AutoModelForCausalLM
+
+from tests.compat.test_formats_cc9e22e import assert_keeps
+from tests.congruence import test_recurrent_served as recurrent
+from tests.congruence.engine_tiny import tiny_model
+from tests.unit.engine.test_engine_fake import generate
+from tests.unit.learner.kit import prompts, record
+from tests.unit.learner.test_loop import Process
+
+RELEASE = Path(__file__).parent / "formats/72f6b42"
+EXPECTED = json.loads((RELEASE / "expected.json").read_text())
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(RELEASE, tmp_path / "copy"))
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "copy/cache"))
+    monkeypatch.setenv("PACELINE_KERNELS", "torch")  # a new home would compile the native ones
+
+
+def test_an_adapted_draft_is_found_for_its_target():
+    found = find_adapted(resolver.resolve("./target"), resolver.resolve("./draft"), pytest.fail)
+    assert found.samefile(EXPECTED["adapted"]["folder"])
+
+
+@pytest.mark.parametrize("adapter", ["adapted", "learned"])
+def test_an_adapter_merges_into_the_model_that_was_trained(adapter):
+    def logits(name):
+        model = AutoModelForCausalLM.from_pretrained(resolver.resolve(name).folder, dtype=torch.float32)
+        return model(torch.tensor([[40, 41]])).logits[0, -1, 48:56].tolist()
+
+    released = pytest.approx(EXPECTED[adapter]["logits"], rel=0.03, abs=0.05)  # merging rounds to 16 bits
+    assert logits(EXPECTED[adapter]["folder"]) == released
+    assert logits("./draft") != released
+
+
+def test_an_interrupted_run_resumes_with_its_answers_and_its_trained_weights():
+    stages = set()
+
+    class Progress(AdaptProgress):
+        def show(self, share, status):
+            stages.add(status.partition(":")[0])
+
+    options = Options("./target", (Path("prompts.jsonl"),), draft_model="./draft", minutes=1000)
+    outcome = adapt(options, Progress(), lambda: nullcontext(Event()))
+    assert stages == {"evaluating"}
+    assert outcome.num_training_tokens == EXPECTED["training_tokens"]
+    assert outcome.beats(outcome.before)
+
+
+def test_the_learner_promotes_a_draft_model_version_and_continues_from_it():
+    config, folder = LearnerConfig(**EXPECTED["learner"] | {"epochs": 0.1}), LearningFolder("learn")
+    assert_keeps(folder.read().status(EXPECTED["time"]), EXPECTED["status"])
+    with owning(config):
+        Learner(config, Process).tick(EXPECTED["time"])
+    (version,) = folder.read().versions
+    assert (version.state, version.checksum) == ("serving", checksum(folder.versions / version.model_id))
+    run = Run(folder, 2)
+    record(run.path, "acme", *((prompt, (60,) * 10) for prompt in [*prompts(HELD_OUT, 4), *prompts(TRAINING, 20)]))
+    assert "on earlier requests" in run_cycle(config, run, folder.read().changed(cycle=2)).message
+    assert Origin.read(run.path).parent == version.model_id
+
+
+def stored_records(family):
+    return {bytes.fromhex(path.name): path.read_bytes() for path in Path("states", family).iterdir()}
+
+
+@pytest.mark.parametrize("family", EXPECTED["weight_sums"])
+async def test_a_request_continues_from_a_stored_recurrent_state(family, monkeypatch):
+    model = tiny_model(recurrent.config_of(family).get_text_config(), torch.float32)
+    if abs(sum(weight.sum().item() for weight in model.parameters()) - EXPECTED["weight_sums"][family]) > 0.01:
+        pytest.skip("this version of transformers draws other random weights")
+    monkeypatch.setattr(numerics, "numerics_class", lambda _: "class-a")  # the real one depends on the machine
+    store = recurrent.DictStore()
+    store.records = stored_records(family)
+    source = recurrent.source("s", tuple(range(3, 20)), 8)
+    request = recurrent.Request(source)
+    async with recurrent.node(family, store) as served:
+        await recurrent.run(served, [request])
+    assert request.cached == 16
+    assert [request.output] == await recurrent.alone(family, [source])
+
+
+@pytest.mark.parametrize("name", EXPECTED["fake"])
+def test_a_fake_model_generates_the_released_tokens(name):
+    for temperature, tokens in enumerate(EXPECTED["fake"][name]):
+        assert generate(FakeEngine(parse_options(name)), 40, temperature=temperature) == list(map(int, tokens.split()))
