@@ -123,7 +123,7 @@ class StandaloneVerifier:
             result = await self._thread.run(partial(self._engine.step, plan))
             served = self._verifier.complete(plan, result, time.monotonic())
             connector.save_new_blocks(plan)
-            if served[0].result is not None:
+            if served.results:
                 break
         ttft_s = time.monotonic() - started
         outcome = served[0].result.outcome

@@ -22,7 +22,8 @@ class HashedText:
     """A request's text as the device knows it, which includes the tokens of steps in flight."""
 
     def __init__(self, tokens: Iterable[int]) -> None:
-        self.length = self.last_token = self._hash = 0
+        self.tokens: list[int] = []
+        self._hash = 0
         for token in tokens:
             self._append(token)
 
@@ -31,12 +32,11 @@ class HashedText:
         tokens = []
         for draft in (*drafts, None):
             self._append(TOKENS[self._hash % len(TOKENS)])
-            tokens.append(self.last_token)
-            if draft != self.last_token:
+            tokens.append(self.tokens[-1])
+            if draft != self.tokens[-1]:
                 break
         return tokens
 
     def _append(self, token: int) -> None:
         self._hash = hash((self._hash, token))  # of integers, so the same in every process
-        self.last_token = token
-        self.length += 1
+        self.tokens.append(token)

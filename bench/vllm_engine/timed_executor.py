@@ -13,7 +13,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 
-from bench.vllm_engine.timed_device import HashedText, StepQueue
+from bench.vllm_engine.timed_device import TOKENS, HashedText, StepQueue
 
 
 class _PendingOutput(Future[Any]):
@@ -79,8 +79,9 @@ class TimedExecutor(UniProcExecutor):
             if (remaining := self._num_prefill_tokens.pop(name, 0) - num_rows) > 0:
                 self._num_prefill_tokens[name] = remaining
                 sampled.append([])
-            elif draft is not None and draft.fits(text.length, text.last_token):
-                sampled.append(text.verify(draft.tokens[text.length - draft.position :][: len(widths.get(name, ()))]))
+            elif draft is not None:
+                _, drafts = draft.after(text.tokens, TOKENS.stop)
+                sampled.append(text.verify(drafts[: len(widths.get(name, ()))]))
             else:
                 sampled.append(text.verify())
         logprobs = _certain_logprobs(sampled) if self._with_logprobs else None

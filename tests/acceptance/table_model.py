@@ -187,10 +187,11 @@ class _Batch:
             assert early_result is None, early_result
         plan = self._verifier.plan(0.0)
         assert plan is not None, "the submitted rounds were not scheduled"
-        for served in self._verifier.complete(plan, self._engine.step(plan), 0.0):
-            assert served.result is not None, "a round did not fit into the step"
-            assert isinstance(served.result.outcome, Verdict), served.result
-            self._commit(served.result.fence.session_id, served.result.outcome)
+        output = self._verifier.complete(plan, self._engine.step(plan), 0.0)
+        assert len(output.results) == output.num_rounds, "a round did not fit into the step"
+        for result in output.results:
+            assert isinstance(result.outcome, Verdict), result
+            self._commit(result.fence.session_id, result.outcome)
 
     def _send_trees(self, tree_id: int) -> None:
         """The clock stands still, so the trees are complete when the drafter returns."""

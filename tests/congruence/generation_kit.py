@@ -93,7 +93,7 @@ class GenerationRun:
             assert plan is not None
             served = self.verifier.complete(plan, self.engine.step(plan), 0.0)
             self.verifier.check_integrity()
-            result = served[0].result
+            result = next(iter(served.results), None)
         if isinstance(result.outcome, Resync):
             assert result.outcome.reason is ResyncReason.DEAD_END
             self.dead_end = True

@@ -257,7 +257,7 @@ def test_drafts_that_violate_the_grammar_are_truncated_before_verification() -> 
     plan = run.verifier.plan(0.0)
     assert plan is not None
     assert plan.slices[0].tokens[-2:] == tuple(b"ab")
-    outcome = run.verifier.complete(plan, run.engine.step(plan), 0.0)[0].result
+    outcome = run.verifier.complete(plan, run.engine.step(plan), 0.0).results[0]
     assert outcome is not None
     assert isinstance(outcome.outcome, Verdict)
     assert (outcome.outcome.tokens, outcome.outcome.verify_len) == (tuple(b"abc"), 2)

@@ -96,8 +96,8 @@ async def run(served, requests, max_steps=10**9):
         outputs = served.verifier.complete(plan, await served.thread.run(partial(served.engine.step, plan)), 0.0)
         served.connector.save_new_blocks(plan)
         preemptions = served.verifier.report(plan, 0.0).preemptions
-        for output in filter(lambda output: output.result is not None, outputs):
-            request, verdict = running[output.result.fence.session_id], output.result.outcome
+        for result in outputs.results:
+            request, verdict = running[result.fence.session_id], result.outcome
             assert isinstance(verdict, Verdict), verdict
             request.output += verdict.tokens
             request.accepted += verdict.accepted

@@ -101,9 +101,8 @@ class Harness:
             return
         result = self.engine.step(plan)
         meanwhile()
-        for output in self.verifier.complete(plan, result, self.now):
-            if output.result is not None:
-                self._receive(output.result)
+        for item in self.verifier.complete(plan, result, self.now).results:
+            self._receive(item)
         self.reports.append(self.verifier.report(plan, result.duration_s))
         self.verifier.check_integrity()
 

@@ -258,20 +258,18 @@ class SimVerifier(SimProcess):
             result = replace(isolation.step(self.engine, plan), duration_s=duration_s)
             following = self._following(result, follow_up)
             served = self.verifier.complete(plan, result, now, following)
-            self.world.occurred.update(discarded_row=len(plan.slices) - len(served))
+            self.world.occurred.update(discarded_row=len(plan.slices) - served.num_rounds)
             for span, data in zip(spans, self.engine.read_features(located), strict=True):
                 self.verifier.feeds.send_step_features(span, data)
         self.verifier.check_integrity()
         report = self.verifier.report(plan, duration_s)
         if self._max_credit == 1:  # an older verifier
             report = replace(report, cost_curve=())
-        for item in served:
-            if item.result is not None:
-                self.verifier.check_credit(item.result)
-                self.verifier.record(item.result)
-                outcome = item.result.outcome
-                if isinstance(outcome, Resync) and outcome.reason is ResyncReason.FAILED:
-                    self.world.log(f"{item.result.fence.session_id} fails on {self.address}")
+        for item in served.results:
+            self.verifier.check_credit(item)
+            self.verifier.record(item)
+            if isinstance(item.outcome, Resync) and item.outcome.reason is ResyncReason.FAILED:
+                self.world.log(f"{item.fence.session_id} fails on {self.address}")
         self.loop.finish(served, report, has_follow_up=following is not None)
         if following is not None:
             self._run(following)

@@ -86,6 +86,16 @@ class AsyncScheduling:
         wrong = [[*right[:depth], right[depth] ^ 1, 7, 7, 7] for depth in (3, 5)]
         assert accepted_counts(harness, session, *wrong, right, is_growing=True) == [0, 0, 2, 1, K]
 
+    def test_a_step_stays_in_flight_while_trees_arrive(self, harness):
+        session = harness.open(random_prompt(54), params(max_tokens=4 * K + 8, **SEEDED))
+        harness.submit(session, credit=CREDIT)
+        harness.step()
+        for _ in range(3):
+            send_tree(harness, session, session.true_drafts(2 * K + 1), is_growing=True)
+            harness.step()
+            assert len(harness.engine._in_flight) == 1
+        assert [verdict.accepted for verdict in session.verdicts] == [0, 0, K, K]
+
     def test_a_trees_limit_holds_in_steps_that_are_padded_to_more_rows(self, harness):
         session = harness.open(random_prompt(53), params(max_tokens=11, **SEEDED))
         counts = accepted_counts(harness, session, session.expected[1:], max_draft_tokens=2)

@@ -155,7 +155,8 @@ class Layout:
                 position = piece.start + offset
                 by_blocks[padded_blocks(position + count)].append((index, row + offset, position, count))
             row += len(piece.tokens)
-        page_lists = [table.session_pages(piece.session_id).pages for piece in plan.slices]
+        # Later pages may have been reserved during this step, and not be zeroed yet.
+        page_lists = [table.session_pages(piece.session_id).pages[: -(-piece.end // PAGE)] for piece in plan.slices]
         for blocks, tiles in by_blocks.items():
             per_bucket = max(1, self.max_blocks // blocks)
             for first in range(0, len(tiles), per_bucket):

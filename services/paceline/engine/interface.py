@@ -3,13 +3,14 @@
 An engine owns the weights and the KV cache. It knows nothing of rounds or stop conditions, and serves verifiers and
 draft models alike. ``step`` and ``read_features`` block and run on the thread that loaded the engine (see
 ``runtime.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are bookkeeping and may be
-called from another thread during a step, the first four only for sessions that are not in that step.
+called from another thread during a step, ``admit`` and ``free`` only for sessions that are not in that step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Protocol, runtime_checkable
 
 from torch import Tensor
@@ -115,11 +116,11 @@ class StepPlan:
     hidden_spec: HiddenStatesSpec | None = None  # applies to the slices that set ``hidden``
 
     def __post_init__(self) -> None:
-        assert (self.hidden_spec is not None) == any(piece.hidden for piece in self.slices), self
+        assert (self.hidden_spec is not None) == (True in map(attrgetter("hidden"), self.slices)), self
 
     @property
     def rows(self) -> int:
-        return sum(len(piece.tokens) for piece in self.slices)
+        return sum([len(piece.tokens) for piece in self.slices])
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +174,11 @@ class StepResult:
             confidences=tuple(part.confidence for part in parts),
             logits=tuple(part.logits for part in parts),
         )
+
+    @property
+    def has_details(self) -> bool:
+        """Whether a verifier must read more than the samples."""
+        return bool(self.scores) or any(self.relaxed) or any(self.errors)
 
     def by_slice(self) -> list[SliceResult]:
         count = len(self.samples)

@@ -13,10 +13,10 @@ from typing import NamedTuple, Protocol
 
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.speculation.draft_buffer import Chain, DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.speculation.padding import select_widths
 from paceline.types.messages import SessionOpen
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 NO_SCORES = Scores()
 
@@ -38,10 +38,9 @@ class Round(NamedTuple):
     logits_processor: LogitsProcessor | None = None  # reflects ``tokens``
     confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
     continues: bool = False  # another round is expected to follow at once, so the engine may begin it
-    later_drafts: Sequence[int] = ()  # follow ``drafts``, for that round; ``confidence`` covers them too
+    buffer: DraftBuffer | None = None  # has the drafts for that round; newer trees arrive while the step runs
     max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts and no masks
-    max_drafts: int = MAX_DRAFT_TOKENS  # of ``drafts`` and ``later_drafts``, in any one step
-    has_tree: bool = False  # the next round will have better drafts if it begins after this one has ended
+    on_credit: bool = False  # no task began it, so a chain that the engine took from the buffer may replace ``drafts``
 
 
 # Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.
@@ -77,6 +76,7 @@ class RoundResult(NamedTuple):
     error: Exception | None = None  # the engine has forgotten the request
     features: StepFeatures | None = None  # if the engine has projectors
     from_head: bool = False  # the drafts were those of the engine's own speculator
+    chain: Chain | None = None  # the drafts, if the engine took them from the buffer
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +88,7 @@ class BatchResult:
     num_preemptions: int = 0  # since the engine started
     num_recomputed_tokens: int = 0  # likewise, because of preemption
     num_decode_rows: int = 0  # that really ran, including fillers; 0 if the step had a prefill
+    tree_lead_s: float = 0.0  # how long before the end of this step the next one took its trees
 
 
 class RoundEngine(Protocol):

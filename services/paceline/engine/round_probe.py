@@ -12,8 +12,10 @@ from collections.abc import Sequence
 from itertools import count
 
 from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundEngine, RoundResult
+from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.types.messages import SessionOpen
+from paceline.types.draft_tree import DraftTree, Paths
+from paceline.types.messages import Proposal, SessionOpen
 from paceline.types.params import MAX_LOGPROBS, SamplingParams
 
 PROMPT_TOKENS = 12
@@ -109,7 +111,7 @@ def _logprobs_after_rejections(engine: RoundEngine, continues: bool) -> list[flo
     logprobs: tuple[list[float], ...] = [], []
     for _ in range(AHEAD_STEPS):
         rounds = [
-            Round(item.request_id, item.opening, item.tokens, drafts, continues=continues, later_drafts=(0, *drafts))
+            Round(item.request_id, item.opening, item.tokens, drafts, continues=continues, buffer=_zeros(item, drafts))
             for item, drafts in zip(sessions, ((0,) * engine.max_draft_tokens, (0,)), strict=True)
         ]
         for result in engine.step(RoundBatch(0, rounds, select=_longest_then_one)).results:
@@ -117,6 +119,15 @@ def _logprobs_after_rejections(engine: RoundEngine, continues: bool) -> list[flo
             logprobs[result.round_index].extend(sample.logprob for sample in result.scores.samples)
     _close(engine, sessions)
     return [value for values in logprobs for value in values[:AHEAD_STEPS]]
+
+
+def _zeros(session: _Session, drafts: Sequence[int]) -> DraftBuffer:
+    """Return a path with as many drafts again for the next round."""
+    length = 2 * len(drafts) + 1
+    path = Paths.of(Proposal((0,) * length, confidence=(1.0,) * length), len(drafts))
+    buffer = DraftBuffer(max_drafts=len(drafts), vocab_size=1)
+    buffer.replace(1, DraftTree(len(session.tokens), (path,)))
+    return buffer
 
 
 def _longest_then_one(offers: Sequence[DraftOffer], widths: Sequence[int]) -> list[int]:

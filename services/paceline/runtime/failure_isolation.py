@@ -32,6 +32,15 @@ def panics_as_errors() -> _PanicsAsErrors:
     return _PANICS_AS_ERRORS
 
 
+def as_error(caught: BaseException) -> Exception:
+    """Return an error or a converted panic, and re-raise anything else. It keeps a ``with`` out of a hot loop."""
+    try:
+        with panics_as_errors():
+            raise caught
+    except Exception as error:  # noqa: BLE001
+        return error
+
+
 def isolate_failures(run: Callable[[Sequence[T]], R], items: Sequence[T]) -> list[tuple[Sequence[T], R | Exception]]:
     """Run all items as one batch; if it raises, bisect until each failing item is alone.
 

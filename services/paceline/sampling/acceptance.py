@@ -9,9 +9,8 @@ drafter-invariant speculative decoding).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache
 
-from paceline.types.messages import TokenSource
+from paceline.types.messages import TokenSource, token_sources
 from paceline.types.static_frozen import static_frozen_dataclass
 
 
@@ -30,18 +29,14 @@ def agree(draft: Sequence[int], samples: Sequence[int]) -> Agreement:
     """
     if len(samples) != len(draft) + 1:
         raise ValueError(f"samples: expected one more than the {len(draft)} draft tokens, got {len(samples)}")
+    accepted = count_accepted(draft, samples)
+    return Agreement(tuple(samples[: accepted + 1]), token_sources(len(draft), accepted), accepted)
+
+
+def count_accepted(draft: Sequence[int], samples: Sequence[int]) -> int:
     accepted = 0
     for token in draft:
         if token != samples[accepted]:
             break
         accepted += 1
-    return Agreement(tuple(samples[: accepted + 1]), _sources(accepted, len(draft)), accepted)
-
-
-@cache
-def _sources(accepted: int, num_drafts: int) -> tuple[TokenSource, ...]:
-    if not num_drafts:
-        return (TokenSource.TARGET_ONLY,)
-    return (TokenSource.ACCEPTED,) * accepted + (
-        TokenSource.BONUS if accepted == num_drafts else TokenSource.CORRECTED,
-    )
+    return accepted

@@ -11,7 +11,7 @@ from paceline.engine.interface import StepPlan
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 from paceline.verifier.sessions import PREEMPT_IDLE_S
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.verifier import StepOutput, Verifier
 
 ResultT = TypeVar("ResultT")
 SendVerdicts = Callable[[str, list[VerifyResult], StepReport], None]  # to a router id
@@ -64,9 +64,9 @@ class VerifierLoop:
             self._retry_at = now + PREEMPT_IDLE_S
             self._events.at(self._retry_at, self.work)
 
-    def finish(self, outputs: Sequence[RoundOutput], report: StepReport, *, has_follow_up: bool = False) -> None:
+    def finish(self, output: StepOutput, report: StepReport, *, has_follow_up: bool = False) -> None:
         self._stepping = has_follow_up
-        for router_id, results in _by_router((output.router_id, output.result) for output in outputs):
+        for router_id, results in output.by_router.items():
             self._send(router_id, results, report)
         self.work()
 

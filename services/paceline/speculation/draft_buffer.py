@@ -1,93 +1,147 @@
-"""A session's latest tree of drafts, from which each round takes the best chain that continues the text."""
+"""A session's latest tree of drafts, from which each round takes the best chain that continues the text.
+
+Chains are chosen between two steps, while the engine is idle. Paths therefore stay packed, except for the drafts.
+"""
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import repeat
+from struct import Struct
 from typing import NamedTuple
 
-from paceline.speculation.pricing import FREE, Prices
-from paceline.types.draft_tree import FRACTIONS, DraftTree
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate
+from paceline.types.messages import NO_PROPOSER, Proposer
+from paceline.types.static_frozen import static_frozen_dataclass
+
+SEPARATOR = b"\xff" * TOKEN_BYTES
+_UNPACK = [Struct(f"{length}I").unpack_from for length in range(MAX_PATH_TOKENS + 1)]
 
 
-class Chain(NamedTuple):
-    path: Proposal = EMPTY_PROPOSAL  # all that follows the text
-    length: int = 0  # the part that is worth verifying in this round
-    max_length: int = 0  # in any round
+class TreeRow(NamedTuple):
+    """A row of ``Trees``: one proposer's paths for a session."""
+
     tree_id: int = 0
-    proposer: int = 0
+    position: int = 0
+    proposer: Proposer = NO_PROPOSER
+    max_draft_tokens: int = 0
+    tokens: bytes = b""
+    confidences: bytes = b""
+    row_costs: bytes = b""
+    draft_step_us: int = 0
 
-    @property
-    def drafts(self) -> tuple[int, ...]:
-        return self.path.tokens[: self.length]
+
+@static_frozen_dataclass(frozen=True, slots=True)
+class Chain:
+    drafts: tuple[int, ...]
+    confidences: bytes  # a packed fraction for each
+    row: TreeRow
+    row_index: int  # in its tree
 
 
-NO_CHAIN = Chain()
+NO_CHAIN = Chain((), b"", TreeRow(), 0)
+
+
+def rows_by_lease(trees: Trees) -> dict[tuple[str, int], list[TreeRow]]:
+    """Return each tree under its session id and lease epoch."""
+    fields = zip(
+        trees.ids,
+        trees.positions,
+        trees.proposers,
+        trees.max_draft_tokens,
+        trees.tokens,
+        trees.confidences,
+        trees.row_costs,
+        repeat(trees.draft_step_us),
+    )
+    grouped: dict[tuple[str, int], list[TreeRow]] = {}
+    for session_id, lease_epoch, values in zip(trees.session_ids, trees.lease_epochs, fields, strict=True):
+        grouped.setdefault((session_id, lease_epoch), []).append(tuple.__new__(TreeRow, values))
+    return grouped
+
+
+def find_path(paths: bytes, committed: Sequence[int]) -> tuple[int, int]:
+    """Return the range of tokens that follow ``committed`` on the first path that begins with it. It may be empty."""
+    prefix = SEPARATOR + array("I", committed)
+    offset = paths.find(prefix)
+    while offset > 0 and offset % TOKEN_BYTES:
+        offset = paths.find(prefix, offset + 1)
+    if offset < 0:
+        return 0, 0
+    start = offset + len(prefix)
+    end = paths.find(SEPARATOR, start)
+    while end > 0 and end % TOKEN_BYTES:
+        end = paths.find(SEPARATOR, end + 1)
+    return start // TOKEN_BYTES, (len(paths) if end < 0 else end) // TOKEN_BYTES
 
 
 class DraftBuffer:
-    """``reserve`` may run in an engine's thread while ``replace`` runs in another, so each field changes at once."""
+    """``chain`` may run in an engine's thread while the tree is replaced in another, so it reads the tree once."""
 
-    __slots__ = ("_exhausted", "_latest", "_max_drafts", "_reserved", "_vocab_size")
+    __slots__ = ("_exhausted", "_max_drafts", "_rows", "_vocab_size")
 
     def __init__(self, *, max_drafts: int, vocab_size: int) -> None:
-        self._max_drafts = max_drafts
+        self._max_drafts = min(max_drafts, MAX_PATH_TOKENS)
         self._vocab_size = vocab_size
-        self._latest = 0, DraftTree(0)  # with its id
-        self._reserved = 0, NO_CHAIN  # with the length of the text that it continues
-        self._exhausted: DraftTree | None = None  # the text has left all of its paths
+        self._rows: Sequence[TreeRow] = (NO_CHAIN.row,)
+        self._exhausted = self._rows  # the text has left all of their paths
+
+    def replace_rows(self, rows: Sequence[TreeRow]) -> None:
+        if rows[0].tree_id >= self._rows[0].tree_id:
+            self._rows = rows
 
     def replace(self, tree_id: int, tree: DraftTree) -> None:
-        if tree_id >= self._latest[0]:
-            self._latest = tree_id, tree
-
-    def may_continue(self, text_len: int) -> bool:
-        tree = self._latest[1]
-        return tree is not self._exhausted and tree.may_continue(text_len)
+        [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
+        self.replace_rows(rows)
 
     def is_growing(self, text_len: int) -> bool:
-        """Whether a draft model is extending the tree, so that most rounds will find drafts."""
-        tree = self._latest[1]
-        return tree.draft_step_us > 0 and tree.may_continue(text_len)
+        """Whether a draft model is extending the tree, so that a newer one arrives in every step."""
+        row = self._rows[0]
+        return row.draft_step_us > 0 and bool(row.tokens) and 0 <= text_len - row.position < MAX_PATH_TOKENS
 
-    def chain(self, text: Sequence[int], sampled: Sequence[int] = ()) -> Chain:
-        """Return the drafts for the round after ``text`` and the ``sampled`` tokens, which are not yet part of it."""
-        text_len, chain = self._reserved
-        return chain if text_len == len(text) + len(sampled) else self._best(text, sampled)
+    def chain(self, text: Sequence[int], sampled: Sequence[int] = (), limit: int = MAX_PATH_TOKENS) -> Chain:
+        """Return up to ``limit`` drafts for the round after ``text`` and the ``sampled`` tokens, which it lacks.
 
-    def reserve(self, text: Sequence[int], sampled: Sequence[int] = ()) -> Chain:
-        """Choose from the latest tree. ``chain`` repeats this choice even if another tree arrives."""
-        chain = self._best(text, sampled)
-        self._reserved = len(text) + len(sampled), chain
-        return chain
-
-    def _best(self, text: Sequence[int], sampled: Sequence[int]) -> Chain:
-        tree_id, tree = self._latest
-        if tree is self._exhausted or not tree.may_continue(len(text)):
+        The chain has the highest expected gain by the rule of ``Prices.best_prefix``.
+        """
+        rows = self._rows
+        if rows is self._exhausted or not 0 <= len(text) - rows[0].position < MAX_PATH_TOKENS:
             return NO_CHAIN
-        committed = [*text[tree.position :], *sampled]
+        committed = [*text[rows[0].position :], *sampled]
         best = NO_CHAIN
         best_gain = -1.0
         is_exhausted = True
-        for proposer, paths in enumerate(tree.proposers):
-            path = paths.after(committed)
-            if not path.tokens:
+        for index, row in enumerate(rows):
+            start, end = find_path(row.tokens, committed)
+            if start == end:
                 continue
             is_exhausted = False
-            if max(path.tokens) >= self._vocab_size:
-                continue
-            max_length = min(paths.max_draft_tokens, self._max_drafts)
-            length, gain = _prices(tree.row_costs).best_prefix(path.confidence[:max_length])
-            if length and gain > best_gain:
-                best = Chain(path, length, max_length, tree_id, proposer)
-                best_gain = gain
+            confidences = row.confidences[
+                start : start + min(end - start, row.max_draft_tokens, self._max_drafts, limit)
+            ]
+            costs = _unpack_costs(row.row_costs)
+            length = 0
+            survival = 1.0
+            gain = path_gain = 0.0
+            for position, confidence in enumerate(confidences):
+                survival *= FRACTIONS[confidence]
+                gain += survival - costs[position]
+                if gain >= path_gain:
+                    length = position + 1
+                    path_gain = gain
+            if length and path_gain > best_gain:
+                drafts = _UNPACK[length](row.tokens, TOKEN_BYTES * start)
+                if max(drafts) < self._vocab_size:
+                    best = Chain(drafts, confidences[:length], row, index)
+                    best_gain = path_gain
         if is_exhausted:
-            self._exhausted = tree
+            self._exhausted = rows
         return best
 
 
 @lru_cache(maxsize=256)  # the trees of one verifier share their costs
-def _prices(row_costs: bytes) -> Prices:
-    """Unpack a tree's costs, whose unit of time is one token."""
-    return Prices(1.0, tuple(FRACTIONS[cost] for cost in row_costs)) if row_costs else FREE
+def _unpack_costs(row_costs: bytes) -> list[float]:
+    """Return the cost in tokens of each successive draft."""
+    return [FRACTIONS[cost] for cost in row_costs.ljust(MAX_PATH_TOKENS, row_costs[-1:] or b"\0")]

@@ -14,6 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.types.draft_tree import FRACTIONS
+
+_FRACTIONS = np.array(FRACTIONS)
 ASSUMED_CONFIDENCE = 0.7  # orders the tokens of fixed-K rounds
 
 
@@ -35,6 +38,20 @@ def select(offers: Sequence[DraftOffer], max_tokens: int) -> list[int]:
     goes_last = np.array([bool(offer.confidence) for offer in offers])[owners]
     order = np.lexsort((-survival, goes_last))[:max_tokens]  # stable, so that each round keeps a prefix
     return list(map(int, np.bincount(owners[order], minlength=len(offers))))
+
+
+def select_packed(confidences: Sequence[bytes], max_tokens: int) -> list[int]:
+    """Like ``select``, for chains from trees, which have a packed confidence for each token."""
+    lengths = list(map(len, confidences))
+    if sum(lengths) <= max_tokens:
+        return lengths
+    width = max(lengths)
+    padded = np.frombuffer(b"".join([packed.ljust(width) for packed in confidences]), np.uint8)
+    survival = _FRACTIONS[padded].reshape(-1, width).cumprod(axis=1)
+    survival[np.arange(width) >= np.array(lengths)[:, None]] = -1.0
+    order = np.argsort(-survival, axis=None, kind="stable")[:max_tokens]
+    counts: list[int] = np.bincount(order // width, minlength=len(lengths)).tolist()
+    return counts
 
 
 def _survival(offer: DraftOffer) -> accumulate[float]:

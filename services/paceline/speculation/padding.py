@@ -22,9 +22,10 @@ def best_width(offers: Sequence[DraftOffer], widths: Sequence[int], curve: CostC
 
     Trimming one request saves nothing here. Drafts without confidences are cut only if no width holds them.
     """
-    required = max(offer.num_tokens * (not offer.confidence) for offer in offers)
+    drafted = [offer for offer in offers if offer.num_tokens]
+    required = max([offer.num_tokens for offer in drafted if not offer.confidence], default=0)
     accepted = [0.0] * widths[-1]  # by position
-    for offer in offers:
+    for offer in drafted:
         for position, survival in enumerate(accumulate(offer.confidence[: min(offer.num_tokens, widths[-1])], mul)):
             accepted[position] += survival
 

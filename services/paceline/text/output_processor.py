@@ -173,6 +173,20 @@ class Detokenizer:
             text, self._held = self._held, text
         return text
 
+    def feed_known(self, tokens: Sequence[int]) -> str | None:
+        """Append tokens at once if all their texts are known. Otherwise append none, and return None."""
+        if self._partial or not tokens:
+            return None
+        known_texts = self._token_bytes.known_texts
+        text = ""
+        for token in tokens:
+            known = known_texts.get(token)
+            if not known:
+                return None
+            text += known
+        self._context = [token]
+        return text
+
     def read(self, token: int) -> str:
         """Return a token's text at this position without appending it: its own, a character it completes, or ""."""
         if (known := self._token_bytes.known_texts.get(token)) is not None:
@@ -227,7 +241,16 @@ class OutputProcessor:
         committed: The number of tokens already committed; see ``resume``.
     """
 
-    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "_params", "committed", "finish", "stop_tokens")
+    __slots__ = (
+        "_detokenizer",
+        "_matcher",
+        "_max_tokens",
+        "_params",
+        "committed",
+        "finish",
+        "remaining",
+        "stop_tokens",
+    )
 
     def __init__(
         self,
@@ -249,19 +272,16 @@ class OutputProcessor:
             include_stop=params.include_stop_str_in_output,
         )
         self._params = params
+        self.remaining = max_tokens - committed  # 0 after any finish
         self.committed = committed
         self.finish: Finish | None = None
 
-    @property
-    def remaining(self) -> int:
-        return 0 if self.finish else self._max_tokens - self.committed
-
     def extend(self, tokens: Sequence[int]) -> tuple[str, int]:
         """Push tokens until the output ends. Return their text and how many were committed."""
-        if len(tokens) < self.remaining and self._matcher.is_empty and self.stop_tokens.isdisjoint(tokens):
+        if len(tokens) < self.remaining and not self._params.stop and self.stop_tokens.isdisjoint(tokens):
             self.committed += len(tokens)  # the usual round, in which nothing can end the output
-            read = self._detokenizer.feed if self._params.skip_special_tokens else self._read
-            return "".join(map(read, tokens)), len(tokens)
+            self.remaining -= len(tokens)
+            return self._detokenizer.feed_known(tokens) or "".join(map(self._read, tokens)), len(tokens)
         texts = [self.push(token) for token in tokens if self.finish is None]
         return "".join(texts), len(texts)
 
@@ -280,6 +300,7 @@ class OutputProcessor:
         text = self._matcher.feed(text)
         if self._matcher.stopped_by is not None:
             self.finish = Finish(FinishReason.STOP, stop_string=self._matcher.stopped_by)
+        self.remaining = 0 if self.finish else self.remaining - 1
         return text if self.finish is None else text + self._matcher.flush()
 
     def _read(self, token: int) -> str:

@@ -39,11 +39,6 @@ class StopMatcher:
         self.stopped_by: str | None = None
 
     @property
-    def is_empty(self) -> bool:
-        """Whether there are no stop strings."""
-        return not self._stops
-
-    @property
     def held(self) -> str:
         return self._held
 

@@ -12,7 +12,7 @@ from paceline.types.messages import SessionOpen
 from paceline.verifier.feature_sender import FeatureSender
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
 from paceline.verifier.kv_connector import KvConnectorBase
-from paceline.verifier.verifier import RoundOutput
+from paceline.verifier.verifier import StepOutput
 
 PlanT = TypeVar("PlanT")
 OutcomeT = TypeVar("OutcomeT")
@@ -57,8 +57,8 @@ class Executor(ABC, Generic[PlanT, OutcomeT]):
         return None
 
     @abstractmethod
-    def complete(self, plan: PlanT, outcome: OutcomeT, now: float) -> tuple[list[RoundOutput], float]:
-        """Commit a step. Return its outputs and its duration in seconds."""
+    def complete(self, plan: PlanT, outcome: OutcomeT, now: float) -> tuple[StepOutput, float]:
+        """Commit a step. Return its output and its duration in seconds."""
 
     @abstractmethod
     async def _backfill(self, span: FeatureRange) -> bytes | None:

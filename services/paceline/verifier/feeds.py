@@ -82,9 +82,9 @@ class FeatureFeeds:
             self._offer(session_id, state)
         state.deferred = deferred
 
-    def is_sending(self, session_id: str) -> bool:
-        state = self._states.get(session_id)
-        return state is not None and not state.deferred
+    def sending(self) -> list[str]:
+        """Return the ids of the sessions whose features are sent after each step."""
+        return [session_id for session_id, state in self._states.items() if not state.deferred]
 
     def drop(self, session_id: str) -> None:
         self._states.pop(session_id, None)
@@ -129,6 +129,8 @@ class FeatureFeeds:
 
     def step_ranges(self, plan: StepPlan) -> list[FeatureRange]:
         """Return the ranges to read right after a step and pass to ``send_step_features``."""
+        if not self._states:
+            return []
         ranges = (self.step_range(piece.session_id, piece.start, piece.end) for piece in plan.slices)
         return [span for span in ranges if span is not None]
 

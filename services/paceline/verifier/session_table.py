@@ -29,6 +29,7 @@ class SessionTable:
         self._limits = limits
         self._detokenizer = detokenizer
         self._sessions: dict[str, VerifierSession] = {}
+        self.get = self._sessions.get
         self._num_opened = 0
 
     def __len__(self) -> int:
@@ -39,9 +40,6 @@ class SessionTable:
 
     def __getitem__(self, session_id: str) -> VerifierSession:
         return self._sessions[session_id]
-
-    def get(self, session_id: str) -> VerifierSession | None:
-        return self._sessions.get(session_id)
 
     def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> VerifierSession | None:
         """Add a session, and return the older lease's session that it replaces, if any. Idempotent.
@@ -88,11 +86,14 @@ class SessionTable:
             opening, output, buffer, arrival_index=arrival_index, now=now, logits_processor=logits_processor
         )
         self._sessions[opening.session_id] = session
+        if existing is not None:
+            existing.is_open = False
         return existing
 
     def remove(self, session: VerifierSession) -> None:
         assert self._sessions[session.session_id] is session, session.session_id
         del self._sessions[session.session_id]
+        session.is_open = False
 
     def check_integrity(self) -> None:
         assert len(self) <= self._limits.max_open_sessions, f"{len(self)} of {self._limits.max_open_sessions} sessions"

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from paceline.types.facts import StepRun
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.verifier.executor import Executor
 from paceline.verifier.sessions import PREEMPT_IDLE_S
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.verifier import StepOutput, Verifier
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class StepLoop:
 
     Args:
         thread: The engine's thread, which ``close`` closes.
-        deliver: Sends a step's results, grouped by router id. It is also told which routers lag.
+        deliver: Sends a step's results, grouped by router id.
         observe: Called after every step.
         clock: Returns monotonic seconds.
     """
@@ -69,7 +69,7 @@ class StepLoop:
         executor: Executor[Any, Any],
         thread: ComputeThread,
         *,
-        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport, Collection[str]], None],
+        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
         observe: Callable[[StepRun], None] | None,
         clock: Callable[[], float],
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -143,9 +143,9 @@ class StepLoop:
             self._running = step.follow_up = None
             self._num_failures += 1
             # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
-            outputs = self._verifier.fail(plan, self._clock())
-            log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, len(outputs))
-            send_results = partial(self._report, step, outputs, self._clock() - started_s, repr(error))
+            output = self._verifier.fail(plan, self._clock())
+            log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, output.num_rounds)
+            send_results = partial(self._report, step, output, self._clock() - started_s, repr(error))
             if isinstance(error, TimeoutError | EngineFailed):
                 send_results()
                 raise EngineFailed(f"step {plan.step_id}: {error}") from error
@@ -157,19 +157,15 @@ class StepLoop:
         self._running = None
         if step.following is not None:
             step.following.hand_over()
-        outputs, duration_s = self._executor.complete(plan, outcome, self._clock())
+        output, duration_s = self._executor.complete(plan, outcome, self._clock())
         self._running = step.following
-        return partial(self._report, step, outputs, duration_s)
+        return partial(self._report, step, output, duration_s)
 
-    def _report(self, step: _RunningStep, outputs: Sequence[RoundOutput], duration_s: float, error: str = "") -> None:
-        if not outputs:  # the step only closed requests, or found no KV space
+    def _report(self, step: _RunningStep, output: StepOutput, duration_s: float, error: str = "") -> None:
+        if not output.num_rounds:  # the step only closed requests, or found no KV space
             return
         report = self._verifier.report(step.plan, duration_s)
-        results_by_router: dict[str, list[VerifyResult]] = {}
-        for output in outputs:
-            if output.result is not None:
-                results_by_router.setdefault(output.router_id, []).append(output.result)
-        self._deliver(results_by_router, report, {output.router_id for output in outputs if output.router_lags})
+        self._deliver(output.by_router, report)
         if self._observe is None:
             return
         self._observe(
@@ -178,7 +174,7 @@ class StepLoop:
                 model_id=self._verifier.info.model_id,
                 start_ns=step.start_ns,
                 end_ns=time.time_ns(),
-                parts=tuple(output.part for output in outputs if output.is_traced),
+                parts=tuple(output.parts),
                 error=error,
             )
         )

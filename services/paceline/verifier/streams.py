@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,33 +25,13 @@ RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
 SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
 MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
-MAX_STEPS_PER_MESSAGE = 8
 
 
 class VerdictStream(RouterStream):
     """The result stream to one router. A router that stops reading loses the stream and its sessions."""
 
-    _held: pb.VerifyBatchResult | None = None
     cost_curve: Sequence[tuple[int, float]] = ()  # the last that was sent
     step_id = 0  # of the last step that was reported
-
-    def send(self, message: Any) -> None:
-        self._flush()
-        super().send(message)
-
-    def send_with_later_steps(self, message: pb.VerifyBatchResult) -> None:
-        """Hold a step's results for a router that lags: it has enough to read, and a batch of steps costs it less."""
-        if self._held is None:
-            self._held = message
-            return
-        self._held.later_steps.append(message)
-        if len(self._held.later_steps) + 1 >= MAX_STEPS_PER_MESSAGE or self._held.ByteSize() > SPLIT_MESSAGE_BYTES:
-            self._flush()
-
-    def _flush(self) -> None:
-        held, self._held = self._held, None
-        if held is not None:
-            super().send(held)
 
     def _overflow(self, message: Any) -> None:
         text = f"router {self.router_id} has {self._max_unsent} unread messages"
@@ -96,9 +76,7 @@ class VerdictStreams(Streams):
             self._log_failure("session %s failed: %r", result.fence.session_id, cause, cause=cause)
         return message
 
-    def deliver(
-        self, results_by_router: Mapping[str, Sequence[VerifyResult]], step: StepReport, lagging: Collection[str] = ()
-    ) -> None:
+    def deliver(self, results_by_router: Mapping[str, Sequence[VerifyResult]], step: StepReport) -> None:
         """Send a step's results as one message per router that is still connected.
 
         Logprobs can make it necessary to split a message; the first part then carries the step report.

@@ -4,7 +4,7 @@
                  ▲          │ repeat, resync: returned at once     │
                  └──────────┴── release, drop_router, expire ◀─────┘ fail: the step's sessions must be reopened
 
-While a session has credit, ``complete`` queues its next round, with drafts from its buffer (``receive_trees``).
+While a session has credit, ``complete`` begins its next round, with drafts from its buffer (``receive_trees``).
 
 ``Verifier`` fences rounds and commits tokens in the same way for every engine. A subclass decides who schedules steps
 and owns the KV cache: ``native.verifier`` does both itself, and ``delegating.verifier`` leaves them to an engine such
@@ -17,13 +17,14 @@ the reason FAILED. All other methods may be called while a step runs, between ``
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.engine.interface import EngineInfo
+from paceline.runtime.failure_isolation import as_error
 from paceline.sampling.logits_processors import GrammarState
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain, rows_by_lease
 from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
@@ -35,67 +36,44 @@ from paceline.types.messages import (
     ResyncReason,
     SessionOpen,
     StepReport,
+    Timing,
     Verdict,
     VerifyResult,
     VerifyTask,
 )
-from paceline.verifier.credit import Credit
 from paceline.verifier.feeds import FeatureFeeds
+from paceline.verifier.ledger import Repeat, unknown_session_resync
 from paceline.verifier.session_table import SessionTable
 from paceline.verifier.sessions import (
     PendingRound,
-    Repeat,
     VerifierLimits,
     VerifierSession,
-    unknown_session_resync,
 )
 
 PlanT = TypeVar("PlanT")
 ResultT = TypeVar("ResultT")
 
-SESSIONS_PER_MERGED_ROUND = 2
-MAX_HOLD_S = 1.0
 
+class StepOutput:
+    """What a step did. A round has no result while its prefill continues, or if its session is gone."""
 
-class RoundOutput:
-    """What a step did for one round. ``result`` is None during a prefill, while held, or if the session is gone."""
+    __slots__ = ("by_router", "num_rounds", "parts")
 
-    __slots__ = ("_num_rows", "_pending", "_session", "result")
-
-    def __init__(
-        self,
-        session: VerifierSession,
-        pending: PendingRound,
-        num_rows: int,
-        outcome: Verdict | Resync | None,
-        now: float,
-    ) -> None:
-        self.result: VerifyResult | None = None
-        if outcome is not None:
-            continues = session.round is not None and isinstance(outcome, Verdict)
-            self.result = VerifyResult(pending.task.fence, outcome, pending.timing(now), continues)
-        self._session = session
-        self._pending = pending
-        self._num_rows = num_rows
+    def __init__(self, num_rounds: int) -> None:
+        self.num_rounds = num_rounds  # that took part
+        self.by_router: defaultdict[str, list[VerifyResult]] = defaultdict(list)
+        self.parts: list[StepPart] = []  # of the traced rounds
 
     @property
-    def router_id(self) -> str:
-        return self._session.router_id
+    def results(self) -> list[VerifyResult]:
+        return [result for results in self.by_router.values() for result in results]
 
-    @property
-    def router_lags(self) -> bool:
-        """Whether the renewal of the session's credit is overdue."""
-        return self._pending.task.fence.round_id > self._pending.credit.lag_round
-
-    @property
-    def is_traced(self) -> bool:
-        return bool(self._pending.task.trace.traceparent)
-
-    @property
-    def part(self) -> StepPart:
-        """Built on demand, because most rounds are not traced."""
-        verdict = self.result.outcome if self.result and isinstance(self.result.outcome, Verdict) else None
-        return self._session.trace_part(self._pending, self._num_rows, verdict)
+    def add(self, session: VerifierSession, pending: PendingRound, num_rows: int, resync: Resync | None = None) -> None:
+        """Record a round that committed nothing."""
+        if resync is not None:
+            self.by_router[session.router_id].append(VerifyResult(session.ledger.with_digest(pending.fence), resync))
+        if pending.is_traced:
+            self.parts.append(session.trace_part(pending, num_rows, None))
 
 
 class Verifier(ABC, Generic[PlanT, ResultT]):
@@ -197,16 +175,15 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         if trees.echo_us:
             self._draft_round_trip.observe(trees.echo_us, now)
         failures = []
-        for update in trees.updates():
-            session = self._table.get(update.session_id)
-            if session is None or session.router_id != router_id or session.ledger.lease_epoch != update.lease_epoch:
+        for (session_id, lease_epoch), rows in rows_by_lease(trees).items():
+            session = self._table.get(session_id)
+            if session is None or session.router_id != router_id or session.ledger.lease_epoch != lease_epoch:
                 continue
-            session.buffer.replace(update.id, update.tree)
+            session.buffer.replace_rows(rows)
             pending = session.round
-            if pending is not None and (pending.started_s is not None or self._may_commit(session)):
+            if pending is None or pending.started_s is not None or self._may_commit(session):
                 continue
-            session.buffer.reserve(session.ledger.tokens)  # replaces the choice for a follow-up step that it left
-            if pending and (failure := self._set_round(session, pending.task, pending.credit, pending.arrived_s)):
+            if failure := self._choose_drafts(session, pending):
                 failures.append(failure)
         return failures
 
@@ -219,11 +196,11 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         """Return the next step, if there is work. The previous step must have been completed or failed."""
 
     @abstractmethod
-    def complete(self, plan: PlanT, result: ResultT, now: float) -> list[RoundOutput]:
+    def complete(self, plan: PlanT, result: ResultT, now: float) -> StepOutput:
         """Commit a step's samples, except for sessions that were released or replaced while it ran."""
 
     @abstractmethod
-    def fail(self, plan: PlanT, now: float) -> list[RoundOutput]:
+    def fail(self, plan: PlanT, now: float) -> StepOutput:
         """Drop the sessions of a step in which the engine failed, because their KV cache contents are unknown."""
 
     @abstractmethod
@@ -257,7 +234,7 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         if router_id != session.router_id:  # another router holds the lease
             return _resync(session, fence, ResyncReason.STALE_LEASE)
         session.touch(now)
-        if session.round is not None and fence == session.round.fence:
+        if session.round is not None and session.ledger.is_same_round(session.round.fence, fence):
             return None
         admission = session.ledger.admit(fence, self.incarnation)
         if isinstance(admission, Resync):
@@ -279,7 +256,8 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             if self._may_commit(session):
                 # The running step may commit tokens, so this round's prefix would be stale.
                 return _resync(session, fence, ResyncReason.PREFIX_MISMATCH)
-        failure = self._set_round(session, task, Credit(task), now)
+        session.round = PendingRound(task, now)
+        failure = self._choose_drafts(session, session.round)
         if pending is None and failure is None:
             self._on_round(session)
         return failure
@@ -288,54 +266,72 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         """Apply new credit. A session that has stopped stays so: its verdict told the router."""
         fence = task.fence
         is_this_lease = (fence.incarnation, fence.lease_epoch) == (self.incarnation, session.ledger.lease_epoch)
-        if is_this_lease and session.round is not None and session.round.credit.update(task):
-            self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
+        if not is_this_lease or session.round is None or not session.round.credit.update(task):
+            return
+        self.feeds.set_feed(fence.session_id, task.feed, deferred=task.features_later)
+        if task.takes_columns and not session.ledger.has_prefix(fence):
+            session.round.credit.end()  # the router's next task is fenced, and gets a resync
 
-    def _set_round(self, session: VerifierSession, task: VerifyTask, credit: Credit, now: float) -> VerifyResult | None:
+    def _choose_drafts(self, session: VerifierSession, pending: PendingRound) -> VerifyResult | None:
         try:
-            with panics_as_errors():
-                session.begin_round(task, credit, now, self.info, self.limits.max_draft_tokens)
-        except Exception as error:  # noqa: BLE001  # a grammar error fails only this session
-            return VerifyResult(task.fence, self._fail_session(session, error))
+            session.choose_drafts(pending, self.limits.max_draft_tokens, self.info.vocab_size)
+        except BaseException as error:  # noqa: BLE001  # a grammar error fails only this session
+            return VerifyResult(session.ledger.with_digest(pending.fence), self._fail_session(session, error))
         return None
 
-    def _fail_session(self, session: VerifierSession, cause: Exception) -> Resync:
+    def _fail_session(self, session: VerifierSession, caught: BaseException) -> Resync:
+        cause = as_error(caught)
         self._drop([session], failed=True)
         return Resync(ResyncReason.FAILED, len(session.ledger.tokens), cause)
 
-    def _commit(
-        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult, now: float
-    ) -> Verdict | Resync | None:
-        """Commit a round's samples, and begin the next if there is credit. Return None if its verdict is held."""
-        outcome: Verdict | Resync | None
-        if pending.may_merge and (token := result.samples[0]) != NO_TOKEN:
-            hold = self._may_hold(pending, now) and not session.buffer.chain(session.ledger.tokens, (token,)).length
-            outcome = session.commit_merged(pending, token, self.info.model_id, hold=hold)
-        else:
-            outcome = session.commit(pending, num_drafts, result, self.info.model_id)
-        if outcome is None:
-            self._on_round(session)
-            return None
-        session.end_round()
-        if session.output.finish is None:
-            self.feeds.set_computed(session.session_id, session.num_computed_tokens)
-            if isinstance(outcome, Verdict) and not pending.is_last_on_credit:
-                credit, ledger = pending.credit, session.ledger
-                fence = ledger.fence_after(pending.fence, outcome.num_rounds)
-                task = VerifyTask(fence, trace=credit.next_trace(pending.task.trace))
-                session.begin_round(task, credit, now, self.info, self.limits.max_draft_tokens)
-                self._on_round(session)
-        else:  # a finished request needs no more drafts
+    def _end_round(
+        self,
+        session: VerifierSession,
+        outcome: Verdict | Resync,
+        timing: Timing,
+        num_rows: int,
+        output: StepOutput,
+        *,
+        next_chain: Chain | None = None,
+    ) -> bool:
+        """Add a round's result to ``output``. Begin the next round if there is credit, and return whether there is.
+
+        ``next_chain`` is that round's drafts, if its step is already running.
+        """
+        pending = session.round
+        assert pending is not None, session.session_id
+        fence = pending.fence
+        verdict = outcome if isinstance(outcome, Verdict) else None
+        session.last_active_s = self._step_ended_s
+        if pending.is_traced:
+            output.parts.append(session.trace_part(pending, num_rows, verdict))
+        if session.output.finish is not None:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)
-        return outcome
+        elif self.info.features:
+            self.feeds.set_computed(session.session_id, session.num_computed_tokens)
+        results = output.by_router[session.router_id]
+        if verdict is None or verdict.finish is not None or fence.round_id >= pending.credit.last_round:
+            session.round = None
+            results.append(VerifyResult(session.ledger.with_digest(fence), outcome, timing))
+            return False
+        pending.advance(session.ledger, next_chain or NO_CHAIN, self._step_ended_s)
+        if next_chain is None and (failure := self._choose_drafts(session, pending)):
+            results.append(VerifyResult(session.ledger.with_digest(fence), failure.outcome, timing))
+            return False
+        results.append(VerifyResult(fence, outcome, timing, True))
+        return True
 
-    def _may_hold(self, pending: PendingRound, now: float) -> bool:
-        """Merging rounds saves CPU time that only a large batch of short steps lacks, and it delays draft requests."""
-        limit = min(pending.credit.max_merged_rounds, len(self._table) // SESSIONS_PER_MERGED_ROUND)
-        return pending.num_held + 1 < limit and not pending.is_last_on_credit and now - pending.arrived_s < MAX_HOLD_S
-
-    def _is_open(self, session: VerifierSession) -> bool:
-        return self._table.get(session.session_id) is session
+    def _fail_step(self, rows: Sequence[tuple[VerifierSession, int]]) -> StepOutput:
+        """Drop a failed step's sessions, given with their numbers of rows."""
+        output = StepOutput(len(rows))
+        for session, num_rows in rows:
+            assert session.round is not None, session.session_id
+            resync = None
+            if session.is_open:
+                self._drop([session], failed=True)
+                resync = Resync(ResyncReason.UNKNOWN_SESSION)
+            output.add(session, session.round, num_rows, resync)
+        return output
 
     def _drop(self, sessions: Sequence[VerifierSession], *, failed: bool = False) -> int:
         for session in sessions:

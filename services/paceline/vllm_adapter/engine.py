@@ -3,7 +3,7 @@
     step(batch):  [launch n, unless it is in flight]  ─▶  [launch n + 1]  ─▶  wait for n  ─▶  results of n
 
 The device thus runs step n + 1 while the verifier commits step n. That step is launched without knowing the tokens of
-step n, so its drafts carry their position, and the worker aligns them on the device.
+step n, so it is given whole trees of drafts, and the worker chooses their branches on the device.
 
 vLLM expects every request to run in every step. Here a request is held unless a launch resumes it. Drafts are not
 verified in a step that prefills their request.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from array import array
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -31,7 +32,10 @@ from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.draft_buffer import NO_CHAIN, SEPARATOR, Chain
 from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES
+from paceline.vllm_adapter.launch_timing import LaunchTiming
 from paceline.vllm_adapter.outputs import RequestOutput
 from paceline.vllm_adapter.requests import make_masks, make_request, read_scores
 from paceline.vllm_adapter.step_inputs import PlacedDraft, RowMask, StepDrafts, StepMasks
@@ -39,6 +43,7 @@ from paceline.vllm_adapter.widths import Widths
 
 HELD = 2**62  # a step number that the scheduler never reaches
 MAX_WAITS = 3  # per call: a step of requests that are gone, an empty one behind it, and a new one
+MAX_TREE_BYTES = 1024 * TOKEN_BYTES  # per request on the device; the last branches of a larger tree are left out
 _NO_OFFER = DraftOffer(0)
 
 
@@ -66,7 +71,9 @@ class _Launch(NamedTuple):
     output: Future[ModelRunnerOutput]
     masks: dict[str, list[RowMask]]
     prefill_starts: dict[str, int]
+    trees: dict[str, Chain]  # for the requests that were launched ahead: any chain of the paths that they were given
     started_s: float
+    host_s: float
 
 
 class VllmEngine:
@@ -88,6 +95,7 @@ class VllmEngine:
         self._names = map(str, count())  # vLLM's request ids, which are never reused
         self._in_flight: deque[_Launch] = deque()
         self._last_output_s = 0.0
+        self._timing = LaunchTiming()
         self._num_blocked = self._num_preemptions = self._num_recomputed_tokens = 0
         self._failure: Exception | None = None
 
@@ -120,13 +128,17 @@ class VllmEngine:
             if was_idle:
                 self._launch(batch, rounds, [entry for entry in rounds if not entry.outputs])
             if ahead := self._may_run_ahead(rounds):
+                self._wait_for_trees(batch.rounds)
                 self._launch(batch, rounds, ahead)
             launch = self._in_flight.popleft()
-            self._collect(launch)
+            output = launch.output.result()
+            started_s = max(launch.started_s, self._last_output_s)
+            self._last_output_s = time.perf_counter()
+            self._collect(launch, output)
             results += self._take_outputs(batch.rounds)
-            started_s, self._last_output_s = max(launch.started_s, self._last_output_s), time.perf_counter()
             if results or was_idle:
                 break
+        self._timing.observe(self._last_output_s - started_s, launch.host_s)
         return BatchResult(
             results,
             self._last_output_s - started_s,
@@ -135,6 +147,7 @@ class VllmEngine:
             self._num_preemptions,
             self._num_recomputed_tokens,
             num_decode_rows=0 if launch.prefill_starts else launch.schedule.total_num_scheduled_tokens,
+            tree_lead_s=self._last_output_s - self._in_flight[0].started_s if self._in_flight else 0.0,
         )
 
     def _add_requests(self, items: Sequence[Round]) -> tuple[dict[_Entry, Round], list[RoundResult]]:
@@ -175,16 +188,22 @@ class VllmEngine:
         """Return the requests for a step behind the one in flight, if that pays.
 
         A request whose next step needs its tokens on the host, for masks or drafts, would run in every second step.
-        One with a tree of drafts would lose its branches, which are chosen on the host.
         """
         if not (self.runs_ahead and self._in_flight[0].schedule.total_num_scheduled_tokens):
             return []
         if self.needs_exact_lengths and self._in_flight[0].schedule.scheduled_spec_decode_tokens:
             return []
         able = {entry for entry, item in rounds.items() if item.continues and not entry.has_masks}
-        if 2 * sum(not rounds[entry].has_tree for entry in able) <= len(rounds):
+        if 2 * len(able) <= len(rounds):
             return []
         return [entry for entry in rounds if not entry.outputs and (entry in able or not entry.is_sampling)]
+
+    def _wait_for_trees(self, items: Sequence[Round]) -> None:
+        """Give draft models most of the step in flight to answer the last step's tokens."""
+        started_s = max(self._in_flight[0].started_s, self._last_output_s)
+        wait_s = started_s + self._timing.delay_s - time.perf_counter()
+        if wait_s > 0 and any(item.buffer and item.buffer.is_growing(len(item.tokens)) for item in items):
+            time.sleep(wait_s)
 
     def _launch(self, batch: RoundBatch, rounds: dict[_Entry, Round], entries: Sequence[_Entry]) -> None:
         started_s = time.perf_counter()
@@ -194,8 +213,8 @@ class VllmEngine:
             request.next_decode_eligible_step = 0
             if request.status == RequestStatus.RUNNING and not request.is_prefill_chunk:
                 decodes[entry] = rounds[entry]
-        waiting = [entry.request.request_id for entry in entries if not entry.request.num_in_flight_tokens]
-        drafts = self._place_drafts(batch, decodes, pads=len(entries) - len(decodes) <= self._num_blocked)
+        waiting = {entry.request.request_id for entry in entries if not entry.request.num_in_flight_tokens}
+        drafts, trees = self._place_drafts(batch, decodes, pads=len(entries) - len(decodes) <= self._num_blocked)
         schedule: SchedulerOutput = self._scheduler.schedule()
         schedule.scheduled_spec_decode_tokens = StepDrafts(schedule.scheduled_spec_decode_tokens, drafts)
         executor, scheduled = self.core.model_executor, schedule.num_scheduled_tokens
@@ -211,40 +230,63 @@ class VllmEngine:
                 prefill_starts[name] = entry.request.num_computed_tokens - num_rows
         for entry in rounds:
             entry.request.next_decode_eligible_step = HELD
-        self._in_flight.append(_Launch(schedule, forward, output, masks, prefill_starts, started_s))
+        host_s = time.perf_counter() - started_s
+        self._in_flight.append(_Launch(schedule, forward, output, masks, prefill_starts, trees, started_s, host_s))
         has_budget = schedule.total_num_scheduled_tokens < self._scheduler.max_num_scheduled_tokens
-        self._num_blocked = sum(name not in scheduled for name in waiting) if has_budget else 0
+        self._num_blocked = len(waiting - scheduled.keys()) if has_budget else 0
         for name in schedule.preempted_req_ids or ():
             self._on_preempted(self._by_name[name], rounds)
 
-    def _place_drafts(self, batch: RoundBatch, decodes: dict[_Entry, Round], *, pads: bool) -> dict[str, PlacedDraft]:
-        """Tell the scheduler each request's width, and return the drafts for the workers."""
+    def _place_drafts(
+        self, batch: RoundBatch, decodes: dict[_Entry, Round], *, pads: bool
+    ) -> tuple[dict[str, PlacedDraft], dict[str, Chain]]:
+        """Tell the scheduler each request's width. Return the drafts for the workers, and ``_Launch.trees``."""
         if not decodes:
-            return {}
-        offers, drafts, vocabulary = [], {}, range(self.info.vocab_size)
+            return {}, {}
+        offers = []
+        drafts = {}
+        trees = {}
         for entry, item in decodes.items():
+            name = entry.request.request_id
             offer = _NO_OFFER
-            offered = (*item.drafts, *item.later_drafts) if entry.is_sampling else item.drafts
-            if offered or item.max_head_drafts:
-                tokens = tuple(takewhile(vocabulary.__contains__, offered))  # others would crash the embedding
-                num_head = 0 if entry.has_masks else min(item.max_head_drafts, entry.num_head_drafts)
-                drafts[entry.request.request_id] = PlacedDraft(len(item.tokens), tokens, num_head)
-                offer = self._offer(entry, len(tokens), item)
-                offer = DraftOffer(max(num_head, offer.num_tokens)) if num_head else offer
+            if entry.is_sampling:
+                chain = trees[name] = item.buffer.chain(item.tokens) if item.buffer else NO_CHAIN
+                if chain.drafts:
+                    max_drafts = min(chain.row.max_draft_tokens, self.max_draft_tokens)
+                    drafts[name] = PlacedDraft(chain.row.position, chain.row.tokens[:MAX_TREE_BYTES], max_drafts)
+                    offer = self._offer_ahead(entry, item, chain, max_drafts)
+            elif item.drafts:
+                tokens = array("I", takewhile(range(self.info.vocab_size).__contains__, item.drafts))
+                drafts[name] = PlacedDraft(len(item.tokens), SEPARATOR + tokens, len(tokens))
+                offer = DraftOffer(min(len(tokens), self.max_draft_tokens), item.confidence)
+            if item.max_head_drafts and entry.num_head_drafts and not entry.has_masks:
+                num_head = min(item.max_head_drafts, entry.num_head_drafts)
+                draft = drafts.get(name) or PlacedDraft(len(item.tokens))
+                drafts[name] = draft._replace(num_head_drafts=num_head)
+                offer = DraftOffer(max(num_head, offer.num_tokens))
             offers.append(offer)
         widths = self.widths.of_batch(len(decodes)) if pads else []
+        filler = self.info.vocab_size - 1
         for entry, width in zip(decodes, batch.select(offers, widths), strict=True):
-            entry.request.spec_token_ids = [vocabulary[-1]] * max(width, self.widths.min_width)
-        return drafts
+            entry.request.spec_token_ids = [filler] * max(width, self.widths.min_width)
+        return drafts, trees
 
-    def _offer(self, entry: _Entry, num_drafts: int, item: Round) -> DraftOffer:
-        """Describe the drafts that remain if the step in flight follows them as far as it can."""
-        num_used = entry.request.num_output_placeholders
-        num_tokens = min(num_drafts - num_used, item.max_drafts, self.max_draft_tokens)
-        if num_tokens <= 0:
+    def _offer_ahead(self, entry: _Entry, item: Round, chain: Chain, max_drafts: int) -> DraftOffer:
+        """Estimate the drafts that will follow the step in flight. ``chain`` continues the text before that step."""
+        row = chain.row
+        if row.tokens.find(SEPARATOR, TOKEN_BYTES) > 0:  # the branch is unknown, so the chain stands in for it
+            return DraftOffer(min(len(chain.drafts), max_drafts), [FRACTIONS[value] for value in chain.confidences])
+        # A single path helps only if that step follows it as far as it can.
+        in_flight = self._in_flight[0].schedule.scheduled_spec_decode_tokens.placed.get(entry.request.request_id)
+        num_used = 1
+        if in_flight is not None:
+            num_used += len(in_flight.after(item.tokens, self.info.vocab_size)[1]) or in_flight.num_head_drafts
+        num_used = min(num_used, entry.request.num_output_placeholders)
+        confidence = [FRACTIONS[value] for value in row.confidences[1 + len(item.tokens) - row.position :]]
+        if len(confidence) <= num_used:
             return _NO_OFFER
-        first, rest = item.confidence[: num_used + 1], item.confidence[num_used + 1 :]
-        return DraftOffer(num_tokens, (math.prod(first), *rest) if first else ())
+        first = math.prod(confidence[: num_used + 1])
+        return DraftOffer(min(len(confidence) - num_used, max_drafts), (first, *confidence[num_used + 1 :]))
 
     def _make_masks(self, schedule: SchedulerOutput, rounds: dict[_Entry, Round]) -> dict[str, list[RowMask]]:
         masks = {}
@@ -266,9 +308,9 @@ class VllmEngine:
         if entry not in rounds:
             self._abort(entry.request_id)
 
-    def _collect(self, launch: _Launch) -> None:
-        """Wait for a step, and append each request's part to its outputs."""
-        schedule, output = launch.schedule, launch.output.result()
+    def _collect(self, launch: _Launch, output: ModelRunnerOutput) -> None:
+        """Append each request's part of a step to its outputs."""
+        schedule = launch.schedule
         if output is None:
             launch.forward.result()  # raises the cause
         admitted = {data.req_id: data.num_computed_tokens for data in schedule.scheduled_new_reqs}
@@ -303,9 +345,13 @@ class VllmEngine:
         part = RequestOutput(tokens, launch.schedule.num_scheduled_tokens[name] - width, width)
         if tokens and entry.has_logprobs:
             part.scores = read_scores(output, index, request, len(tokens))
-        draft = drafts.placed.get(name)
-        if draft is not None and not draft.fits(request.num_tokens, request.all_token_ids[-1]):
-            part.num_head_drafts = min(width, draft.num_head_drafts)
+        tree = part.chain = launch.trees.get(name)
+        if (draft := drafts.placed.get(name)) is not None:
+            start, chosen = draft.after(request.all_token_ids, self.info.vocab_size)
+            if not chosen:
+                part.num_head_drafts = min(width, draft.num_head_drafts)
+            if tree is not None:
+                part.chain = Chain(chosen, tree.row.confidences[start : start + len(chosen)], tree.row, tree.row_index)
         return part
 
     def _misordered(self, launch: _Launch) -> set[str]:

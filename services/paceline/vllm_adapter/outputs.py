@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from paceline.engine.interface import Scores
 from paceline.engine.round_engine import NO_SCORES, Round, RoundResult, StepFeatures
+from paceline.speculation.draft_buffer import Chain
 
 
 @dataclass(slots=True)
@@ -24,15 +25,19 @@ class RequestOutput:
     num_cached_tokens: int | None = None
     scores: Scores = NO_SCORES
     features: StepFeatures | None = None
+    chain: Chain | None = None  # what the device chose, if the step was launched before its round
 
     def take(self, index: int, item: Round, row_bytes: Mapping[str, int]) -> RoundResult:
         """Remove and return the part that answers a round."""
         tokens, scores, features = self.tokens, self.scores, self.features
-        num_head_drafts = min(self.num_head_drafts, item.max_head_drafts)
+        chain = self.chain if item.on_credit else None
+        num_head_drafts = self.num_head_drafts and min(self.num_head_drafts, item.max_head_drafts)
         if num_head_drafts:
             num_drafts, count = num_head_drafts, min(len(tokens), num_head_drafts + 1)
+        elif self.width:
+            num_drafts, count = _judge((chain or item).drafts[: self.width], tokens)
         else:
-            num_drafts, count = _judge(item.drafts[: self.width], tokens)
+            num_drafts, count = 0, 1
         result = RoundResult(
             index,
             self.num_rows + num_drafts,
@@ -40,12 +45,15 @@ class RequestOutput:
             tokens[:count],
             self.num_cached_tokens,
             scores if count >= len(tokens) else Scores(scores.prompt, scores.samples[:count]),
-            features=features,
-            from_head=num_head_drafts > 0,
+            None,
+            features,
+            num_head_drafts > 0,
+            chain,
         )
         self.tokens = tokens[count:]
         if self.tokens:
             self.width, self.num_head_drafts = len(self.tokens) - 1, 0
+            self.chain = None
             self.scores = Scores(samples=scores.samples[count:])
             if features is not None:
                 rows = {name: data[count * row_bytes[name] :] for name, data in features.rows.items()}

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+from paceline.speculation.draft_buffer import find_path
 
 OPTIONS_KEY = "paceline"  # in the extra_args of vLLM's SamplingParams
 
@@ -23,16 +27,21 @@ class SamplerOptions(NamedTuple):
 
 
 class PlacedDraft(NamedTuple):
-    """Drafts that follow a text of ``position`` tokens. By the time their step runs, the text may have grown."""
+    """Packed paths that follow a text of ``position`` tokens. By the time their step runs, the text may have grown."""
 
-    position: int
-    tokens: tuple[int, ...]
-    num_head_drafts: int = 0  # of vLLM's own speculator, which are verified if these do not fit
+    position: int = 0
+    paths: bytes = b""
+    max_drafts: int = 0
+    num_head_drafts: int = 0  # of vLLM's own speculator, which are verified if no path continues the text
 
-    def fits(self, text_len: int, last_token: int) -> bool:
-        """The workers make the same decision on the device."""
-        offset = text_len - self.position
-        return offset < len(self.tokens) and (not offset or self.tokens[offset - 1] == last_token)
+    def after(self, text: Sequence[int], vocab_size: int) -> tuple[int, tuple[int, ...]]:
+        """Return the index in the paths and the tokens of the drafts that ``tree_search`` chooses on the device."""
+        start, end = find_path(self.paths, text[self.position :])
+        tokens = memoryview(self.paths).cast("I")[start : min(end, start + self.max_drafts)]
+        return start, tuple(takewhile(vocab_size.__gt__, tokens))
+
+
+NO_DRAFT = PlacedDraft()
 
 
 class StepDrafts(dict[str, list[int]]):

@@ -7,7 +7,6 @@ from functools import cached_property
 from itertools import chain
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from vllm.platforms import current_platform
@@ -25,7 +24,8 @@ from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.requests import OutputWithFeatures
 from paceline.vllm_adapter.speculator import VerifierSpeculator
-from paceline.vllm_adapter.step_inputs import StepDrafts, StepMasks
+from paceline.vllm_adapter.step_inputs import NO_DRAFT, StepDrafts, StepMasks
+from paceline.vllm_adapter.tree_search import make_table, write_drafts
 from paceline.vllm_adapter.widths import captured_widths
 
 register()  # VLLM_PLUGINS may have excluded the entry point
@@ -72,21 +72,10 @@ class VerifierWorker(PlatformWorker):
         The table is uploaded from a new buffer, because the previous step's copy may still be pending.
         """
         states = self.model_runner.req_states
-        width, filler = states.draft_tokens.shape[1], states.vocab_size - 1
-        max_tokens = 2 * width + 1  # the step in flight adds at most ``width`` + 1
-        rows = []
-        for name in drafts:
-            position, tokens, num_head = drafts.placed.get(name) or (0, (), 0)
-            padded = (*tokens[:max_tokens], *(filler,) * (max_tokens - len(tokens)))
-            rows.append((states.req_id_to_index[name], position, len(tokens), num_head, *padded))
-        table = async_tensor_h2d(np.array(rows, np.int64), device=states.device)
-        slots, (positions, lengths, num_heads), remote = table[:, 0], table[:, 1:4, None].unbind(1), table[:, 4:]
-        offsets = (states.total_len.gpu[slots, None] - positions).clamp_(0, width + 1)
-        follows = remote.gather(1, (offsets - 1).clamp_(min=0)) == states.last_sampled_tokens[slots]
-        fits = (offsets < lengths) & ((offsets == 0) | follows)
-        columns, head = torch.arange(width, device=table.device), states.draft_tokens[slots]
-        own = torch.where((columns < num_heads) & (head >= 0), head, filler)
-        states.draft_tokens[slots] = torch.where(fits, remote.gather(1, offsets + columns), own)
+        slots = [states.req_id_to_index[name] for name in drafts]
+        placed = [drafts.placed.get(name, NO_DRAFT) for name in drafts]
+        table = async_tensor_h2d(make_table(slots, placed), device=states.device)
+        write_drafts(table, states.all_token_ids.gpu, states.total_len.gpu, states.draft_tokens, states.vocab_size)
 
 
 class _AsyncOutputWithFeatures(AsyncModelRunnerOutput):

@@ -7,7 +7,7 @@ from operator import mul
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.speculation.draft_buffer import DraftBuffer, find_path
 from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, join_paths
 
 TEXT = [7, 8, 9]
@@ -49,6 +49,8 @@ def test_the_first_path_that_begins_with_the_committed_tokens_continues_them(pat
     for committed in (other, *prefixes, *(prefix + other for prefix in prefixes)):
         found = pack(paths).after(committed)
         assert (found.tokens, found.confidence) == rest_of(paths, committed)
+        start, end = find_path(pack(paths).tokens, committed)
+        assert tuple(array("I", pack(paths).tokens)[start:end]) == found.tokens
 
 
 @given(
@@ -66,26 +68,17 @@ def test_the_chain_has_the_highest_expected_gain_within_its_limits(proposers, co
             gains[index, tokens[:length]] = sum(accumulate(confidences[:length], mul)) - sum(row_costs[:length]) / 255
     tree = DraftTree(len(TEXT), tuple(pack(*proposer) for proposer in proposers), bytes(costs))
     chain = holding(tree).chain(TEXT + committed, sampled)
-    assert gains[chain.proposer, chain.drafts] == pytest.approx(max(gains.values()))
+    assert gains[chain.row_index, chain.drafts] == pytest.approx(max(gains.values()))
 
 
 def test_an_older_tree_is_ignored_and_an_empty_one_withdraws_the_drafts():
     buffer = holding(certain([1, 2]))
     buffer.replace(4, certain([3]))
-    assert (buffer.chain(TEXT).tree_id, buffer.chain(TEXT).drafts) == (5, (1, 2))
+    assert (buffer.chain(TEXT).row.tree_id, buffer.chain(TEXT).drafts) == (5, (1, 2))
     buffer.replace(5, certain([4]))
     assert buffer.chain(TEXT).drafts == (4,)
     buffer.replace(6, certain())
     assert buffer.chain(TEXT).drafts == ()
-
-
-def test_a_reserved_chain_outlasts_its_tree_for_one_round():
-    buffer = holding(certain([1, 2]))
-    reserved = buffer.reserve(TEXT, [1])
-    buffer.replace(6, certain([1, 3, 4]))
-    assert buffer.chain([*TEXT, 1]) == reserved
-    assert reserved.drafts == (2,)
-    assert buffer.chain([*TEXT, 1, 3]).drafts == (4,)
 
 
 def test_a_path_with_a_token_outside_the_vocabulary_is_passed_over():
@@ -102,7 +95,7 @@ def test_a_tree_applies_from_its_position_until_the_text_has_passed_it():
 def test_a_tree_that_the_text_has_left_is_not_searched_again():
     buffer = holding(certain([1, 2], draft_step_us=1000))
     assert buffer.chain(TEXT, [3]).drafts == ()
-    assert not buffer.may_continue(len(TEXT) + 1)
+    assert buffer.chain(TEXT).drafts == ()
     assert buffer.is_growing(len(TEXT) + 1)
     buffer.replace(5, certain([3, 4]))
     assert buffer.chain(TEXT, [3]).drafts == (4,)

@@ -71,9 +71,9 @@ class Target:
     def step(self) -> None:
         plan = self.verifier.plan(0.0)
         assert plan is not None
-        for served in self.verifier.complete(plan, self.engine.step(plan), 0.0):
-            if served.result is not None and isinstance(served.result.outcome, Verdict):
-                self.committed[served.result.fence.session_id] += served.result.outcome.tokens
+        for result in self.verifier.complete(plan, self.engine.step(plan), 0.0).results:
+            if isinstance(result.outcome, Verdict):
+                self.committed[result.fence.session_id] += result.outcome.tokens
 
     def generate(self, source: SessionOpen, rounds: Sequence[Sequence[int]]) -> tuple[int, ...]:
         """Run a session from open to release with these drafts, and return the committed tokens."""

@@ -82,7 +82,7 @@ def step(verifier, engine, now=0.0, meanwhile=lambda: None):
     meanwhile()
     outputs = verifier.complete(plan, result, now)
     verifier.check_integrity()
-    return {output.result.fence.session_id: output.result.outcome for output in outputs if output.result}
+    return {item.fence.session_id: item.outcome for item in outputs.results}
 
 
 def start(verifier, name, now=0.0, **options):

@@ -74,8 +74,8 @@ def test_a_verifier_trims_only_what_exceeds_its_token_budget(step_tokens, expect
     for sent in task(source), replace(task(source, text[:1], round_id=2), proposal=proposal, trimmable=True):
         verifier.submit("r1", wire.from_verify_task(wire.to_verify_task(sent)), 0.0)
         plan = verifier.plan(0.0)
-        (output,) = verifier.complete(plan, engine.step(plan), 0.0)
-    assert (output.result.outcome.verify_len, output.result.outcome.tokens) == (expected, text[1 : expected + 2])
+        [result] = verifier.complete(plan, engine.step(plan), 0.0).results
+    assert (result.outcome.verify_len, result.outcome.tokens) == (expected, text[1 : expected + 2])
 
 
 class ForcesThreeTokens(Anything):
@@ -98,7 +98,7 @@ def test_rows_go_to_forced_tokens_then_a_fixed_k_then_the_rest(delegating, step_
 
     def step():
         plan = verifier.plan(0.0)
-        results = [output.result for output in verifier.complete(plan, engine.step(plan), 0.0)]
+        results = verifier.complete(plan, engine.step(plan), 0.0).results
         return [result.outcome for result in sorted(results, key=lambda result: result.fence.session_id)]
 
     drafts = Proposal((1, 2, 3, 4), confidence=(0.99, 0.99, 0.1, 0.9))

@@ -81,9 +81,8 @@ def test_queue_step_and_total_times_are_separate() -> None:
     verifier.submit("r1", task(S1), 1.0)
     plan = verifier.plan(1.5)
     assert plan is not None
-    (served,) = verifier.complete(plan, engine.step(plan), 2.0)
-    assert served.result is not None
-    timing = served.result.timing
+    [result] = verifier.complete(plan, engine.step(plan), 2.0).results
+    timing = result.timing
     assert (timing.queue_us, timing.step_us, timing.residence_us) == (500_000, STEP_S * 1e6, 1_000_000)
 
 
@@ -95,7 +94,7 @@ def test_a_step_is_reported_to_tracing() -> None:
     for _ in range(2):
         plan = verifier.plan(0.0)
         assert plan is not None
-        spans += [served.part for served in verifier.complete(plan, engine.step(plan), 0.0)]
+        spans += verifier.complete(plan, engine.step(plan), 0.0).parts
     assert [(s.trace, s.session_id, s.request_id, s.tenant, s.round_id) for s in spans] == [
         (Trace("00-1"), "s1", "q", "t", 1)
     ] * 2
@@ -179,7 +178,7 @@ def test_a_failed_step_drops_only_its_sessions() -> None:
     verifier.release("s2", 1)
     served = verifier.fail(plan, 0.0)
     verifier.check_integrity()
-    assert [entry.result and entry.result.outcome for entry in served] == [Resync(ResyncReason.UNKNOWN_SESSION), None]
+    assert [result.outcome for result in served.results] == [Resync(ResyncReason.UNKNOWN_SESSION)]
     assert not engine.held
     assert verdict_of(run_step(verifier, engine)).tokens == plain(third)[0][:1]
     verifier.open(first, 0.0)

@@ -7,11 +7,9 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from paceline.discovery.links import Codecs, VerifierAdapter
 from paceline.types.draft_tree import Trees
-from paceline.types.messages import MAX_CREDIT, StepReport, Trace, round_trace
-from paceline.v1 import verifier_pb2 as pb
-from paceline.verifier.streams import MAX_STEPS_PER_MESSAGE, VerdictStreams
+from paceline.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
+from paceline.verifier.streams import VerdictStreams
 
 from tests.unit.verifier.verifier_kit import (
     ScriptedEngine,
@@ -105,44 +103,66 @@ def test_rounds_on_credit_are_traced_under_the_routers_round_spans():
     verifier, engine = started(3, trace=round_trace(request, 1), round_spans=True)
     for round_id in (1, 2, 3):
         plan = verifier.plan(0)
-        [output] = verifier.complete(plan, engine.step(plan), 0)
-        assert output.part.trace == round_trace(request, round_id)
+        [part] = verifier.complete(plan, engine.step(plan), 0).parts
+        assert part.trace == round_trace(request, round_id)
 
 
-def open_idle_sessions(verifier):
-    for index in range(8):
-        verifier.open(opening(f"idle {index}"), 0)
+def test_an_unsampled_request_has_no_trace_parts():
+    verifier, engine = started(3, trace=Trace(f"00-{1:032x}-{2:016x}-00"))
+    plan = verifier.plan(0)
+    assert not verifier.complete(plan, engine.step(plan), 0).parts
 
 
-@pytest.mark.parametrize(
-    ("busy", "source", "lengths"),
-    [
-        (True, SOURCE, [1, 3, 3, 2]),
-        (False, SOURCE, [1] * 9),
-        (True, replace(SOURCE, sampling=replace(SOURCE.sampling, logprobs=0)), [1] * 9),
-    ],
-)
-def test_a_busy_verifier_merges_plain_rounds_after_the_first(busy, source, lengths):
-    verifier, engine = started(9, source, max_merged_rounds=3)
-    if busy:
-        open_idle_sessions(verifier)
-    results = run_until_idle(verifier, engine)
-    assert [result.outcome.num_rounds for result in results] == lengths
-    assert sum((result.outcome.tokens for result in results), ()) == OUTPUT[:9]
-    assert verifier.submit("r1", task(source, OUTPUT[:9], round_id=10), 0) is None
+def test_a_router_that_takes_columns_gets_a_digest_with_the_ending():
+    _, *middle, last = run_until_idle(*started(64, takes_columns=True))
+    assert {result.fence.prefix_digest for result in middle} == {b""}
+    assert last.fence == task(SOURCE, OUTPUT[:39], round_id=40).fence
 
 
-def test_held_rounds_end_where_a_path_fits():
-    verifier, engine = started(9, max_merged_rounds=4)
-    open_idle_sessions(verifier)
+def test_repeats_of_rounds_without_digests_are_recognised():
+    verifier, engine = started(9, takes_columns=True)
     run_step(verifier, engine)
-    assert not run_step(verifier, engine)
-    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths(OUTPUT[:6]))]), 0)
-    assert [verdict_of(run_step(verifier, engine)).tokens for _ in range(2)] == [OUTPUT[1:3], OUTPUT[3:7]]
+    [second] = run_step(verifier, engine)
+    assert verifier.submit("r1", task(SOURCE, OUTPUT[:2], round_id=3), 0) is None
+    assert verifier.submit("r1", task(SOURCE, OUTPUT[:1], round_id=2), 0).outcome == second.outcome
+    assert verifier.submit("r1", task(SOURCE, [99], round_id=2), 0).outcome.reason is ResyncReason.OLD_ROUND
+
+
+@pytest.mark.parametrize(("routers_text", "further_rounds"), [(OUTPUT[:1], 7), ((99,), 1), (OUTPUT[:5], 1)])
+def test_a_renewal_with_another_text_ends_the_credit(routers_text, further_rounds):
+    verifier, engine = started(6, takes_columns=True)
+    for _ in range(3):
+        run_step(verifier, engine)
+    renewal = replace(task(SOURCE, routers_text, round_id=2), credit=9, is_update=True, takes_columns=True)
+    verifier.submit("r1", renewal, 0)
+    assert len(run_until_idle(verifier, engine)) == further_rounds
+
+
+@pytest.mark.parametrize(("step_tokens", "rows"), [(2, [1, 1]), (6, [1, 5]), (8, [3, 5]), (64, [5, 5])])
+def test_a_batch_runs_on_without_the_scheduler_and_the_likeliest_drafts_fill_its_budget(step_tokens, rows):
+    verifier, engine = make_verifier(ScriptedEngine(context_length=512), step_tokens=step_tokens)
+    sources = {confidence: opening(str(confidence), (1,), max_tokens=400) for confidence in (0.5, 0.9)}
+    text = plain(sources[0.5], 512)[0]
+    for source in sources.values():
+        verifier.open(source, 0)
+        verifier.submit("r1", replace(task(source), credit=MAX_CREDIT), 0)
+    plan = verifier.plan(0)
+    for _ in range(70):  # beyond the KV pages that the scheduler reserved
+        for confidence, source in sources.items():
+            done = len(verifier.tokens(source.session_id)) - 1
+            proposer = paths(text[done : done + 12], max_k=4, confidence=confidence)
+            verifier.receive_trees("r1", Trees.of([tree(source, proposer, after=done)]), 0)
+        result = engine.step(plan)
+        following = verifier.follow_up().plan(result)
+        assert [len(piece.tokens) for piece in following.slices] == rows
+        verifier.complete(plan, result, 0, following)
+        plan = following
+    for source, count in zip(sources.values(), rows, strict=True):
+        assert verifier.tokens(source.session_id)[1:] == text[: 1 + 69 * count]
 
 
 def next_round(verdicts):
-    return 1 + sum(verdict.num_rounds for verdict in verdicts)
+    return 1 + len(verdicts)
 
 
 class RandomTrees:
@@ -182,7 +202,7 @@ class RandomTrees:
 
 def run_overlapped(rng, counts):
     """Run sessions whose inputs arrive at any time, also between planning a follow-up step and committing."""
-    verifier, engine = make_verifier(ScriptedEngine(kv_tokens=rng.choice([96, 4096])))
+    verifier, engine = make_verifier(ScriptedEngine(kv_tokens=rng.choice([96, 4096])), step_tokens=rng.choice([6, 256]))
     sources = {
         name: opening(name, temperature=1.0, seed=rng.randrange(4), max_tokens=30, ignore_eos=False, stop=("d.", "ba"))
         for name in "abc"
@@ -190,13 +210,12 @@ def run_overlapped(rng, counts):
     received = {name: [] for name in sources}
     running, stopped = set(), list(sources)
     trees = RandomTrees(rng, verifier, sources, received)
-    open_idle_sessions(verifier)
 
     def send(name, **changes):
         done = [token for verdict in received[name] for token in verdict.tokens]
         drafts = plain(sources[name])[0][len(done) :][: rng.choice([0, 0, 4, 12])]
         next_task = task(sources[name], done, drafts, round_id=next_round(received[name]))
-        next_task = replace(next_task, max_merged_rounds=rng.choice([1, 4]))
+        next_task = replace(next_task, takes_columns=rng.random() < 0.5)
         assert verifier.submit("r1", replace(next_task, credit=rng.choice([1, 3, 64, 64]), **changes), 0) is None
 
     plan = None
@@ -219,12 +238,11 @@ def run_overlapped(rng, counts):
                 running.remove(name)
         outputs = verifier.complete(plan, result, 0, following)
         counts.update(followed_with_drafts=following is not None and following.rows > len(following.slices))
-        counts.update(followed=following is not None, discarded=len(plan.slices) - len(outputs))
-        for result in filter(None, (output.result for output in outputs)):
+        counts.update(followed=following is not None, discarded=len(plan.slices) - outputs.num_rounds)
+        for result in outputs.results:
             name = result.fence.session_id
             assert result.fence.round_id == next_round(received[name])
             trees.check(name, result.outcome)
-            counts["merged"] += result.outcome.num_rounds > 1
             verdicts = received[name] = [*received[name], result.outcome]
             if result.outcome.finish:
                 assert (sum((v.tokens for v in verdicts), ()), "".join(v.text for v in verdicts)) == plain(
@@ -244,35 +262,20 @@ def test_overlapped_steps_give_the_plain_output_and_leak_no_pages():
     counts = Counter()
     for seed in range(400):
         run_overlapped(random.Random(seed), counts)
-    for name in ("followed", "followed_with_drafts", "discarded", "merged", "finished"):
+    for name in ("followed", "followed_with_drafts", "discarded", "finished"):
         assert counts[name] > 20, counts
 
 
-@pytest.mark.parametrize(("lagging", "sizes"), [((), [1] * 12), (("r1",), [MAX_STEPS_PER_MESSAGE, 3, 1])])
-async def test_a_lagging_router_gets_the_same_results_in_fewer_messages(lagging, sizes):
-    results, streams = run_until_idle(*started(12)), VerdictStreams()
-    stream = streams.add()
-    stream.name("r1")
-    for result in results:
-        streams.deliver({"r1": [result]}, StepReport(), lagging)
-    stream.close()
-    messages = []
-    adapter = VerifierAdapter(lambda address, steps, start: messages.append(steps), print, print, Codecs())
-    async for message in stream:
-        adapter.receive("v", pb.VerifyBatchResult.FromString(message.SerializeToString()), 0)
-    assert list(map(len, messages)) == sizes
-    assert [result for steps in messages for [result], _ in steps] == results
-
-
-async def test_a_plain_result_that_cannot_be_encoded_fails_alone():
+async def test_a_result_that_cannot_be_encoded_fails_alone():
     (_, good, bad, _), streams = run_until_idle(*started(4)), VerdictStreams()
     stream = streams.add()
     stream.name("r1")
+    stream.takes_columns = True
     streams.deliver({"r1": [good, replace(bad, outcome=replace(bad.outcome, text="\ud800"))]}, StepReport())
     stream.close()
     [message] = [message async for message in stream]
     assert [result.WhichOneof("outcome") for result in message.results] == ["verdict", "resync"]
-    assert not message.HasField("plain")
+    assert not message.HasField("verdicts")
 
 
 async def test_a_curve_from_a_step_without_results_is_sent_once_with_the_next_ones():

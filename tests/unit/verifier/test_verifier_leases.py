@@ -147,8 +147,8 @@ def test_a_session_released_during_its_step_is_freed_after_it() -> None:
     verifier.release("s1", 1)
     verifier.check_integrity()
     assert "s1" in engine.held
-    (served,) = verifier.complete(plan, engine.step(plan), 0.0)
-    assert (served.result, engine.held) == (None, {})
+    served = verifier.complete(plan, engine.step(plan), 0.0)
+    assert (served.results, engine.held) == ([], {})
     verifier.check_integrity()
 
 
@@ -165,7 +165,7 @@ def test_a_session_replaced_during_its_step_gets_no_result(released: bool) -> No
     verifier.open(other, 0.0)
     verifier.submit("r1", task(other), 0.0)
     verifier.check_integrity()
-    (served,) = verifier.complete(plan, engine.step(plan), 0.0)
-    assert served.result is None
+    served = verifier.complete(plan, engine.step(plan), 0.0)
+    assert not served.results
     verifier.check_integrity()
     assert verdict_of(run_step(verifier, engine)).tokens == plain(other)[0][:1]

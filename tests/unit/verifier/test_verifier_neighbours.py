@@ -124,7 +124,7 @@ def run_rounds(cases: Mapping[str, Case], step_tokens: int = 4096) -> dict[str, 
         while (plan := verifier.plan(0.0)) is not None:
             served = verifier.complete(plan, isolation.step(engine, plan), 0.0)
             verifier.check_integrity()
-            found += [entry.result for entry in served if entry.result]
+            found += served.results
         assert len(found) == len(texts)
         for result in found:
             name, outcome = result.fence.session_id, result.outcome

@@ -59,8 +59,8 @@ class Node:
             result = await self.thread.run(partial(self.engine.step, plan))
             served = self.verifier.complete(plan, result, 0.0)
             self.connector.save_new_blocks(plan)
-            if served[0].result is not None:
-                verdict = served[0].result.outcome
+            if served.results:
+                verdict = served.results[0].outcome
                 assert isinstance(verdict, Verdict)
                 await self.thread.run(lambda: None)  # what was copied has been handed on
                 self.engine.check_integrity()

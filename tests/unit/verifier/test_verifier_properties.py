@@ -12,7 +12,7 @@ from paceline.engine.interface import StepPlan
 from paceline.types.errors import Overloaded, StaleLease
 from paceline.types.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
-from paceline.verifier.verifier import RoundOutput
+from paceline.verifier.verifier import StepOutput
 
 from tests.unit.verifier.verifier_kit import EOS, VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
@@ -245,10 +245,9 @@ class Rounds(RuleBasedStateMachine):
             return False
         return True
 
-    def take_all(self, served: list[RoundOutput]) -> None:
-        for entry in served:
-            if entry.result is not None:
-                self.take(entry.result)
+    def take_all(self, served: StepOutput) -> None:
+        for result in served.results:
+            self.take(result)
 
     def take(self, result: VerifyResult | None) -> None:
         if result is None:

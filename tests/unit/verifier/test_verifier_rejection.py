@@ -46,11 +46,10 @@ def verify(target: NativeVerifier, tokens: list[int], proposal: Proposal, round_
     assert target.submit("r", wire.from_verify_task(message), 0.0) is None
     plan = target.plan(0.0)
     assert plan is not None
-    (served,) = target.complete(plan, target.engine.step(plan), 0.0)  # type: ignore[attr-defined]
+    [result] = target.complete(plan, target.engine.step(plan), 0.0).results  # type: ignore[attr-defined]
     target.check_integrity()
-    assert served.result is not None
-    assert isinstance(served.result.outcome, Verdict)
-    return served.result.outcome
+    assert isinstance(result.outcome, Verdict)
+    return result.outcome
 
 
 def generate(params: SamplingParams, drafter: Drafter | None, k: int) -> tuple[list[int], int]:

@@ -28,11 +28,10 @@ def test_a_repeated_round_gets_one_result_while_running_and_another_afterwards()
     plan = verifier.plan(0.0)
     assert plan is not None
     assert verifier.submit("r1", task(S1), 0.0) is None
-    (served,) = verifier.complete(plan, engine.step(plan), 0.0)
+    [result] = verifier.complete(plan, engine.step(plan), 0.0).results
     again = verifier.submit("r1", task(S1), 0.0)
-    assert served.result is not None
     assert again is not None
-    assert again.outcome == served.result.outcome
+    assert again.outcome == result.outcome
     assert verifier.plan(0.0) is None
 
 
@@ -70,7 +69,7 @@ def test_a_newer_round_during_the_sampling_step_gets_a_resync() -> None:
     newer = verifier.submit("r1", task(S1, round_id=2), 0.0)
     assert newer is not None
     assert newer.outcome == Resync(ResyncReason.PREFIX_MISMATCH, 3)
-    assert verifier.complete(plan, engine.step(plan), 0.0)[0].result is not None
+    assert verifier.complete(plan, engine.step(plan), 0.0).results
 
 
 @pytest.mark.parametrize(

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paceline.types.facts import StepPart
 from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.native.verifier import NativeVerifier
-from paceline.verifier.verifier import RoundOutput
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
 PROMPT = tuple((5 * position + position // 7) % VOCAB for position in range(40))
 
 
-def one_round(verifier: NativeVerifier, engine: ScriptedEngine, source: SessionOpen) -> RoundOutput:
+def one_round(verifier: NativeVerifier, engine: ScriptedEngine, source: SessionOpen) -> StepPart:
     """Open a session and serve its first round."""
     verifier.open(source, 0.0)
     verifier.submit(source.router_id, task(source), 0.0)
@@ -21,12 +21,12 @@ def one_round(verifier: NativeVerifier, engine: ScriptedEngine, source: SessionO
         served = verifier.complete(plan, engine.step(plan), 0.0)
         verifier.check_integrity()
         engine.table.check_integrity()
-    (last,) = served
-    assert last.result is not None
-    assert isinstance(last.result.outcome, Verdict)
-    assert last.result.outcome.tokens == plain(source)[0][:1]
-    assert last.result.outcome.cached == last.part.reused
-    return last
+    [result] = served.results
+    [part] = served.parts
+    assert isinstance(result.outcome, Verdict)
+    assert result.outcome.tokens == plain(source)[0][:1]
+    assert result.outcome.cached == part.reused
+    return part
 
 
 def starts(engine: ScriptedEngine) -> dict[str, int]:
@@ -40,11 +40,11 @@ def starts(engine: ScriptedEngine) -> dict[str, int]:
 
 def test_a_prompt_is_computed_once() -> None:
     verifier, engine = make_verifier()
-    assert one_round(verifier, engine, opening("a", PROMPT)).part.reused == 0
-    assert one_round(verifier, engine, opening("b", (*PROMPT[:35], 1, 2))).part.reused == 32
+    assert one_round(verifier, engine, opening("a", PROMPT)).reused == 0
+    assert one_round(verifier, engine, opening("b", (*PROMPT[:35], 1, 2))).reused == 32
     assert verifier.release("a", 1)
     assert verifier.release("b", 1)
-    assert one_round(verifier, engine, opening("c", PROMPT, choice=3)).part.reused == 32
+    assert one_round(verifier, engine, opening("c", PROMPT, choice=3)).reused == 32
     assert starts(engine) == {"a": 0, "b": 32, "c": 32}
 
 
@@ -57,7 +57,7 @@ def test_committed_tokens_are_shared_too() -> None:
     plan = verifier.plan(0.0)
     assert plan is not None
     verifier.complete(plan, engine.step(plan), 0.0)
-    assert one_round(verifier, engine, opening("b", (*PROMPT, *output[:10], 3))).part.reused == 48
+    assert one_round(verifier, engine, opening("b", (*PROMPT, *output[:10], 3))).reused == 48
 
 
 def test_equal_prompts_that_arrive_together_are_computed_once() -> None:
@@ -75,14 +75,14 @@ def test_equal_prompts_that_arrive_together_are_computed_once() -> None:
 def test_tenants_do_not_share() -> None:
     verifier, engine = make_verifier()
     one_round(verifier, engine, opening("a", PROMPT, tenant="x"))
-    assert one_round(verifier, engine, opening("b", PROMPT, tenant="y")).part.reused == 0
-    assert one_round(verifier, engine, opening("c", PROMPT, tenant="x")).part.reused == 32
+    assert one_round(verifier, engine, opening("b", PROMPT, tenant="y")).reused == 0
+    assert one_round(verifier, engine, opening("c", PROMPT, tenant="x")).reused == 32
 
 
 def test_sharing_can_be_turned_off() -> None:
     verifier, engine = make_verifier(share_prefixes=False)
     one_round(verifier, engine, opening("a", PROMPT))
-    assert one_round(verifier, engine, opening("b", PROMPT)).part.reused == 0
+    assert one_round(verifier, engine, opening("b", PROMPT)).reused == 0
 
 
 def test_a_rejected_draft_is_not_shared() -> None:
@@ -95,7 +95,7 @@ def test_a_rejected_draft_is_not_shared() -> None:
     assert plan is not None
     assert plan.slices[0].end == 36
     verifier.complete(plan, engine.step(plan), 0.0)
-    assert one_round(verifier, engine, opening("b", (*PROMPT[:30], *wrong))).part.reused == 16
+    assert one_round(verifier, engine, opening("b", (*PROMPT[:30], *wrong))).reused == 16
 
 
 def test_a_step_that_failed_leaves_nothing_to_share() -> None:
@@ -106,7 +106,7 @@ def test_a_step_that_failed_leaves_nothing_to_share() -> None:
     plan = verifier.plan(0.0)
     assert plan is not None
     verifier.fail(plan, 0.0)
-    assert one_round(verifier, engine, opening("b", PROMPT)).part.reused == 0
+    assert one_round(verifier, engine, opening("b", PROMPT)).reused == 0
 
 
 def test_a_prompt_whose_log_probabilities_are_wanted_is_computed() -> None:

@@ -15,6 +15,7 @@ from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.types.params import SamplingParams
 from paceline.verifier.step_loop import StepLoop
+from paceline.verifier.verifier import StepOutput
 
 from tests.waiting import PATIENCE_S, until
 
@@ -42,9 +43,9 @@ class Script:
     def report(self, plan: StepPlan, duration_s: float) -> StepReport:
         return StepReport(plan.step_id)
 
-    def complete(self, plan: StepPlan, result: StepResult, now: float) -> tuple[list[Any], float]:
+    def complete(self, plan: StepPlan, result: StepResult, now: float) -> tuple[StepOutput, float]:
         self.events.append(f"complete {plan.step_id}")
-        return [SimpleNamespace(result=None, router_lags=False)], 0.0
+        return StepOutput(1), 0.0
 
     def follow_up(self):
         return None
@@ -57,7 +58,7 @@ class Script:
             assert self._delivered.wait(PATIENCE_S)
         return StepResult(((1,),), 0.0)
 
-    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], report: StepReport, lagging) -> None:
+    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], report: StepReport) -> None:
         self.events.append(f"deliver {report.step_id}")
         self._delivered.set()
 

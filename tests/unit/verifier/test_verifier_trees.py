@@ -3,10 +3,13 @@
 from dataclasses import replace
 
 import pytest
+from paceline.engine.round_engine import BatchResult
+from paceline.speculation.draft_buffer import Chain, TreeRow
 from paceline.types import wire
 from paceline.types.draft_tree import Trees, pack_fractions
 from paceline.types.messages import GRAMMAR, ResyncReason
 from paceline.types.params import VerificationMode
+from paceline.vllm_adapter.outputs import RequestOutput
 
 from tests.unit.verifier import test_delegating_verifier as delegating
 from tests.unit.verifier.test_verifier_credit import update
@@ -44,9 +47,9 @@ class Decoding:
         self.following = follow_up.plan(result)
         assert self.following is not None
         after_choice()
-        [output] = self.verifier.complete(plan, result, 0, self.following)
+        [output] = self.verifier.complete(plan, result, 0, self.following).results
         self.verifier.check_integrity()
-        return output.result.outcome
+        return output.outcome
 
 
 @pytest.fixture(params=[make_verifier, delegating.make_verifier], ids=["native", "delegating"])
@@ -178,7 +181,7 @@ def test_a_recall_applies_to_a_session_that_stopped_after_the_engines_choice():
     session = Decoding()
     session.send(paths(WRONG, RIGHT))
     session.overlapped_step(after_choice=lambda: session.verifier.submit("r1", update(1), 0))
-    assert session.verifier.complete(session.following, session.engine.step(session.following), 0) == []
+    assert session.verifier.complete(session.following, session.engine.step(session.following), 0).results == []
     session.send(tree_id=2)
     session.verifier.submit("r1", task(SOURCE, OUTPUT[:3], round_id=3), 0)
     assert summary(session.step()) == (0, 0, OUTPUT[3:4])
@@ -196,13 +199,13 @@ def test_with_relaxed_acceptance_the_engine_judges_a_trees_drafts():
     session.send(paths(RIGHT))
     [piece] = session.verifier.plan(0).slices
     assert tuple(draft.token for draft in piece.drafts) == RIGHT[1:]
-    assert session.verifier.follow_up() is None
 
 
-def test_with_relaxed_acceptance_a_follow_up_step_has_no_drafts():
+def test_with_relaxed_acceptance_only_a_step_without_drafts_follows_up():
     session = Decoding(relaxed_acceptance=0.5)
-    session.overlapped_step(before_choice=lambda: session.send(paths(RIGHT)))
-    assert session.following.rows == 1
+    session.overlapped_step()
+    session.send(paths(RIGHT))
+    assert session.verifier.follow_up().plan(session.engine.step(session.following)) is None
 
 
 class Strict(Anything):
@@ -250,12 +253,23 @@ def test_a_grammar_that_fails_on_a_path_fails_its_session(make):
 
 
 @pytest.mark.parametrize("draft_step_us", [0, 1000])
-def test_a_round_engine_gets_the_rest_of_the_path_with_its_k(draft_step_us):
+def test_a_round_engine_gets_the_buffer_for_the_next_round(draft_step_us):
     session = Decoding(delegating.make_verifier)
     session.send(paths(RIGHT, max_k=2), draft_step_us=draft_step_us)
     [item] = session.verifier.plan(0).rounds
-    assert (item.drafts, item.later_drafts, item.max_drafts) == (RIGHT[1:3], RIGHT[3:], 2)
-    assert item.has_tree == bool(draft_step_us)
+    assert item.drafts == RIGHT[1:3]
+    assert item.buffer.chain(item.tokens, RIGHT[1:4]).drafts == RIGHT[4:]
+    assert item.buffer.is_growing(len(item.tokens)) == bool(draft_step_us)
+
+
+def test_a_verdict_names_the_tree_from_which_a_round_engine_took_its_drafts():
+    session = Decoding(delegating.make_verifier)
+    session.send(paths(WRONG), tree_id=2)
+    plan = session.verifier.plan(0)
+    chain = Chain(RIGHT[1:3], b"ab", TreeRow(tree_id=1), 0)
+    taken = RequestOutput(RIGHT[1:4], 1, 3, chain=chain).take(0, plan.rounds[0], {})
+    [result] = session.verifier.complete(plan, BatchResult([taken], 0.01), 0).results
+    assert (*summary(result.outcome), result.outcome.confidences) == (1, 2, RIGHT[1:4], b"ab")
 
 
 @pytest.mark.parametrize("forced", [(), OUTPUT[1:4]])
@@ -263,8 +277,7 @@ def test_a_round_engine_gets_nothing_of_a_path_that_the_grammar_forbids(forced):
     session = Decoding(delegating.make_verifier, grammar=Strict(0, forced))
     session.send(paths((OUTPUT[0], EOS, EOS), max_k=1))
     [item] = session.verifier.plan(0).rounds
-    assert (item.drafts, item.later_drafts) == (forced, ())
-    assert item.max_drafts >= len(forced)
+    assert item.drafts == forced
 
 
 async def test_the_service_uses_a_tree_beside_a_malformed_one():
@@ -272,7 +285,11 @@ async def test_the_service_uses_a_tree_beside_a_malformed_one():
     async with served() as service:
         await service.open(SOURCE)
         stream = service.rounds()
-        await stream.write(wire.to_verify_batch("r1", [malformed, tree(SOURCE, paths(RIGHT), tree_id=3), task(SOURCE)]))
+        await stream.write(
+            wire.to_verify_batch(
+                "r1", [Trees.of([malformed]), Trees.of([tree(SOURCE, paths(RIGHT), tree_id=3)]), task(SOURCE)]
+            )
+        )
         [result], step = await read(stream)
     assert summary(result.outcome) == (3, 6, OUTPUT[:7])
     assert step.ended_us

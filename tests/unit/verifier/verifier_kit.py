@@ -178,6 +178,9 @@ class Words(Detokenizer):
 
     read = feed
 
+    def feed_known(self, tokens: Sequence[int]) -> None:
+        return None
+
     def special_tokens_in(self, texts: Sequence[str]) -> dict[int, str]:
         return {}
 
@@ -261,7 +264,7 @@ def run_step(verifier: NativeVerifier, engine: ScriptedEngine, now: float = 0.0)
     assert plan is not None, "nothing waits"
     served = verifier.complete(plan, engine.step(plan), now + STEP_S)
     verifier.check_integrity()
-    return [entry.result for entry in served if entry.result is not None]
+    return served.results
 
 
 def verdict_of(results: Sequence[VerifyResult]) -> Verdict:

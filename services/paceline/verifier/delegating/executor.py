@@ -13,7 +13,7 @@ from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
-from paceline.verifier.verifier import RoundOutput
+from paceline.verifier.verifier import StepOutput
 
 CHECK_INTERVAL_S = 1.0
 
@@ -55,12 +55,12 @@ class DelegatingExecutor(Executor[RoundBatch, BatchResult]):
     def prepare(self, plan: RoundBatch) -> Callable[[], BatchResult]:
         return partial(self._execute, plan)
 
-    def complete(self, plan: RoundBatch, outcome: BatchResult, now: float) -> tuple[list[RoundOutput], float]:
-        outputs = self._verifier.complete(plan, outcome, now)
+    def complete(self, plan: RoundBatch, outcome: BatchResult, now: float) -> tuple[StepOutput, float]:
+        output = self._verifier.complete(plan, outcome, now)
         if self._kv_connector is not None:
             self._kv_connector.on_step(plan, outcome)
         self.wake()
-        return outputs, outcome.duration_s
+        return output, outcome.duration_s
 
     def _execute(self, plan: RoundBatch) -> BatchResult:
         try:

@@ -8,16 +8,14 @@ from functools import partial
 from itertools import count
 
 from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult, StepFeatures
-from paceline.runtime.failure_isolation import panics_as_errors
-from paceline.sampling.sampler import NO_TOKEN
+from paceline.engine.round_engine import NO_SCORES, BatchResult, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.speculation.padding import select_widths
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
+from paceline.types.messages import Resync, StepReport, Verdict
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.feeds import FeatureRange
-from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
+from paceline.verifier.verifier import StepOutput, Verifier
 
 RETRY_STALLED_S = PREEMPT_IDLE_S / 2  # shorter than the step loop's sleep, so that each of its retries plans a step
 
@@ -92,37 +90,35 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         self._closed = []
         return self._plan
 
-    def complete(self, plan: RoundBatch, result: BatchResult, now: float) -> list[RoundOutput]:
+    def complete(self, plan: RoundBatch, result: BatchResult, now: float) -> StepOutput:
         self._step_ended_s = now
         entries = self._end_step(plan, result)
         stalled = not result.results and len(self._pending) <= len(entries)
         self._stalled_since_s = now if stalled else None
         self._observe_step(result)
-        outputs = []
+        output = StepOutput(len(result.results))
+        started_s = now - result.duration_s
         for item in result.results:
             session, pending = entries[item.round_index]
-            outcome: Verdict | Resync | None = None
-            if session in self._pending:
-                pending.begin_step(now - result.duration_s)
-                pending.end_step(result.duration_s)
+            if not session.is_open:
+                output.add(session, pending, item.num_rows)
+                continue
+            timing = pending.end_step(started_s, result.duration_s, now)
+            try:
+                outcome = self._advance(session, pending, item)
+            except BaseException as error:  # noqa: BLE001  # any error fails only this session
+                output.add(session, pending, item.num_rows, self._fail_session(session, error))
+                continue
+            if outcome is None:
                 session.touch(now)
-                try:
-                    with panics_as_errors():
-                        outcome = self._advance(session, pending, item, now)
-                except Exception as error:  # noqa: BLE001  # any error fails only this session
-                    outcome = self._fail_session(session, error)
-            outputs.append(RoundOutput(session, pending, item.num_rows, outcome, now))
-        return outputs
+                output.add(session, pending, item.num_rows)
+            elif not self._end_round(session, outcome, timing, item.num_rows, output):
+                self._pending.pop(session, None)
+        return output
 
-    def fail(self, plan: RoundBatch, now: float) -> list[RoundOutput]:
-        outputs = []
-        for session, pending in self._end_step(plan, replace(self._last_result, results=())):
-            outcome = None
-            if self._is_open(session):
-                self._drop([session], failed=True)
-                outcome = Resync(ResyncReason.UNKNOWN_SESSION)
-            outputs.append(RoundOutput(session, pending, 0, outcome, now))
-        return outputs
+    def fail(self, plan: RoundBatch, now: float) -> StepOutput:
+        entries = self._end_step(plan, replace(self._last_result, results=()))
+        return self._fail_step([(session, 0) for session, _ in entries])
 
     def report(self, plan: RoundBatch, duration_s: float) -> StepReport:
         result = self._last_result
@@ -135,7 +131,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             preemptions=result.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=result.num_recomputed_tokens,
             ended_us=to_us(self._step_ended_s),
-            draft_round_trip_us=self._draft_round_trip.allowance_us,
+            draft_round_trip_us=self._draft_round_trip.allowance_us + to_us(result.tree_lead_s),
             cost_curve=self._curve.report(plan.step_id),
         )
 
@@ -150,31 +146,25 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._request_ids)} requests"
         ready = (session for session in self._table if session.session_id not in self._loading_kv)
         assert self._pending.keys() == {session for session in ready if session.round is not None}, state
-        assert all(map(self._is_open, (*self._request_ids, *self._features))), state
+        assert all(session.is_open for session in (*self._request_ids, *self._features)), state
 
     def _make_engine_round(self, request_id: int, session: VerifierSession, pending: PendingRound) -> Round:
-        ledger, drafts = session.ledger, pending.drafts
-        continues = not pending.is_last_on_credit and session.output.remaining > 1
-        confidence = session.draft_offer(pending).confidence if drafts else ()
-        chain = pending.chain
-        later_drafts: tuple[int, ...] = ()
-        if continues and chain.path.tokens[: len(drafts)] == drafts:
-            later_drafts = chain.path.tokens[len(drafts) :]
-        if later_drafts:
-            confidence = chain.path.confidence
-        processor = session.logits_processor
+        credit = pending.credit
+        round_id = pending.fence.round_id
+        max_head_drafts = 0
+        if self.info.head is not None:
+            max_head_drafts = min(credit.max_head_drafts, self.limits.max_draft_tokens, session.output.remaining - 1)
         return Round(
             request_id,
-            ledger.opening,
-            ledger.tokens,
-            drafts,
-            processor,
-            confidence,
-            continues,
-            later_drafts,
-            pending.max_head_drafts,
-            chain.max_length or len(drafts),
-            session.buffer.is_growing(len(ledger.tokens)),
+            session.ledger.opening,
+            session.ledger.tokens,
+            pending.drafts,
+            session.logits_processor,
+            pending.confidence if pending.drafts else (),
+            round_id < credit.last_round and session.output.remaining > 1,
+            session.buffer,
+            max_head_drafts,
+            round_id > credit.first_round,
         )
 
     def _observe_step(self, result: BatchResult) -> None:
@@ -197,9 +187,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         self._features.pop(session, None)
         self._close_request(session)
 
-    def _advance(
-        self, session: VerifierSession, pending: PendingRound, item: RoundResult, now: float
-    ) -> Verdict | Resync | None:
+    def _advance(self, session: VerifierSession, pending: PendingRound, item: RoundResult) -> Verdict | Resync | None:
         """Apply a step's result to one round. Return None if its prefill continues in a later step."""
         if item.error is not None:
             raise item.error
@@ -208,12 +196,12 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             if item.features is not None:
                 self._keep_features(session, item.features, item.features.start + item.num_rows)
             return None
-        del self._pending[session]
         if item.from_head:
             pending.use_head_drafts(item.tokens[:-1], item.num_drafts)
-        # The samples after a rejected draft are never read.
-        samples = tuple(item.tokens) + (NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens))
-        outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores), now)
+        elif item.chain is not None:
+            pending.use_chain(item.chain)
+        details = NO_DETAILS if item.scores is NO_SCORES else SliceResult((), item.scores)
+        outcome = session.commit(pending, item.num_drafts, tuple(item.tokens), details, self.info.model_id)
         if session.output.finish is not None:
             self._close_request(session)
         elif item.features is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Protocol
 
 from paceline.engine.kv_cache.pages import KvRequest
@@ -10,6 +10,7 @@ from paceline.verifier.session_table import SessionTable
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierSession
 
 HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
+MIN_TOKENS_AHEAD = 32  # the pages for follow-up steps are topped up when they hold fewer
 MAX_USAGE_AHEAD = 0.9  # share of the KV cache
 
 
@@ -76,24 +77,29 @@ class KvAdmission:
         for session_id in [session_id for session_id in self._deferred_frees if session_id not in self._pinned]:
             self._kv.free(session_id, keep=not failed, finished=self._deferred_frees.pop(session_id))
 
-    def reserve_ahead(self, sessions: Sequence[VerifierSession], kv_tokens: int) -> None:
+    def reserve_ahead(self, sessions: Iterable[VerifierSession], kv_tokens: int) -> None:
         """Reserve KV pages for follow-up steps, which cannot allocate any, unless the cache is nearly full."""
-        if self._kv.num_used_kv_tokens + len(sessions) * HEADROOM_TOKENS > MAX_USAGE_AHEAD * kv_tokens:
+        short = [item for item in sessions if item.num_reserved_tokens - len(item.ledger.tokens) < MIN_TOKENS_AHEAD]
+        if not short or self._kv.num_used_kv_tokens + len(short) * HEADROOM_TOKENS > MAX_USAGE_AHEAD * kv_tokens:
             return
-        for session in sessions:
+        for session in short:
             length = len(session.ledger.tokens) + min(HEADROOM_TOKENS, session.output.remaining - 1)
-            if self._kv.reserve(session.session_id, length):
+            if length > session.num_reserved_tokens and self._kv.reserve(session.session_id, length):
                 session.mark_reserved(length)
 
     def reserve_or_preempt(self, sessions: Sequence[VerifierSession], now: float) -> None:
         """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
         for session in sessions:
+            if len(session.ledger.tokens) <= session.num_reserved_tokens:
+                continue
             while session.running and not self._kv.reserve(session.session_id, len(session.ledger.tokens)):
                 self._preempt(self._longest_idle(now) or max(self._running(), key=lambda other: other.arrival_index))
 
     def reserve_drafts(self, session: VerifierSession, num_drafts: int) -> int:
         """Reserve KV pages for all drafts or none, without preempting, and return how many fit."""
-        return num_drafts if self._kv.reserve(session.session_id, len(session.ledger.tokens) + num_drafts) else 0
+        length = len(session.ledger.tokens) + num_drafts
+        fits = length <= session.num_reserved_tokens or self._kv.reserve(session.session_id, length)
+        return num_drafts if fits else 0
 
     def admit(self, session: VerifierSession, now: float) -> bool:
         """Try to allocate KV pages for a waiting session, preempting only idle ones."""

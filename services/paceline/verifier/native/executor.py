@@ -17,7 +17,7 @@ from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
-from paceline.verifier.verifier import RoundOutput
+from paceline.verifier.verifier import StepOutput
 
 log = logging.getLogger(__name__)
 
@@ -66,14 +66,14 @@ class NativeExecutor(Executor[StepPlan, StepOutcome]):
         plan = outcome.following = follow_up.plan(outcome.result)
         return None if plan is None else (plan, partial(self._execute, plan, (), ()))
 
-    def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[list[RoundOutput], float]:
-        outputs = self._verifier.complete(plan, outcome.result, now, outcome.following)
+    def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[StepOutput, float]:
+        output = self._verifier.complete(plan, outcome.result, now, outcome.following)
         if self._kv_connector is not None:
             self._kv_connector.save_new_blocks(plan)
         for feature_range, data in outcome.features:
             self._verifier.feeds.send_step_features(feature_range, data)
         self.wake()
-        return outputs, outcome.result.duration_s
+        return output, outcome.result.duration_s
 
     def _locate(self, span: FeatureRange) -> FeatureRows:
         """Submit the read to the engine's thread without yielding, before any pages can change."""

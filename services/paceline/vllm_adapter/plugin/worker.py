@@ -16,7 +16,7 @@ from paceline.discovery.links import DraftAdapter, Info, Link
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect
-from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.speculation.draft_buffer import DraftBuffer, rows_by_lease
 from paceline.speculation.processors import may_draft_ahead
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.types.draft_tree import MAX_PATH_TOKENS, Commits, Trees
@@ -252,10 +252,10 @@ class Worker:
     def _receive_trees(self, trees: Trees) -> None:
         if trees.echo_us:
             self._round_trip.observe(trees.echo_us, time.monotonic())
-        for update in trees.updates():
-            lease = self._leases.get(update.session_id)
-            if lease is not None and lease.session.lease_epoch == update.lease_epoch:
-                lease.buffer.replace(update.id, update.tree)
+        for (session_id, lease_epoch), rows in rows_by_lease(trees).items():
+            lease = self._leases.get(session_id)
+            if lease is not None and lease.session.lease_epoch == lease_epoch:
+                lease.buffer.replace_rows(rows)
 
     def _valid_tokens(self, proposal: Proposal) -> tuple[int, ...]:
         """An id outside the vocabulary would fail vLLM's whole step."""

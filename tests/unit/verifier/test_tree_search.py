@@ -1,0 +1,47 @@
+"""A step that is launched ahead takes the same drafts on the device as the host later attributes to it."""
+
+import random
+
+import pytest
+import torch
+from paceline.vllm_adapter.launch_timing import MARGIN_S, NUM_RECENT_STEPS, LaunchTiming
+from paceline.vllm_adapter.step_inputs import PlacedDraft
+from paceline.vllm_adapter.tree_search import make_table, write_drafts
+
+from tests.unit.verifier.verifier_kit import paths
+
+VOCAB = 10
+FILLER = VOCAB - 1
+HEAD_TOKEN = 7
+WIDTH = 3
+CONTEXT = 6
+
+
+def test_the_device_and_the_host_choose_the_same_branch():
+    rng = random.Random(0)
+    slots = rng.sample(range(600), 500)
+    texts = torch.tensor([rng.choices((0, 1), k=CONTEXT) for _ in range(600)], dtype=torch.int32)
+    lengths = torch.tensor(rng.choices(range(3, CONTEXT + 1), k=600), dtype=torch.int32)
+    placed = []
+    for _ in slots:
+        tree = [rng.choices((0, 1, VOCAB, 2**31), (9, 9, 1, 1), k=rng.randrange(8)) for _ in range(rng.randrange(6))]
+        placed.append(PlacedDraft(rng.choice([2, 3]), paths(*tree).tokens, rng.randrange(5), rng.randrange(3)))
+    drafts = torch.full((600, WIDTH), HEAD_TOKEN)
+    write_drafts(torch.from_numpy(make_table(slots, placed)), texts, lengths, drafts, VOCAB)
+    num_branches = 0
+    for slot, draft in zip(slots, placed, strict=True):
+        start, chosen = draft.after(texts[slot, : lengths[slot]].tolist(), VOCAB)
+        expected = chosen or (HEAD_TOKEN,) * draft.num_head_drafts
+        assert drafts[slot].tolist() == [*expected, *[FILLER] * WIDTH][:WIDTH]
+        num_branches += bool(chosen) and start > CONTEXT
+    assert num_branches > 20
+
+
+@pytest.mark.parametrize(("launch_s", "delay_s"), [(0.002, 0.006 - MARGIN_S), (0.009, 0.0)])
+def test_a_launch_ends_before_the_shortest_recent_step_would(launch_s, delay_s):
+    timing = LaunchTiming()
+    for _ in range(NUM_RECENT_STEPS):
+        assert timing.delay_s == 0
+        timing.observe(0.008, launch_s)
+    timing.observe(0.1, 0.0)
+    assert timing.delay_s == pytest.approx(delay_s)
