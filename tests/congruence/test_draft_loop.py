@@ -2,18 +2,23 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
+from paceline.engine.chains import ChainBatch
+from paceline.engine.interface import DraftSequence, Slice, StepPlan
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
+from paceline.sampling.alternatives import runners_up_of
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.congruence.engine_tiny import GREEDY, VOCAB, configs, random_tokens, tiny_model
 from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
 from tests.unit.draft.draft_kit import session
+from tests.unit.draft.tree_kit import Trees, paths_of
 
 SEEDED = SamplingParams(temperature=0.8, seed=2**40 + 1)
 PLAIN = (
@@ -120,3 +125,44 @@ def test_logits_that_are_not_finite_fail_their_own_session_only():
         for state in sessions[::2]:
             state.tokens.append(VOCAB - 1)
         assert [len(proposal.tokens) for proposal in run_round(drafter, sessions, 0)] == [0, 6, 0]
+
+
+def test_a_pass_of_drafting_ahead_waits_for_the_device_once():
+    with FakeDeviceMode() as mode:
+        trees = Trees(ModelDrafter(make_engine(FAKE_DEVICE)))
+        for state in open_sessions(trees.drafter, [GREEDY, GREEDY]):
+            trees.request(state)
+        trees.step()
+        mode.synchronisations.clear()
+        trees.step()
+        assert mode.synchronisations == ["tolist"]
+    assert [len(paths_of(tree)[0]) for tree in trees.latest.values()] == [6, 6]
+
+
+def test_chains_equal_single_steps_and_longer_ones_wait_no_more_often():
+    prompts = [(4, 5, 6), (7,), (8, 9)]
+    sequences = [DraftSequence(str(n), PLAIN[n], len(prompt), n, 0, []) for n, prompt in enumerate(prompts)]
+    waits = []
+    with FakeDeviceMode() as mode:
+        engine = make_engine(FAKE_DEVICE)
+        loop = engine.draft_loop()
+        assert all(engine.reserve(one.session_id, 16) for one in sequences)
+        for lengths in ((1, 1, 1), (1, 1, 1), (2, 5, 4)):
+            columns = map(np.array, ((0, 0, 0), (3, 1, 2), range(4, 10), lengths))
+            mode.synchronisations.clear()
+            finish = loop.start(ChainBatch(sequences, *columns, max(lengths), 2), lambda: 0.0)
+            assert not mode.synchronisations
+            chains = finish()
+            waits.append(list(mode.synchronisations))
+    assert waits[1] == waits[2]
+    reference = make_engine(CPU)
+    assert reference.reserve("s", 16)
+    for n, (prompt, length) in enumerate(zip(prompts, lengths, strict=True)):
+        tokens = chains.tokens[n, :length].tolist()
+        whole = Slice("s", 0, (*prompt, *tokens[:-1]), length, PLAIN[n], len(prompt), n, alternatives=3)
+        result = reference.step(StepPlan(0, (whole,)))
+        assert list(result.samples[0]) == tokens
+        for step, token in enumerate(tokens):
+            pairs = zip(chains.runners_up[n, step].tolist(), chains.odds[n, step].tolist(), strict=True)
+            expected = dict(runners_up_of(result.distributions[0][step], token))
+            assert {other: odds for other, odds in pairs if odds} == pytest.approx(expected, rel=1e-3)

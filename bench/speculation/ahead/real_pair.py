@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
-from paceline.drafters.branches import MAX_DEPTH, MAX_PRIVATE_TOKENS, MAX_SPARE_LAG
+from paceline.drafters.ahead.forest import MAX_DEPTH, MAX_PRIVATE_TOKENS, MAX_SPARE_LAG
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.local.cluster import LocalWorkers

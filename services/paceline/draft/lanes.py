@@ -95,6 +95,7 @@ class Lane:
     ahead_requests: dict[str, AheadRequest] = field(default_factory=dict)  # each stands until the session's next task
     has_new_ahead_request: bool = False
     has_new_commits: bool = False
+    has_expired_requests: bool = False  # whose branches the drafter has yet to free
 
     def __post_init__(self) -> None:
         if isinstance(self.drafter, AheadDrafter) and self.drafter.drafts_ahead:
@@ -118,8 +119,9 @@ class Lane:
     @property
     def _ahead_pending(self) -> bool:
         if self.ahead_drafter is None or not self.ahead_requests:
-            return False
-        return self.has_new_ahead_request or self.has_new_commits or self.ahead_drafter.ahead_pending
+            return self.has_expired_requests
+        has_news = self.has_new_ahead_request or self.has_new_commits or self.has_expired_requests
+        return has_news or self.ahead_drafter.ahead_pending
 
     def request_ahead(self, request: AheadRequest) -> None:
         self.ahead_requests[request.limits.session_id] = request
@@ -129,14 +131,16 @@ class Lane:
         request = self.ahead_requests.get(session_id)
         return None if request is None else request.schedule
 
-    def on_commit(self, session_id: str, schedule: TreeSchedule) -> None:
-        if (request := self.ahead_requests.get(session_id)) is not None:
-            request.reschedule(schedule)
-            self.has_new_commits = True
+    def expire_ahead_requests(self, now: float) -> None:
+        for session_id in [key for key, request in self.ahead_requests.items() if request.expires_s <= now]:
+            del self.ahead_requests[session_id]
+            self.has_expired_requests = True
 
-    def take_ahead_work(self) -> AheadWork | None:
-        if self.ahead_drafter is None or not self.ahead_requests:
+    def take_ahead_work(self, now: float) -> AheadWork | None:
+        self.expire_ahead_requests(now)
+        if self.ahead_drafter is None or not (self.ahead_requests or self.has_expired_requests):
             return None
+        self.has_expired_requests = False
         self.has_new_ahead_request = False
         self.has_new_commits = False
         return AheadWork(self.ahead_drafter, tuple(self.ahead_requests.values()), self._has_other_work)

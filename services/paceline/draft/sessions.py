@@ -78,15 +78,17 @@ class LeasedSession:
     ``result`` are None; afterwards exactly one of ``pending`` and ``result`` is set.
     """
 
-    def __init__(self, opening: SessionOpen, drafter: str, now_s: float) -> None:
+    def __init__(self, opening: SessionOpen, drafter: str, lane_name: str, now_s: float) -> None:
         self.session = DraftSession.opened(opening, drafter)
         self.router_id = opening.router_id
-        self.last_seen_s = now_s
+        self.session.last_active_s = now_s
+        self.lane_name = lane_name
         self.fence: Fence | None = None
         self.pending: PendingTask | None = None
         self.result: DraftResult | None = None
         self.feature_progress = FeatureProgress()
         self.failed = False  # the drafter raised on this session, so it gets no more drafts under this lease
+        self._max_len = opening.prompt_len + opening.sampling.max_tokens
         self._opening = replace(opening, tokens=())
         self._opened = (len(opening.tokens), self.session.digest.value)
 
@@ -97,7 +99,7 @@ class LeasedSession:
     @property
     def num_remaining_tokens(self) -> int:
         """The number of tokens that the target may still commit."""
-        return self.session.prompt_len + self.session.sampling.max_tokens - self.num_tokens
+        return self._max_len - self.num_tokens
 
     @property
     def can_draft(self) -> bool:
@@ -147,11 +149,13 @@ class LeasedSession:
     def append_unfenced(self, append_from: int, appended: Sequence[int]) -> None:
         """Append committed tokens that no task carried, if they continue the known ones."""
         tokens = self.session.tokens
-        overlap = self.num_tokens - append_from
-        fits = 0 <= overlap <= len(appended) <= overlap + self.num_remaining_tokens
-        if fits and tokens[append_from:] == list(appended[:overlap]):
-            self.session.digest.extend(appended[overlap:])
-            tokens.extend(appended[overlap:])
+        if overlap := len(tokens) - append_from:
+            if overlap < 0 or tokens[append_from:] != list(appended[:overlap]):
+                return
+            appended = appended[overlap:]
+        if len(tokens) + len(appended) <= self._max_len:
+            self.session.digest.extend(appended)
+            tokens += appended
 
     def begin_round(self, fence: Fence) -> None:
         """Start a round, abandoning any unfinished earlier one."""

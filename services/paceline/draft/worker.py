@@ -3,7 +3,7 @@
     submit ──▶ PendingTask ──plan──▶ DrafterBatch ──run (drafter's thread)──▶ BatchOutcome ──complete──▶ results
 
 A task may ask to draft ahead instead. The drafter then follows the session's commits and sends trees, until the
-session's next task. That work yields to every other task.
+session's next task or until the request expires. That work yields to every other task.
 
 Each drafter has its own lane with at most one batch running, so an n-gram lookup never waits for a model. All methods
 except ``run`` are called from one thread. Times are seconds on a single monotonic clock.
@@ -11,20 +11,24 @@ except ``run`` are called from one thread. Times are seconds on a single monoton
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
-from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter
+from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter, TreeRows
 from paceline.speculation.tree_timing import TreeSchedule
-from paceline.types.draft_tree import Commits, Trees, TreeUpdate
+from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 RETRY_AFTER_S = 1.0
+# A standing request lasts for the longer of these. Routers renew it twice a second, and the vLLM plugin every 32 steps.
+AHEAD_TTL_S = 2.0
+AHEAD_TTL_STEPS = 96
 
 
 class DraftWorker:
@@ -88,7 +92,7 @@ class DraftWorker:
     def remove(self, drafter: str) -> None:
         """Withdraw a drafter and close its sessions. Any running batch must not be completed."""
         lane = self._lanes[drafter]
-        self._drop_all(leased for leased in self._sessions.values() if self._lane(leased.session.drafter) is lane)
+        self._drop_all(leased for leased in self._sessions.values() if self._lanes[leased.lane_name] is lane)
         if lane.running is not None:
             self.intake.release(lane.running.features)
         del self._lanes[drafter]
@@ -128,7 +132,7 @@ class DraftWorker:
         leased = self._sessions.get(opening.session_id)
         if leased is not None and opening.lease_epoch <= leased.session.lease_epoch:
             if leased.opened_by(opening):
-                leased.last_seen_s = now
+                leased.session.last_active_s = now
                 return
             raise StaleLease(
                 f"session {opening.session_id} is held under lease epoch {leased.session.lease_epoch}, "
@@ -138,7 +142,7 @@ class DraftWorker:
             self._drop(opening.session_id)
         elif len(self._sessions) >= self.max_sessions:
             raise Overloaded(f"{self.max_sessions} sessions are open", retry_after_s=RETRY_AFTER_S)
-        leased = LeasedSession(opening, name, now)
+        leased = LeasedSession(opening, name, lane.drafter.name, now)
         leased.session.grammar = self._compile_grammar(leased.session)
         self._sessions[opening.session_id] = leased
         lane.changes[opening.session_id] = leased.session
@@ -161,8 +165,12 @@ class DraftWorker:
 
     def expire(self, now: float, ttl_s: float | None = None) -> int:
         """Close sessions idle for longer than ``ttl_s`` (default: the session TTL) and return their number."""
+        for lane in self._lanes.values():
+            lane.expire_ahead_requests(now)
         max_idle_s = self._ttl_s if ttl_s is None else ttl_s
-        return self._drop_all(leased for leased in self._sessions.values() if now - leased.last_seen_s > max_idle_s)
+        return self._drop_all(
+            leased for leased in self._sessions.values() if now - leased.session.last_active_s > max_idle_s
+        )
 
     def submit(self, router_id: str, task: DraftTask, now: float) -> DraftResult | None:
         """Submit a task. Returns its result if that is known immediately; otherwise ``complete`` returns it later.
@@ -174,7 +182,7 @@ class DraftWorker:
         resync = self._check_fence(leased, fence)
         if resync is not None or leased is None:
             return DraftResult(fence, resync or Resync(ResyncReason.UNKNOWN_SESSION))
-        leased.last_seen_s = now
+        leased.session.last_active_s = now
         if leased.is_retry(fence):
             if leased.pending is not None:
                 leased.pending.router_id = router_id
@@ -183,7 +191,7 @@ class DraftWorker:
             return DraftResult(fence, Resync(ResyncReason.PREFIX_MISMATCH, leased.num_tokens))
         leased.begin_round(fence)
         self.intake.on_round(leased)
-        lane = self._lane(leased.session.drafter)
+        lane = self._lanes[leased.lane_name]
         lane.queue.pop(fence.session_id, None)
         # A round commits one token after the accepted drafts, so the final token needs no draft.
         limit = min(self.max_draft_tokens, leased.num_remaining_tokens - 1)
@@ -200,19 +208,29 @@ class DraftWorker:
 
     def commit(self, router_id: str, commits: Commits, now: float) -> None:
         """Extend the texts of sessions that are drafted ahead. Their next task checks the digest and fills any gap."""
-        schedule = TreeSchedule.after(commits, now)
-        for session_id, lease_epoch, position, tokens in commits.sessions:
+        schedule = None
+        tokens = list(commits.tokens)
+        end = 0
+        rows = zip(commits.session_ids, commits.lease_epochs, commits.positions, commits.counts, strict=True)
+        for session_id, lease_epoch, position, count in rows:
+            end += count
             leased = self._sessions.get(session_id)
-            if leased is not None and leased.router_id == router_id and leased.session.lease_epoch == lease_epoch:
-                leased.last_seen_s = now
-                leased.append_unfenced(position, tokens)
-                self._lane(leased.session.drafter).on_commit(session_id, schedule)
+            if leased is None or leased.router_id != router_id or leased.session.lease_epoch != lease_epoch:
+                continue
+            leased.append_unfenced(position, tokens[end - count : end])
+            lane = self._lanes[leased.lane_name]
+            request = lane.ahead_requests.get(session_id)
+            # Commits may have been queued for long, so only a renewal shows that the router still has the session.
+            if request is not None and now < request.expires_s:
+                leased.session.last_active_s = now
+                request.schedule = schedule = schedule or TreeSchedule.after(commits, now, request.schedule)
+                lane.has_new_commits = True
 
     def feed(self, source: str, chunk: FeatureChunk) -> None:
         """Queue context features from the stream ``source``. ``intake.reply`` returns what to send back."""
         leased = self._sessions.get(chunk.session_id)
         leased = None if leased is not None and leased.failed else leased
-        lane = self._lane(leased.session.drafter) if leased is not None else None
+        lane = self._lanes[leased.lane_name] if leased is not None else None
         queued = self.intake.receive(source, chunk, leased, lane.feature_drafter if lane is not None else None)
         if queued is not None and lane is not None:
             lane.features.append(queued)
@@ -229,7 +247,7 @@ class DraftWorker:
         late, runnable = lane.take_due(now)
         if not (late or runnable or lane.has_background_work):
             return None
-        ahead = None if runnable or lane.features else lane.take_ahead_work()
+        ahead = None if runnable or lane.features else lane.take_ahead_work(now)
         closed, opened = lane.take_changes()
         requests = tuple(pending.to_request(now) for pending in runnable)
         expired = tuple(
@@ -279,7 +297,7 @@ class DraftWorker:
             outcome = BatchOutcome((empty_proposal(batch.drafter),) * len(batch.requests), now, now, fed_ids)
         for session_id in outcome.evicted:
             leased = self._sessions.get(session_id)
-            if leased is not None and self._lane(leased.session.drafter) is lane:
+            if leased is not None and self._lanes[leased.lane_name] is lane:
                 self.intake.on_evicted(leased)
         finished = [*zip(batch.pending, outcome.proposals, strict=True)]
         for session_id in outcome.failed.keys() - lane.changes.keys():  # skip sessions closed or reopened since
@@ -296,24 +314,28 @@ class DraftWorker:
         return results + self._finish_ahead(lane, outcome)
 
     def _finish_ahead(self, lane: Lane, outcome: BatchOutcome) -> list[RoutedResult]:
-        updates: dict[tuple[str, int], list[TreeUpdate]] = {}
+        """Return one ``Trees`` for each router and verifier step."""
         if outcome.ahead_error is not None:  # until routers renew them
             lane.ahead_requests.clear()
-        for request, tree in outcome.ahead.trees:
+        trees = TreeRows.of(outcome.ahead.trees)
+        groups = defaultdict(list)
+        for row in trees.rows:
+            request = row[0]
             session_id = request.limits.session_id
             if session_id in lane.ahead_requests and session_id not in lane.changes:
                 leased = self._sessions[session_id]
-                echo_us = request.schedule.echo_us(outcome.ended_s)
-                update = TreeUpdate(session_id, leased.session.lease_epoch, request.round_id, tree, echo_us)
-                updates.setdefault((leased.router_id, echo_us), []).append(update)
-        return [(router_id, Trees.of(group)) for (router_id, _), group in updates.items()]
+                fields = (session_id, leased.session.lease_epoch, request.round_id, *row[1:])
+                groups[leased.router_id, request.schedule].append(fields)
+        taken_s = outcome.ended_s if trees.taken_s is None else trees.taken_s
+        return [
+            (router_id, Trees._make((*zip(*rows, strict=True), trees.draft_step_us, schedule.echo_us(taken_s))))
+            for (router_id, schedule), rows in groups.items()
+        ]
 
     def check_integrity(self) -> None:
         for name, lane in self._lanes.items():
             session_ids = {
-                session_id
-                for session_id, leased in self._sessions.items()
-                if self._lane(leased.session.drafter) is lane
+                session_id for session_id, leased in self._sessions.items() if self._lanes[leased.lane_name] is lane
             }
             opening = {session_id for session_id, session in lane.changes.items() if session is not None}
             closing = lane.changes.keys() - opening
@@ -349,7 +371,9 @@ class DraftWorker:
             interval_s = pending.task.tree_interval_us / US_PER_S
             schedule = lane.schedule_of(leased.session.session_id) or TreeSchedule(now + interval_s / 2, interval_s)
             round_id = pending.task.fence.round_id
-            lane.request_ahead(AheadRequest(pending.to_request(now), round_id, self._max_ahead_outcomes, schedule))
+            expires_s = now + max(AHEAD_TTL_S, AHEAD_TTL_STEPS * interval_s)
+            limits = pending.to_request(now)
+            lane.request_ahead(AheadRequest(limits, round_id, self._max_ahead_outcomes, schedule, expires_s))
         else:
             lane.ahead_requests.pop(leased.session.session_id, None)
 
@@ -366,7 +390,7 @@ class DraftWorker:
         leased = self._sessions.pop(session_id)
         if (grammar := leased.session.grammar) is not None:
             grammar.state.cancel()
-        self.intake.release(self._lane(leased.session.drafter).remove(session_id))
+        self.intake.release(self._lanes[leased.lane_name].remove(session_id))
 
     def _finish(
         self, pending: PendingTask, proposal: Proposal, outcome: BatchOutcome, now: float

@@ -12,9 +12,10 @@ drafters separately, and the others then compete without it.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from paceline.drafters.ahead.lookup_paths import LookupPaths
 from paceline.drafters.interface import (
     NO_PREFILL,
     AheadDrafter,
@@ -31,14 +32,15 @@ from paceline.drafters.interface import (
     LookupDrafter,
     PrefillingDrafter,
     PrefillReport,
+    TreeRows,
 )
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.guesses import better, max_tokens_of, model_request
-from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
 _MATCH_EDGES = (3, 4, 6, 9, 17, 32, 64, 128)  # between buckets of a lookup's match length
+_MATCH_BUCKETS = bytes(bisect_right(_MATCH_EDGES, length) for length in range(_MATCH_EDGES[-1] + 1))
 _MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92, 0.975, 0.99, 0.997)
 
 
@@ -68,6 +70,7 @@ class ChoiceDrafter:
         self.drafts_ahead = self._ahead is not None
         self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
         self._sessions: dict[str, _Session] = {}
+        self._lookup_paths = LookupPaths(self._look_up)
         self.model_id = (model or lookups[0]).model_id
         self.needs_features = model is not None and model.needs_features
         self.extra_names = {} if model is None else {model.name: model.model_id}
@@ -97,6 +100,7 @@ class ChoiceDrafter:
         if session.drafter == self.name:
             for lookup in self._lookups:
                 lookup.open(session)
+            self._lookup_paths.open(session)
             self._sessions[session.session_id] = _Session(session, tuple(table.new_session() for table in self._tables))
 
     def close(self, session_id: str) -> None:
@@ -108,6 +112,7 @@ class ChoiceDrafter:
         if self._sessions.pop(session_id, None) is not None:
             for lookup in self._lookups:
                 lookup.close(session_id)
+            self._lookup_paths.close(session_id)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         guesses = self._look_up(requests)
@@ -130,9 +135,10 @@ class ChoiceDrafter:
     ) -> AheadResult:
         assert self._ahead is not None
         result = self._ahead.draft_ahead(requests, clock, interrupted)
-        guesses = self._look_up([_for_two_rounds(request.limits, tree.position) for request, tree in result.trees])
-        trees = [(request, _with_guess(tree, request.limits, guesses)) for request, tree in result.trees]
-        return result._replace(trees=trees)
+        trees = TreeRows.of(result.trees)
+        if not trees.rows:
+            return result
+        return result._replace(trees=replace(trees, rows=self._lookup_paths.add_to(trees.rows)))
 
     def _look_up(self, requests: Sequence[DraftRequest]) -> dict[str, Guess]:
         """Begin a round for the sessions that use lookups, and return their best guesses."""
@@ -144,22 +150,6 @@ class ChoiceDrafter:
                 acceptance.begin_round(state.session.tokens, request.base_len)
             guesses[request.session_id] = _best_guess(request, found, state.acceptance)
         return guesses
-
-
-def _for_two_rounds(limits: DraftRequest, base_len: int) -> DraftRequest:
-    """The round in flight uses up the start of a path before the tree arrives."""
-    length = min(2 * limits.lookup_limit + 1, MAX_PATH_TOKENS)
-    by_proposer = tuple((model_id, 2 * limit + 1 if limit else 0) for model_id, limit in limits.proposer_limits)
-    return replace(limits, base_len=base_len, max_lookup_tokens=length, proposer_limits=by_proposer)
-
-
-def _with_guess(tree: DraftTree, limits: DraftRequest, guesses: Mapping[str, Guess]) -> DraftTree:
-    guess = guesses.get(limits.session_id)
-    if guess is None or not guess.proposal.tokens:
-        return tree
-    guardrail = dict(limits.proposer_limits).get(guess.proposal.proposer_model_id, MAX_PATH_TOKENS)
-    paths = Paths.of(guess.proposal, min(limits.lookup_limit, guardrail))
-    return tree._replace(proposers=(*tree.proposers, paths))
 
 
 def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:
@@ -187,8 +177,8 @@ def _score(request: DraftRequest, lookup: Lookup, acceptance: SessionAcceptance)
     if len(proposal.tokens) > max_tokens:
         proposal = proposal.prefix(max_tokens)
     # Every accepted token makes the match one longer.
-    matches = enumerate(proposal.tokens, lookup.match_len)
-    confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
+    buckets = _MATCH_BUCKETS[min(lookup.match_len, _MATCH_EDGES[-1]) :][: len(proposal.tokens)]
+    confidence = acceptance.add_all(proposal.tokens, buckets.ljust(len(proposal.tokens), _MATCH_BUCKETS[-1:]))
     return Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence))
 
 

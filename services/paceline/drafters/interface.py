@@ -6,17 +6,20 @@ at a time and may block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
 from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.cache_salt import cache_scope
-from paceline.types.draft_tree import DraftTree
-from paceline.types.messages import PrefixDigest, Proposal, SessionOpen, SparseDistribution
+from paceline.types.draft_tree import DraftTree, Paths
+from paceline.types.messages import NO_PROPOSER, PrefixDigest, Proposal, Proposer, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
@@ -54,6 +57,7 @@ class DraftSession:
     defer_prefill: bool = False  # see SessionOpen
     grammar: CompiledGrammar | None = None  # until the drafter takes it; without one, the drafter compiles its own
     cache_salt: str = ""  # see ``digest_cache_salt``
+    last_active_s: float = 0.0  # when it was opened, or had its last task or followed commit
 
     @property
     def cache_scope(self) -> str:
@@ -91,14 +95,49 @@ class AheadRequest:
     round_id: int  # of the task that set them
     max_branches: int
     schedule: TreeSchedule
+    expires_s: float = math.inf  # unless it is renewed
 
     def reschedule(self, schedule: TreeSchedule) -> None:
         """May be called while the drafter runs in another thread."""
         self.schedule = schedule
 
 
+# A request, and then a row of ``Trees`` from ``positions`` on. A named tuple is much slower to build.
+TreeRow = tuple[AheadRequest, int, Proposer, int, bytes, bytes, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class TreeRows:
+    """Trees in the form in which they are sent, which the worker takes without building an object for each."""
+
+    rows: Sequence[TreeRow]
+    draft_step_us: int = 0
+    taken_s: float | None = None  # when the drafter stopped extending them
+
+    @classmethod
+    def of(cls, trees: Iterable[tuple[AheadRequest, DraftTree]]) -> TreeRows:
+        if isinstance(trees, TreeRows):
+            return trees
+        rows: list[TreeRow] = []
+        draft_step_us = 0
+        for request, tree in trees:
+            draft_step_us = max(draft_step_us, tree.draft_step_us)
+            proposers = tree.proposers or [Paths(*NO_PROPOSER, 0, b"", b"")]
+            rows += [(request, tree.position, Proposer(*paths[:2]), *paths[2:], tree.row_costs) for paths in proposers]
+        return cls(rows, draft_step_us)
+
+    def __iter__(self) -> Iterator[tuple[AheadRequest, DraftTree]]:
+        for (request, position, row_costs), rows in groupby(self.rows, itemgetter(0, 1, -1)):
+            proposers = tuple(
+                Paths(*proposer, limit, tokens, confidences)
+                for _, _, proposer, limit, tokens, confidences, _ in rows
+                if tokens
+            )
+            yield request, DraftTree(position, proposers, row_costs, self.draft_step_us)
+
+
 class AheadResult(NamedTuple):
-    trees: Sequence[tuple[AheadRequest, DraftTree]] = ()  # that are due
+    trees: Iterable[tuple[AheadRequest, DraftTree]] = ()  # that are due
     num_nodes: int = 0  # this and the next two: see DraftRun
     num_branches: int = 0
     needed_s: float = 0.0
@@ -187,7 +226,7 @@ class AheadDrafter(Protocol):
     def draft_ahead(
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
     ) -> AheadResult:
-        """Serve all standing requests until a tree is due, none can grow, or ``interrupted`` after a step."""
+        """Serve all standing requests until a tree is due, none can grow, or ``interrupted`` between steps."""
         ...
 
 

@@ -26,15 +26,17 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from paceline.drafters.ahead import AheadDrafting
-from paceline.drafters.followed_session import TreeHost
+from paceline.drafters.ahead.drafting import AheadDrafting
+from paceline.drafters.ahead.followed_session import TreeHost
 from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
 from paceline.drafters.window import Window
+from paceline.engine.chains import ChainStepper
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, ForkingEngine, PagedEngine
+from paceline.engine.stand_in_chains import stand_in_stepper
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.prefill_policy import PrefillPolicy
@@ -48,6 +50,7 @@ DEVICE_STEP_TOKENS = 512  # on a GPU: two pending tokens for each of 256 session
 PREFILL_DEADLINE_SHARE = 0.25  # share of a draft deadline by which one prefill chunk may delay other sessions
 PREFILL_INTERVAL_SHARE = 0.5  # likewise of the verifier's step, while drafting ahead
 MIN_PREFILL_TOKENS = 8
+IDLE_S = 2.0  # a session without tasks or commits for this long may lose its KV cache to another's tree
 
 
 class ModelDrafter:
@@ -78,7 +81,8 @@ class ModelDrafter:
             vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars
         )
         self._loop = engine.draft_loop() if isinstance(engine, DraftEngine) else None
-        self._step_tokens = step_tokens = step_tokens or (DEVICE_STEP_TOKENS if self._loop else STEP_TOKENS)
+        self._chain_stepper = self._loop if isinstance(self._loop, ChainStepper) else stand_in_stepper(engine)
+        self._step_tokens = step_tokens = step_tokens or (DEVICE_STEP_TOKENS if self._chain_stepper else STEP_TOKENS)
         self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._states: dict[str, ModelSession] = {}
@@ -137,6 +141,7 @@ class ModelDrafter:
                     runs.append(run)
                     num_pending += len(run.sequence.pending)
             if runs:
+                self._abandon_ahead_pass()
                 with self._discarding_failures(runs):
                     engine_step(self._engine, runs, rows)
         finally:
@@ -155,6 +160,7 @@ class ModelDrafter:
 
         If the engine itself fails, the batch's KV cache is discarded and the exception propagates.
         """
+        self._abandon_ahead_pass()
         for request in requests:
             self._forget_ahead(request.session_id)
         budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
@@ -217,14 +223,20 @@ class ModelDrafter:
             is_prefilling=self.is_prefilling,
             fail=self._fail,
         )
-        return AheadDrafting(host, self._stepper, self._step_budget)
+        return AheadDrafting(host, self._chain_stepper, self._stepper, self._step_budget)
 
     def _prepare_tree(self, state: ModelSession, text_len: int) -> ModelDraft | None:
-        run = self._prepare(state, text_len, 0, protected=self._states)
+        since_s = state.session.last_active_s - IDLE_S
+        active = {session_id for session_id, other in self._states.items() if other.session.last_active_s >= since_s}
+        run = self._prepare(state, text_len, 0, protected=active)
         if run is not None and len(run.sequence.pending) > min(MAX_CATCH_UP_TOKENS, self._step_tokens):
             self._prefill_queue[state.session.session_id] = state
             return None
         return run
+
+    def _abandon_ahead_pass(self) -> None:
+        if self._ahead is not None:
+            self._ahead.abandon_pass()
 
     def _forget_ahead(self, session_id: str) -> None:
         if self._ahead is not None:

@@ -7,19 +7,21 @@ on them, so the host prepares and enqueues a step while the device still compute
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from paceline.engine.chains import ChainBatch, Chains, runners_up_among
 from paceline.engine.interface import DraftLoopResult, DraftSequence, Slice, StepPlan
 from paceline.engine.transfer import index_tensor, upload
-from paceline.sampling.alternatives import likeliest_tokens, runners_up_of
+from paceline.sampling.alternatives import likeliest_tokens, rank_shortlist, runners_up_of, shortlist
 from paceline.sampling.device_sampler import DeviceSampler
 from paceline.sampling.sampler import NO_TOKEN, Row
 
+_Step = tuple[list[int], list[Row], Tensor, Tensor]  # the indices of its sequences, their rows, samples and logits
 _PLACEHOLDER = (0,)  # stands for a token that only the device knows
 
 
@@ -45,7 +47,7 @@ class LoopSampler:
 
 
 class DeviceDraftLoop:
-    """Implements ``DraftLoop``.
+    """Implements ``DraftLoop`` and ``ChainStepper``.
 
     Args:
         forward: runs a plan and returns its logits. A tensor of tokens, if given, replaces those of the plan.
@@ -58,25 +60,69 @@ class DeviceDraftLoop:
     @torch.inference_mode()
     def run(self, sequences: Sequence[DraftSequence], lengths: Sequence[int]) -> DraftLoopResult:
         started = time.perf_counter()
+        indices = []
+        outputs = []
+        for active, _, sampled, logits in self._steps(sequences, lengths):
+            indices += active
+            outputs.append(_with_confidences(sampled, logits))
+        tokens: list[list[int]] = [[] for _ in sequences]
+        confidences: list[list[float]] = [[] for _ in sequences]
+        for index, (token, confidence) in zip(indices, torch.cat(outputs).tolist(), strict=True):
+            tokens[index].append(int(token))
+            confidences[index].append(confidence)
+        return DraftLoopResult(tokens, confidences, time.perf_counter() - started)
+
+    @torch.inference_mode()
+    def start(self, batch: ChainBatch, clock: Callable[[], float]) -> Callable[[], Chains]:
+        started_s = clock()
+        steps = self._steps(batch.filled_sequences(), batch.lengths.tolist())
+        first = next(steps)
+        return lambda: self._finish(batch, chain([first], steps))._replace(duration_s=clock() - started_s)
+
+    @torch.inference_mode()
+    def _finish(self, batch: ChainBatch, enqueued: Iterator[_Step]) -> Chains:
+        count = batch.num_runners_up
+        indices = []
+        steps = []
+        all_rows = []
+        outputs = []
+        shortlists = []
+        for step, (active, rows, sampled, logits) in enumerate(enqueued):
+            indices += active
+            steps += [step] * len(active)
+            all_rows += rows
+            outputs.append(_with_confidences(sampled, logits))
+            if count:
+                shortlists.append(shortlist(logits, 1 + count))
+        columns = [torch.cat(outputs)]
+        if count:  # for all steps at once, because uploading their sampling options waits for the device
+            scores, tokens = (torch.cat(parts) for parts in zip(*shortlists, strict=True))
+            columns += [part.double() for part in rank_shortlist(scores, tokens, all_rows, 1 + count)]
+        on_host = np.array(torch.cat(columns, dim=1).tolist())
+        chains = Chains.empty(batch)
+        chains.tokens[indices, steps] = on_host[:, 0]
+        chains.confidences[indices, steps] = on_host[:, 1]
+        if count:
+            likeliest, probabilities = np.hsplit(on_host[:, 2:], 2)
+            others, odds = runners_up_among(likeliest, probabilities, on_host[:, 0])
+            chains.runners_up[indices, steps, : others.shape[1]] = others
+            chains.odds[indices, steps, : others.shape[1]] = odds
+        return chains
+
+    def _steps(self, sequences: Sequence[DraftSequence], lengths: Sequence[int]) -> Iterator[_Step]:
+        """Enqueue one step after another, without waiting for any."""
         # Longest first, so that the sequences of a step are a prefix of the previous step's.
         order = sorted(range(len(sequences)), key=lambda index: -lengths[index])
-        steps = [[index for index in order if lengths[index] > step] for step in range(max(lengths))]
         sampled: Tensor | None = None
-        outputs = []
-        for step, active in enumerate(steps):
+        for step in range(max(lengths)):
+            active = [index for index in order if lengths[index] > step]
             slices = tuple(_slice(sequences[index], step) for index in active)
             # A failed row's negative token must not reach the embedding: on CUDA that would end the process.
             inputs = None if sampled is None else sampled[: len(active)].clamp(min=0)
             logits = self._forward(StepPlan(step, slices), inputs).float()
-            sampled = self._sample(logits, _rows(slices))
-            outputs.append(_with_confidences(sampled, logits))
-        on_host = torch.cat(outputs).tolist()
-        tokens: list[list[int]] = [[] for _ in sequences]
-        confidences: list[list[float]] = [[] for _ in sequences]
-        for index, (token, confidence) in zip(chain.from_iterable(steps), on_host, strict=True):
-            tokens[index].append(int(token))
-            confidences[index].append(confidence)
-        return DraftLoopResult(tokens, confidences, time.perf_counter() - started)
+            rows = _rows(slices)
+            sampled = self._sample(logits, rows)
+            yield active, rows, sampled, logits
 
 
 class DeviceDraftStepper:

@@ -21,12 +21,22 @@ def likeliest_tokens(logits: Tensor, rows: Sequence[Row], count: int) -> list[Sp
     """Return ``count`` tokens for each row of logits [R, V], likeliest first. Masked tokens have probability 0."""
     if any(row.logits_processor is not None for row in rows):
         logits = torch.stack([processed_logits(row_logits, row) for row_logits, row in zip(logits, rows, strict=True)])
-    scores, tokens = logits.float().topk(min(max(count, SHORTLIST), logits.shape[1]))
+    tokens, probabilities = rank_shortlist(*shortlist(logits, count), rows, count)
+    ranked = zip(tokens.tolist(), probabilities.tolist(), strict=True)
+    return [SparseDistribution(tuple(ids), tuple(values)) for ids, values in ranked]
+
+
+def shortlist(logits: Tensor, count: int) -> tuple[Tensor, Tensor]:
+    """Return the highest logits of each row, and their tokens. It does not wait for the device."""
+    return logits.float().topk(min(max(count, SHORTLIST), logits.shape[1]))
+
+
+def rank_shortlist(scores: Tensor, tokens: Tensor, rows: Sequence[Row], count: int) -> tuple[Tensor, Tensor]:
+    """Return the ``count`` likeliest tokens of each row's shortlist, and their probabilities."""
     if not all(row.params.greedy for row in rows):
         scores = scores + _noise_in_logits(scores, tokens, rows)
     probabilities, order = scores.softmax(1).nan_to_num().topk(min(count, scores.shape[1]))
-    ranked = zip(tokens.gather(1, order).tolist(), probabilities.tolist(), strict=True)
-    return [SparseDistribution(tuple(ids), tuple(values)) for ids, values in ranked]
+    return tokens.gather(1, order), probabilities
 
 
 def runners_up_of(likeliest: SparseDistribution, sampled: int) -> tuple[tuple[int, float], ...]:

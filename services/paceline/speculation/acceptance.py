@@ -15,6 +15,7 @@ PRIOR_WEIGHT = 12.0  # tokens
 WINDOW_TOKENS = 400.0  # effective averaging window, in tokens per bucket
 SESSION_DECAY = 0.99  # of all counts, per new session: a drafter that stopped being used is eventually tried again
 OFFSET_LEARNING_RATE = 0.15
+MAX_OFFSET_CHANGE = 1.5  # in one update from many tokens
 OFFSET_DECAY = 1 - 1 / 128  # per round
 
 
@@ -32,6 +33,15 @@ class AcceptanceTable:
     def add(self, bucket: int, *, accepted: bool) -> None:
         self._accepted[bucket] += accepted - self._accepted[bucket] / WINDOW_TOKENS
         self._seen[bucket] += 1 - self._seen[bucket] / WINDOW_TOKENS
+
+    def add_counts(self, bucket: int, num_accepted: int, num_seen: int) -> None:
+        kept = (1 - 1 / WINDOW_TOKENS) ** num_seen
+        self._accepted[bucket] = kept * self._accepted[bucket] + num_accepted
+        self._seen[bucket] = kept * self._seen[bucket] + num_seen
+
+    def rates(self, num_buckets: int) -> list[float]:
+        buckets = zip(self._priors[:num_buckets], self._accepted, self._seen, strict=False)
+        return [(accepted + PRIOR_WEIGHT * prior) / (seen + PRIOR_WEIGHT) for prior, accepted, seen in buckets]
 
     def new_session(self) -> SessionAcceptance:
         self._accepted = [count * SESSION_DECAY for count in self._accepted]
@@ -62,10 +72,30 @@ class SessionAcceptance:
         self._offset += OFFSET_LEARNING_RATE * (accepted - self.probability(bucket))
         self._table.add(bucket, accepted=accepted)
 
+    def observe_counts(self, seen: Sequence[int], rejected: Sequence[int]) -> None:
+        """Like ``observe``, for the numbers of seen and rejected tokens in the first buckets."""
+        error = 0.0
+        variance = 0.0
+        for bucket, probability in enumerate(self.probabilities(len(seen))):
+            if num_seen := seen[bucket]:
+                num_accepted = num_seen - rejected[bucket]
+                error += num_accepted - num_seen * probability
+                variance += num_seen * probability * (1 - probability)
+                self._table.add_counts(bucket, num_accepted, num_seen)
+        # Damped, because single updates would have shrunk as the offset approached its goal.
+        change = OFFSET_LEARNING_RATE * error / (1 + OFFSET_LEARNING_RATE * variance)
+        self._offset += max(-MAX_OFFSET_CHANGE, min(change, MAX_OFFSET_CHANGE))
+
     def add(self, token: int, bucket: int) -> float:
         """Record this round's next draft token. Returns its probability of acceptance if all before it are accepted."""
         self._drafts.append((token, bucket))
         return self.probability(bucket)
+
+    def add_all(self, tokens: Sequence[int], buckets: Sequence[int]) -> tuple[float, ...]:
+        """Like ``add`` for each token."""
+        self._drafts += zip(tokens, buckets, strict=True)
+        by_bucket = {bucket: self.probability(bucket) for bucket in set(buckets)}
+        return tuple([by_bucket[bucket] for bucket in buckets])
 
     def retract(self, length: int) -> None:
         """Forget this round's draft tokens after the first ``length``."""
@@ -74,3 +104,7 @@ class SessionAcceptance:
     def probability(self, bucket: int) -> float:
         rate = self._table.rate(bucket)
         return rate / (rate + (1 - rate) * math.exp(-self._offset))
+
+    def probabilities(self, num_buckets: int) -> list[float]:
+        odds = math.exp(-self._offset)
+        return [rate / (rate + (1 - rate) * odds) for rate in self._table.rates(num_buckets)]

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.requests import DraftRequest, SessionText
 from paceline.types.messages import Proposal
 
-_EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
+LEVEL_EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
 _LEVELS = (0.12, 0.28, 0.43, 0.58, 0.73, 0.86, 0.94, 0.985, 0.7)  # the prior of each; the last is for no confidence
-_UNKNOWN = len(_LEVELS) - 1
+NUM_LEVELS = len(_LEVELS)
+_UNKNOWN = NUM_LEVELS - 1
 _NO_LOOKUP, _LOOKUP_AGREES, _LOOKUP_DIFFERS = range(3)
 _LOOKUP_ODDS = (1.0, 2.5, 0.7)  # prior factor on the odds in each of these cases
 _PRIORS = tuple(odds * level / (odds * level + 1 - level) for odds in _LOOKUP_ODDS for level in _LEVELS)
@@ -25,11 +27,6 @@ _INITIAL_SHARES = (0.05, 0.1, 0.1, 0.1, 0.1, 0.1, 0.15, 0.3, 0.0)
 _ONLY_UNKNOWN = (0.0,) * _UNKNOWN + (1.0,)
 _SHARE_RATE = 1 / 64  # per drafted token
 _RECOVERY_RATE = 1 / 256  # per round, towards the initial shares: a model that is not run cannot show that it improved
-
-
-def confidence_level(confidence: float) -> int:
-    """Return the bucket in which a model's own confidence is calibrated."""
-    return bisect_right(_EDGES, confidence)
 
 
 class LengthPolicy:
@@ -64,14 +61,14 @@ class DraftLength:
         self._update_level_stats()
 
     def _update_level_stats(self) -> None:
-        self._level_stats = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
+        self._level_stats = list(zip(self._shares, self.acceptance_by_level(), strict=True))
 
     def acceptance_by_level(self) -> list[float]:
-        return [self._acceptance.probability(level) for level in range(len(_LEVELS))]
+        return self._acceptance.probabilities(NUM_LEVELS)
 
-    def observe(self, level: int, *, accepted: bool) -> None:
-        """Learn from a token that was drafted outside any round."""
-        self._acceptance.observe(level, accepted=accepted)
+    def observe_counts(self, seen: Sequence[int], rejected: Sequence[int]) -> None:
+        """Learn from tokens that were drafted outside any round, counted by level."""
+        self._acceptance.observe_counts(seen, rejected)
 
     def _start_draft(self, request: DraftRequest) -> None:
         self._request = request
@@ -113,7 +110,7 @@ class DraftLength:
     def add(self, token: int, confidence: float | None) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
         self.drafted.append(token)
-        level = _UNKNOWN if confidence is None or self._rejects else confidence_level(confidence)
+        level = _UNKNOWN if confidence is None or self._rejects else bisect_right(LEVEL_EDGES, confidence)
         if level == _UNKNOWN:
             self._initial_shares = _ONLY_UNKNOWN
             self._shares = list(_ONLY_UNKNOWN)
@@ -143,11 +140,11 @@ class DraftLength:
         return calibrated.prefix(length)
 
     def _mean_acceptance(self) -> float:
-        return sum(share * probability for share, probability in self._level_stats)
+        return sum([share * probability for share, probability in self._level_stats])
 
     def _expected_gain(self, position: int, survival: float) -> float:
         """Expected net gain of the next draft token. A low-confidence token is dropped and costs no verification."""
         cost = self._request.prices.row_cost(position)
         return sum(
-            share * gain for share, probability in self._level_stats if (gain := survival * probability - cost) > 0
+            [share * gain for share, probability in self._level_stats if (gain := survival * probability - cost) > 0]
         )

@@ -4,14 +4,15 @@ from dataclasses import replace
 
 import pytest
 from paceline.draft.metrics import DraftMetrics
-from paceline.draft.worker import DraftWorker
+from paceline.draft.worker import AHEAD_TTL_S, DraftWorker
 from paceline.drafters.choice import ChoiceDrafter
-from paceline.drafters.model import ModelDrafter
+from paceline.drafters.model import IDLE_S, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeOptions
+from paceline.speculation.tree_timing import TreeSchedule
 from paceline.telemetry.exposition import parse_samples
 from paceline.types import wire
-from paceline.types.draft_tree import Commit, Commits, TreeUpdate
+from paceline.types.draft_tree import Commit, Commits, Trees, TreeUpdate
 from paceline.types.facts import DraftRun
 from paceline.types.messages import Proposal, ResyncReason
 from paceline.types.params import SamplingParams, VerificationMode
@@ -29,7 +30,7 @@ INTERVAL_US = 8000
 
 
 class Worker:
-    """Time advances only with the draft model's steps."""
+    """Time advances only with the draft model's steps, and with ``waited_s``."""
 
     def __init__(self, sampling=GREEDY, default="auto", model=OPTIONS, kv_tokens=4096, **options):
         self.engine = RecordingEngine(model, kv_tokens=kv_tokens, step_s=STEP_S)
@@ -37,12 +38,13 @@ class Worker:
         drafters = [ChoiceDrafter(ModelDrafter(self.engine), NgramDrafter()), NgramDrafter()]
         self.core = DraftWorker(drafters, default, incarnation=INCARNATION, **options)
         self.needed_s = 0.0
+        self.waited_s = 0.0
         for name in ("other", "s"):
             self.core.open(opening(name, PROMPT, sampling=sampling), 0.0)
         self.run_all()
 
     def now(self):
-        return STEP_S * len(self.engine.plans)
+        return self.waited_s + STEP_S * len(self.engine.plans)
 
     def submit(self, appended=(), *, interval_us=INTERVAL_US, **options):
         sent = replace(task(PROMPT, appended, **options), tree_interval_us=interval_us)
@@ -60,7 +62,7 @@ class Worker:
         results = self.core.complete(planned, outcome, self.now())
         self.core.check_integrity()
         assert all(router == "r" for router, _ in results)
-        return [result for _, result in results]
+        return [one for _, result in results for one in (result.updates() if isinstance(result, Trees) else [result])]
 
     def run_all(self):
         results = []
@@ -140,11 +142,68 @@ def test_the_next_task_exposes_a_wrong_commit():
     assert worker.submit((4, 5), round_id=2).outcome.reason is ResyncReason.PREFIX_MISMATCH
 
 
-def test_commits_keep_a_session_from_expiring():
+@pytest.mark.parametrize(("committed_s", "is_kept"), [(AHEAD_TTL_S - 0.1, True), (AHEAD_TTL_S + 0.1, False)])
+def test_commits_keep_a_session_from_expiring_only_while_its_request_stands(committed_s, is_kept):
     core = following(session_ttl_s=10.0).core
-    core.commit("r", Commits.of([Commit("s", 1, 3, [4])]), 9.0)
-    assert core.expire(15.0) == 1
-    assert core.release("s", 1)
+    core.commit("r", Commits.of([Commit("s", 1, 3, [4])]), committed_s)
+    assert core.expire(11.0) == 2 - is_kept
+    assert core.release("s", 1) == is_kept
+
+
+def test_a_standing_request_expires_despite_commits_and_returns_with_a_renewal():
+    worker = following()
+    for position, is_served in ((3, True), (4, False)):
+        worker.waited_s += 0.6 * AHEAD_TTL_S
+        worker.commit([4], position=position)
+        assert bool(worker.run_all()) == is_served
+    worker.submit((4, 4), round_id=2)
+    assert paths_of(worker.run_all()[-1].tree)
+
+
+def test_a_standing_request_outlasts_the_rare_renewals_of_a_slow_verifier():
+    worker = Worker()
+    worker.submit(interval_us=10**6)
+    worker.waited_s = 40.0
+    worker.commit([4])
+    assert paths_of(worker.run_all()[-1].tree)
+
+
+def test_an_expired_request_frees_its_branches():
+    worker = Worker()
+    held = worker.engine.num_used_kv_tokens
+    worker.submit()
+    worker.run_all()
+    assert worker.engine.num_used_kv_tokens > held
+    assert worker.core.expire(AHEAD_TTL_S + 1) == 0
+    assert not worker.run_all()
+    assert worker.engine.num_used_kv_tokens == held
+
+
+@pytest.mark.parametrize("activity", ["none", "tasks", "commits"])
+def test_only_an_idle_session_loses_its_kv_cache_to_anothers_tree(activity):
+    worker = Worker(kv_tokens=64)
+    worker.submit(session_id="other", interval_us=10**6)
+    worker.run_all()
+    worker.waited_s = IDLE_S + 1
+    if activity == "tasks":
+        worker.submit(session_id="other", round_id=2, interval_us=0)
+    elif activity == "commits":
+        worker.commit([4], session_id="other")
+    worker.run_all()
+    worker.submit()
+    has_tree = any(update.session_id == "s" and paths_of(update.tree) for update in worker.run_all())
+    assert has_tree == (activity == "none")
+    assert bool(worker.engine.held("other")) != has_tree
+
+
+def test_delayed_commits_leave_less_time_for_the_tree():
+    def after(ended_us, delay_s, previous=None):
+        commits = Commits.of([], ended_us, INTERVAL_US, draft_round_trip_us=3000)
+        return TreeSchedule.after(commits, 50 + ended_us / 1e6 + delay_s, previous)
+
+    first = after(1000, 0.0)
+    assert after(9000, 0.002, first).due_s - first.due_s == pytest.approx(0.0082)
+    assert after(9000, 7.0, first) == after(9000, 7.0), "another verifier has another clock"
 
 
 def test_a_round_that_waits_interrupts_after_one_step_and_goes_first():
@@ -257,7 +316,8 @@ async def test_the_service_follows_commits_survives_malformed_ones_and_counts_un
         await stream.write(wire.to_draft_batch("r", [Commits.of([Commit("s", 1, 3, [4, 5])], step_us=INTERVAL_US)]))
 
         async def has_followed():
-            updates = wire.from_trees((await bounded(stream.read())).trees, pytest.fail)
+            batches = wire.read_trees(await bounded(stream.read()), pytest.fail)
+            updates = [update for trees in batches for update in trees.updates()]
             return any(update.tree.position == 5 and paths_of(update.tree) for update in updates)
 
         await until(has_followed, "a tree after the commit")

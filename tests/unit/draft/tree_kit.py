@@ -65,7 +65,7 @@ class Trees:
         self.drafter.close(state.session_id)
 
     def step(self):
-        """Run one step, after which every tree that has changed is due."""
+        """Run one pass, after which every tree that has changed is due."""
         self.now += 10.0
         for request in self.requests.values():
             request.reschedule(TreeSchedule(self.now, 1.0))

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.drafters.ahead.lookup_paths import TURNS_PER_MESSAGE
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
-from paceline.drafters.interface import DraftRequest
+from paceline.drafters.interface import DraftRequest, TreeRows
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
@@ -121,12 +122,24 @@ def test_the_native_engines_stepper_grows_the_same_paths():
     assert engine.num_used_kv_tokens == 0
 
 
+@pytest.mark.parametrize("sampling", [GREEDY, replace(SAMPLED, stop_token_ids=tuple(range(8)))])
+def test_passes_of_several_steps_grow_the_same_paths(sampling):
+    bench = Bench(engine=FakeEngine(OPTIONS, sleep=None))
+    states = [bench.open(str(size), bench.text(size), sampling, choice=size % 3) for size in (1, 120)]
+    assert max(len(path) for tree in bench.grow(2).values() for path in paths_of(tree)) > 2
+    bench.run_rounds(states, 6)
+    assert bench.num_checked_branches > 10
+    for state in states:
+        bench.close(state)
+    assert bench.engine.num_used_kv_tokens == 0
+
+
+@pytest.mark.parametrize("has_long_passes", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_any_order_of_events_in_a_small_kv_cache_keeps_drafts_right_and_frees_all_pages(seed):
+def test_any_order_of_events_in_a_small_kv_cache_keeps_drafts_right_and_frees_all_pages(seed, has_long_passes):
     rng = random.Random(seed)
-    bench = Bench(
-        kv_tokens=rng.choice([128, 256, 400]), step_tokens=rng.choice([8, 24, 128]), window_tokens=rng.choice([0, 64])
-    )
+    engine = (FakeEngine if has_long_passes else RecordingEngine)(OPTIONS, kv_tokens=rng.choice([128, 256, 400]))
+    bench = Bench(engine=engine, step_tokens=rng.choice([8, 24, 128]), window_tokens=rng.choice([0, 64]))
     bench.rng = rng
     shared = bench.text(70)
     states = {}
@@ -179,8 +192,9 @@ def test_paths_end_at_eos_unless_it_is_ignored(ignore_eos):
 
 
 @pytest.mark.parametrize("prompt_len", [14, 200])
-def test_nothing_is_drafted_beyond_the_output_limit(prompt_len):
-    bench = Bench(window_tokens=64)
+@pytest.mark.parametrize("engine", [RecordingEngine, FakeEngine])
+def test_nothing_is_drafted_beyond_the_output_limit(prompt_len, engine):
+    bench = Bench(engine=engine(OPTIONS), window_tokens=64)
     state = bench.open(tokens=bench.text(prompt_len), sampling=replace(GREEDY, max_tokens=9))
     ends = {len(state.tokens) + len(path) for paths in bench.follow(state, 9) for path in paths}
     assert max(ends) == prompt_len + 8, "the last token needs no draft"
@@ -216,7 +230,7 @@ def test_a_tree_has_at_most_the_branches_that_were_asked_for(max_branches):
 def test_branches_stop_while_steps_are_slow_and_return_afterwards(num_sessions):
     bench = Bench()
     states = [bench.open(str(index)) for index in range(num_sessions)]
-    for tick_s, has_branches in ((1.0, False), (0.1, True)):
+    for tick_s, has_branches in ((1.0, False), (0.05, True)):
         bench.tick_s = tick_s
         for _ in range(12):
             for state in states:
@@ -408,6 +422,55 @@ def test_a_lookup_may_exceed_k_but_not_its_guardrail(limits, length):
     assert lookup_drafts(tree, state.tokens) == tuple(range(30, 30 + length))
     assert len(lookup_drafts(tree, [*state.tokens, *range(30, 31 + length)])) == length
     assert bool(paths_of(tree)) == ("small" not in limits)
+
+
+class CountingNgrams(NgramDrafter):
+    num_searches = 0
+
+    def look_up(self, requests):
+        self.num_searches += len(requests)
+        return super().look_up(requests)
+
+
+def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
+    ngrams = CountingNgrams()
+    bench = Bench(lookups=[ngrams])
+    states = [bench.open(str(index), range(60)) for index in range(12)]
+    *others, copier = states
+    for state in states:
+        bench.request(state, proposer_limits=(("small", 0),))
+        state.tokens += bench.text(20)
+    for token in range(40):
+        copier.tokens.append(token)
+        for state in others:
+            state.tokens += bench.text(1)
+        before = ngrams.num_searches
+        tree = bench.grow(1)[copier.session_id]
+        assert ngrams.num_searches - before <= TURNS_PER_MESSAGE + 1
+        if token >= 12:
+            assert lookup_drafts(tree, copier.tokens) == tuple(range(token + 1, token + 5))
+    copier.tokens.append(OPTIONS.eos_token_id)  # which occurs nowhere else
+    assert not lookup_drafts(bench.grow(1)[copier.session_id], copier.tokens)
+
+
+def test_another_drafters_trees_become_the_same_rows():
+    bench, _ = copying("ngram")
+    bench.request(bench.open("without paths"), proposer_limits=(("small", 0),))
+    trees = bench.step().trees
+    assert [len(tree.proposers) for _, tree in trees] == [2, 0]
+    assert TreeRows.of(list(trees)) == replace(trees, taken_s=None)
+
+
+@pytest.mark.parametrize("is_right", [False, True])
+def test_confidences_follow_how_the_drafts_fare(is_right):
+    bench = Bench()
+    state = bench.open()
+    confidences = []
+    for _ in range(60):
+        path = bench.grow(1)["s"].proposers[0].after(())
+        confidences.append(path.confidence[0])
+        state.tokens.append(path.tokens[0] if is_right else (path.tokens[0] + 1) % NUM_ORDINARY)
+    assert sum(confidences[-10:]) / 10 == pytest.approx(float(is_right), abs=0.2)
 
 
 def test_a_session_that_names_the_model_gets_no_lookups():

@@ -1,0 +1,1 @@
+"""Drafting ahead: trees of drafts that grow while the verifier decodes on."""

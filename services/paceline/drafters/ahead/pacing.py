@@ -1,0 +1,59 @@
+"""Sizes the passes of drafting ahead from their measured times: how many branches, and how many steps.
+
+More branches cover more rejections, but slow the steps down and so shorten the trees.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paceline.speculation.cost import MAX_SLOWDOWN
+from paceline.types.moving_average import Ema
+
+STEP_SLACK = 1.4  # branches may lengthen the shortest possible step by this factor
+MIN_STEPS_PER_INTERVAL = 6.0  # or further, while this many steps fit into one of the verifier's
+HOST_SHARE = 0.2  # of the verifier's step, which the bookkeeping of one pass may take
+INITIAL_WIDTH = 2.0
+WIDTH_GAIN = 0.1  # exponent of the correction after each pass
+MAX_PASS_STEPS = 5  # commits, new branches and awaited drafts all wait for the end of a pass
+
+
+class Pacing:
+    def __init__(self) -> None:
+        self.width = INITIAL_WIDTH  # branches per session and pass
+        self._step_s = Ema(0.2)
+        self._host_s = Ema(0.2)  # of a pass, while the model is idle
+
+    @property
+    def shortest_pass_s(self) -> float:
+        """0 before the first."""
+        return self._step_s.get(0.0) + self._host_s.get(0.0)
+
+    def num_steps(self, until_due_s: float, until_commits_s: float) -> int:
+        """A pass ends when trees are due, or at the next commits if another step fits in after them."""
+        step_s = self._step_s.get(0.0)
+        host_s = self._host_s.get(0.0)
+        if not step_s:
+            return 1
+        num_steps = int((until_due_s - host_s) / step_s)
+        before_commits = max(1, math.ceil((until_commits_s - host_s) / step_s))
+        after_commits = (until_due_s - 2 * host_s) / step_s - before_commits
+        if until_commits_s > -step_s and after_commits >= 1:
+            num_steps = before_commits
+        return min(max(1, num_steps), MAX_PASS_STEPS)
+
+    def observe(self, step_s: float, host_s: float, *, best_step_s: float, interval_s: float, was_full: bool) -> None:
+        step_s = _add_unless_stalled(self._step_s, step_s)
+        host_s = _add_unless_stalled(self._host_s, host_s)
+        goal_s = max(STEP_SLACK * best_step_s, interval_s / MIN_STEPS_PER_INTERVAL)
+        load = max(step_s / goal_s, host_s / (HOST_SHARE * interval_s))
+        has_only_chains = round(self.width) == 1  # which never fill a pass
+        if load > 1 or (load > 0 and (was_full or has_only_chains)):
+            self.width = max(1.0, self.width / load**WIDTH_GAIN)
+
+
+def _add_unless_stalled(average_s: Ema, sample_s: float) -> float:
+    """Clip a sample that far exceeds the average, add it, and return it."""
+    sample_s = min(sample_s, MAX_SLOWDOWN * (average_s.value or sample_s))
+    average_s.add(sample_s)
+    return sample_s
