@@ -5,13 +5,12 @@ Observers receive them on the event loop between rounds, so they must neither bl
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
-from paceline.types.messages import NO_TRACE, StepReport, TokenSource, Trace, Verdict
+from paceline.types.messages import NO_TRACE, StepReport, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import NO_WAITS, Committed, Completed, Request, Waits
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -101,20 +100,6 @@ class RoundFact:
     ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
     late_scores: tuple[LateDraftScore, ...] = ()  # since the previous round
-
-    def unmerged(self) -> Iterator[RoundFact]:
-        """Yield a fact for each round of its verdict. They share the time equally, and the last has the text."""
-        whole = self.committed
-        if whole is None or (count := whole.verdict.num_rounds) == 1:
-            yield self
-            return
-        waits = Waits(verify_us=self.waits.verify_us // count)
-        share = replace(self, lasted_s=self.lasted_s / count, since_s=self.since_s / count, waits=waits)
-        for offset, token in enumerate(whole.verdict.tokens):
-            text, finish = (whole.verdict.text, whole.verdict.finish) if offset == count - 1 else ("", None)
-            verdict = Verdict((token,), (TokenSource.TARGET_ONLY,), 0, 0, text, finish, whole.verdict.verifier_model_id)
-            committed = Committed(whole.index + offset, verdict, self.round_id + offset, whole.lease_epoch)
-            yield replace(share, round_id=committed.round_id, committed=committed)
 
 
 @dataclass(frozen=True, slots=True)

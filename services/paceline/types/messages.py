@@ -293,7 +293,6 @@ class VerifyTask:
     credit: int = 1  # rounds that the verifier may run without another task, starting with the fence's
     is_update: bool = False  # that round has been started; this only brings new credit or a new feed
     round_spans: bool = False  # ``trace`` is the span of this round alone; see ``round_trace``
-    max_merged_rounds: int = 1  # consecutive rounds without drafts that may share a verdict
     max_head_drafts: int = 0  # from the verifier's head, in each credited round that has no other drafts
     takes_columns: bool = False  # results need a prefix digest only if they end the output
 
@@ -304,7 +303,6 @@ class Verdict:
 
     Invariant: sources reads ACCEPTED* then at most one of CORRECTED | BONUS | TARGET_ONLY, which is missing only
     when a stop or the length limit ended the output inside the accepted run, or the options leave no token after it.
-    A verdict of *merged rounds* has one TARGET_ONLY token for each.
     """
 
     tokens: tuple[int, ...]
@@ -324,10 +322,6 @@ class Verdict:
     proposer: Proposer = NO_PROPOSER  # of the drafts from a tree
     confidences: bytes = b""  # the tree's packed fraction for each verified token
 
-    @property
-    def num_rounds(self) -> int:
-        return self.sources.count(TokenSource.TARGET_ONLY) or 1
-
 
 @lru_cache(maxsize=4096)
 def token_sources(verify_len: int, accepted: int) -> tuple[TokenSource, ...]:
@@ -338,11 +332,8 @@ def token_sources(verify_len: int, accepted: int) -> tuple[TokenSource, ...]:
     return (*(TokenSource.ACCEPTED,) * accepted, last)
 
 
-def are_valid_sources(sources: Sequence[int], verify_len: int) -> bool:
-    if len(sources) <= 1:
-        return True
-    is_merged = not verify_len and sources.count(TokenSource.TARGET_ONLY) == len(sources)
-    return is_merged or sources[:-1].count(TokenSource.ACCEPTED) == len(sources) - 1
+def are_valid_sources(sources: Sequence[int]) -> bool:
+    return set(sources[:-1]) <= {TokenSource.ACCEPTED}
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

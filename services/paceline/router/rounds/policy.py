@@ -16,7 +16,6 @@ class RoundPolicy:
     retry_max_s: float = 2.0
     default_draft_tokens: int = 8
     credit: int = 128  # rounds that a verifier may run ahead of the router; 1 makes it wait for every task
-    stream_merge_s: float = 0.02  # the longest time that one chunk of a stream covers if rounds are merged
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
     draft_ahead: AheadMode = "auto"

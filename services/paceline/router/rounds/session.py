@@ -65,8 +65,6 @@ class SessionSpec:
     cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
     domain: str = ""
     prediction: tuple[int, ...] = ()  # the output that the client expects
-    merges_rounds: bool = False  # the client does not need each token at once
-    is_stream: bool = False  # it needs each token soon, though
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
 

@@ -78,8 +78,8 @@ def read_verify_tasks(message: verifier_pb2.VerifyTask) -> list[VerifyTask]:
             first.credit,
             first.is_update,
             first.round_spans,
-            max_head_drafts=first.max_head_drafts,
-            takes_columns=first.takes_columns,
+            first.max_head_drafts,
+            first.takes_columns,
         )
         for fence, proposal, trace in zip(fences, proposals, traces, strict=True)
     ]

@@ -92,8 +92,8 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
         message.credit or 1,
         message.is_update,
         message.round_spans,
-        max_head_drafts=message.max_head_drafts,
-        takes_columns=message.takes_columns,
+        message.max_head_drafts,
+        message.takes_columns,
     )
 
 
@@ -138,7 +138,7 @@ def _verdict(message: verifier_pb2.Verdict) -> Verdict:
     if (
         None in sources
         or len(sources) != count
-        or not are_valid_sources(message.sources[:], message.verify_len)
+        or not are_valid_sources(message.sources[:])
         or message.accepted > message.verify_len
         or len(logprobs) not in (0, count)
     ):
