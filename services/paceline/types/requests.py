@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from paceline.types.capabilities import NATIVE
-from paceline.types.chat import ChatOptions, Delta, ParsedText
+from paceline.types.chat import ChatOptions, Delta, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
@@ -299,6 +299,14 @@ class Chunk:
         if self.parsed is not None:
             return self.parsed
         return (ParsedText(self.text),) if self.text else ()
+
+    def sole_text(self) -> tuple[str, bool]:
+        """Return the one text that it adds to a message, and whether that is reasoning. It is empty in other cases."""
+        if self.parsed is None:
+            return self.text, False
+        if len(self.parsed) == 1 and isinstance(delta := self.parsed[0], (ParsedText, ParsedReasoning)):
+            return delta.text, isinstance(delta, ParsedReasoning)
+        return "", False
 
     def split(self) -> list[Chunk]:
         """Return a chunk for each round. It needs ``Delivery.by_round``."""

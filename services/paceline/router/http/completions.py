@@ -11,9 +11,11 @@ from paceline.router.http.chat_message import ChatMessage
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.text_event import TEXT, TextEvent
 from paceline.router.validation import check_logprob_count
 from paceline.runtime.http.errors import error_body
 from paceline.text.output_processor import TokenReader
+from paceline.types.chat import ParsedReasoning, ParsedText
 from paceline.types.messages import FinishReason, TokenLogprobs
 from paceline.types.requests import Chunk, Completed, Started, StreamEvent
 
@@ -42,6 +44,7 @@ class _Choice:
     prompt_cursor: TokenCursor | None = None  # only if the prompt's log probabilities are returned
     echo_reader: TokenReader | None = None
     provenance_reader: TokenReader | None = None
+    text_events: dict[bool, TextEvent] = field(default_factory=dict)  # by whether they are for reasoning
     opened: bool = False  # whether its first chunk was sent
     completed: Completed | None = None
 
@@ -94,6 +97,8 @@ class CompletionBuilder:
         self._choices: dict[int, _Choice] = {}
         self._decoded_prompts: dict[tuple[int, str], str] = {}  # by prompt index and model
         self._num_prompt_tokens = 0  # counts a prompt as often as the response reports it
+        per_token_options = (request.include_provenance, request.return_token_ids, request.continuous_usage)
+        self._streams_only_text = request.sampling.logprobs is None and not (request.echo or any(per_token_options))
 
     @property
     def finished(self) -> bool:
@@ -111,6 +116,24 @@ class CompletionBuilder:
                 choice.echo(self._prompt_text(choice), discard_output=self._request.echo_only)
         else:
             choice.completed = event
+
+    def add_text(self, index: int, output: Chunk) -> bytes | None:
+        text, is_reasoning = output.sole_text()
+        if not text or not self.record_text(index, output):
+            return None
+        choice = self._choices[index]
+        event = choice.text_events.get(is_reasoning)
+        if event is None:
+            delta = choice.message.delta_json(ParsedReasoning(TEXT) if is_reasoning else ParsedText(TEXT))
+            content: dict[str, Any] = {"delta": delta} if self._is_chat else {"text": TEXT}
+            event = choice.text_events[is_reasoning] = TextEvent(self._chunk(choice, content))
+        return event.frame(text)
+
+    def record_text(self, index: int, output: Chunk) -> bool:
+        """Keep what the end of a stream reports about some text, or return False if its event needs more than text."""
+        if self._streams_only_text:
+            self._choices[index].models.add(*output.rounds)
+        return self._streams_only_text
 
     def body(self) -> dict[str, Any]:
         choices = self._sorted_choices()
@@ -166,6 +189,7 @@ class CompletionBuilder:
     def _start_choice(self, index: int, started: Started) -> None:
         if index in self._choices:  # it moved to another numerics class, whose fingerprint later chunks carry
             self._choices[index].started = started
+            self._choices[index].text_events.clear()
             return
         request = self._request
         if not self._is_chat or not self._choices:

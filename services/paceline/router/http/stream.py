@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
-from pydantic_core import PydanticSerializationError, to_json
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
@@ -50,6 +49,12 @@ class OutputBuilder(Protocol):
 
     def add_event(self, index: int, event: StreamEvent) -> None:
         """Record an event of choice ``index``."""
+
+    def add_text(self, index: int, output: Chunk) -> bytes | None:
+        """If the output only continues a text, record it and return its server-sent event. Otherwise do nothing.
+
+        This is the usual case. The result equals that of ``add_event`` and ``chunks``, which take much longer.
+        """
 
     def body(self) -> dict[str, Any]:
         """Return the body of a non-streaming response."""
@@ -198,6 +203,8 @@ class GenerationResponse:
     def _output_frames(self, index: int, output: Chunk) -> bytes:
         """Provenance describes one round, so with it each round has its own server-sent event."""
         self._unaudited |= output.unaudited
+        if not self._unaudited and (frame := self.builder.add_text(index, output)) is not None:
+            return frame
         frames = b""
         for part in output.split() if self.parsed.include_provenance else (output,):
             self.builder.add_event(index, part)
@@ -234,12 +241,7 @@ class GenerationResponse:
         return pieces
 
     def _frame(self, chunk: Mapping[str, Any]) -> bytes:
-        content = self._marked(chunk)
-        try:
-            data = to_json(content, inf_nan_mode="null")  # several times faster than ``dump``
-        except PydanticSerializationError:  # a client may send an unpaired surrogate
-            data = dump(content)
-        return self._frame_start(chunk) + data + b"\n\n"
+        return self._frame_start(chunk) + dump(self._marked(chunk)) + b"\n\n"
 
     def _frame_start(self, chunk: Mapping[str, Any]) -> bytes:
         return f"event: {chunk['type']}\ndata: ".encode() if self.builder.named_events else b"data: "

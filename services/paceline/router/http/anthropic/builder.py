@@ -10,6 +10,7 @@ from starlette.responses import Response
 from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.anthropic.signatures import sign
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
 from paceline.router.validation import UNKNOWN_PARAMETER
 from paceline.runtime.http.errors import Json, dump, error_body, error_headers, http_status
 from paceline.runtime.strict_json import parse_json
@@ -26,6 +27,10 @@ _ERROR_TYPES = {
     429: "rate_limit_error",
     503: "overloaded_error",
     504: "timeout_error",
+}
+_TEXT_EVENTS = {
+    kind: TextEvent({"type": "content_block_delta", "index": NUMBER, "delta": {"type": f"{kind}_delta", kind: TEXT}})
+    for kind in ("text", "thinking")
 }
 
 
@@ -74,6 +79,14 @@ class MessageBuilder:
         elif not self._message:  # Started is repeated when a request moves to another numerics class
             self._start(event)
 
+    def add_text(self, index: int, output: Chunk) -> bytes | None:
+        text, is_reasoning = output.sole_text()
+        kind = "thinking" if is_reasoning else "text"
+        if not text or kind != self._open_kind or (is_reasoning and self._omits_thinking):
+            return None
+        self._fragments.append(text)
+        return _TEXT_EVENTS[kind].frame(text, len(self._blocks))
+
     def body(self) -> dict[str, Any]:
         return self._message
 
@@ -103,7 +116,7 @@ class MessageBuilder:
     def _add_output(self, event: Chunk) -> None:
         for delta in event.deltas:
             if isinstance(delta, (ParsedText, ParsedReasoning)):
-                self._add_text("text" if isinstance(delta, ParsedText) else "thinking", delta.text)
+                self._emit_text("text" if isinstance(delta, ParsedText) else "thinking", delta.text)
             elif isinstance(delta, ParsedCall):
                 if delta.name in self._eager_tools and delta.index == self._num_eager_calls:
                     self._start_eager_call(delta)
@@ -120,7 +133,7 @@ class MessageBuilder:
             "start", content_block={"type": "tool_use", "id": call.call_id, "name": call.name, "input": {}}
         )
 
-    def _add_text(self, kind: str, text: str) -> None:
+    def _emit_text(self, kind: str, text: str) -> None:
         if kind != self._open_kind:
             self._close_block()
             self._open_kind = kind
@@ -148,7 +161,7 @@ class MessageBuilder:
             arguments = parse_json(call.arguments.encode(), "arguments")
             dump(arguments)  # 1e999 parses, but cannot be sent
         except (InvalidRequest, ValueError):  # ``input`` must be an object, so malformed arguments can only be text
-            self._add_text("text", f"{call.name}({call.arguments})")
+            self._emit_text("text", f"{call.name}({call.arguments})")
             return
         self._close_block()
         block = {"type": "tool_use", "id": call.call_id, "name": call.name}

@@ -7,9 +7,10 @@ from typing import Any
 
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
-from paceline.types.requests import Completed, StreamEvent
+from paceline.types.requests import Chunk, Completed, StreamEvent
 
 # Clients decide by these codes whether to retry, wait or shorten the history.
 _FAILURE_CODES = (CONTEXT_LENGTH_EXCEEDED, "insufficient_quota", "rate_limit_exceeded")
@@ -33,6 +34,7 @@ class ResponseBuilder:
         self._logprobs: list[Mapping[str, Any]] = []
         self._unsent_logprobs: list[Mapping[str, Any]] = []  # of the tokens before the first text
         self._reasoning: list[str] = []  # not empty while the reasoning item, which is the first, is open
+        self._text_events: dict[bool, TextEvent] = {}  # by whether they are for reasoning
         self._call_truncated = False
         self._response: dict[str, Any] = {}
 
@@ -46,6 +48,28 @@ class ResponseBuilder:
         self._call_truncated = isinstance(event, Completed) and event.call_truncated
         for chunk in self._chat.chunks(index, event):
             self._handle_chunk(chunk)
+
+    def add_text(self, index: int, output: Chunk) -> bytes | None:
+        text, is_reasoning = output.sole_text()
+        fragments = self._reasoning if is_reasoning else self._text
+        is_open = fragments and is_reasoning == bool(self._reasoning)
+        if not (text and is_open and self._chat.record_text(index, output)):
+            return None
+        fragments.append(text)
+        event = self._text_events.get(is_reasoning)
+        if event is None:
+            event = self._text_events[is_reasoning] = self._text_event(is_reasoning)
+        self._sequence_number += 1
+        return event.frame(text, self._sequence_number - 1)
+
+    def _text_event(self, is_reasoning: bool) -> TextEvent:
+        if is_reasoning:
+            kind = "response.reasoning_text.delta"
+            data = self._location(0) | {"delta": TEXT}
+        else:
+            kind = "response.output_text.delta"
+            data = self._text_location | {"delta": TEXT, "logprobs": []}
+        return TextEvent({"type": kind, "sequence_number": NUMBER, **data})
 
     def body(self) -> dict[str, Any]:
         return self._response
@@ -94,7 +118,7 @@ class ResponseBuilder:
             elif delta.get("content") or delta.get("tool_calls"):
                 self._close_reasoning("completed")
             if delta.get("content") or (self._text and self._unsent_logprobs):  # a token may end mid-character
-                self._add_text(delta.get("content") or "")
+                self._add_content(delta.get("content") or "")
             for call in delta.get("tool_calls") or ():
                 self._add_call_delta(call)
             if choice["finish_reason"] is not None:
@@ -133,7 +157,7 @@ class ResponseBuilder:
             self._output[0] |= {"status": status, "content": [part]}
             self._emit("response.output_item.done", output_index=0, item=self._output[0])
 
-    def _add_text(self, text: str) -> None:
+    def _add_content(self, text: str) -> None:
         if not self._text:
             self._open_message()
         self._text.append(text)
