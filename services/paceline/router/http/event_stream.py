@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from starlette.types import Send
 
-from paceline.runtime.http.connections import ChunkWriter
+from paceline.runtime.http.chunk_writer import ChunkWriter
 
 COMMENT = b": keep-alive\n\n"
 _HEADERS = {
@@ -19,12 +19,10 @@ _HEADERS = {
 class EventStream:
     """The status and ``headers`` are sent with the first bytes. Until then, another response can take its place."""
 
-    def __init__(
-        self, send: Send, headers: Callable[[], Mapping[str, str]], try_write: ChunkWriter | None = None
-    ) -> None:
+    def __init__(self, send: Send, headers: Callable[[], Mapping[str, str]], writer: ChunkWriter | None = None) -> None:
         self.started = False
         self._send = send
-        self._try_write = try_write
+        self._writer = writer
         self._headers = headers
         self._within_event = False
 
@@ -37,7 +35,7 @@ class EventStream:
             await self._send({"type": "http.response.start", "status": 200, "headers": raw_headers})
         if piece:
             self._within_event = not piece.endswith(b"\n\n")
-            if self._try_write is None or not self._try_write(piece):
+            if self._writer is None or not self._writer.try_write(piece):
                 await self._send({"type": "http.response.body", "body": piece, "more_body": True})
 
     async def comment(self) -> None:
@@ -45,5 +43,10 @@ class EventStream:
         if not self._within_event:
             await self.write(COMMENT)
 
+    def flush(self) -> None:
+        if self._writer is not None:
+            self._writer.flush()
+
     async def end(self) -> None:
+        self.flush()
         await self._send({"type": "http.response.body", "body": b""})

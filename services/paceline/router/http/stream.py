@@ -19,7 +19,7 @@ from paceline.router.http.event_stream import EventStream
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.keep_alive import Write, keeping_alive
 from paceline.router.tenants.meter import Meter
-from paceline.runtime.http.connections import chunk_writer
+from paceline.runtime.http.chunk_writer import ChunkWriter
 from paceline.runtime.http.errors import Json, dump
 from paceline.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
 from paceline.runtime.offload import offload
@@ -121,7 +121,7 @@ class GenerationResponse:
         return self._headers()
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        stream = EventStream(send, self._stream_headers, chunk_writer(scope))
+        stream = EventStream(send, self._stream_headers, ChunkWriter.of(scope))
         response = None
         try:
             async with aclosing(generate_choices(self.backend, self.meter)) as events:
@@ -192,6 +192,7 @@ class GenerationResponse:
                         await self._add_echoing_event(index, event)
                         await write(b"")
                         await self._send_edge(partial(self.builder.chunks, index, event), write)
+                        stream.flush()
                     frames = b""
                 if frames:
                     await write(frames)

@@ -10,25 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import h11
-from starlette.types import Scope
-from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from paceline.runtime.calls import SLOW_READER_S
+from paceline.runtime.http.chunk_writer import STATE_KEY, ChunkWriter
 from paceline.runtime.http.errors import error_response
 from paceline.types.errors import InvalidRequest
 
 HEAD_TIMEOUT_S = 10.0
 MAX_HEAD_BYTES = 32 * 1024
 _MALFORMED = InvalidRequest("request", expected=f"HTTP/1.1, its head within {MAX_HEAD_BYTES} bytes", got="other bytes")
-_CHUNK_WRITER = "paceline.chunk_writer"
-
-ChunkWriter = Callable[[bytes], bool]
 
 
 class ConnectionTracker:
@@ -104,7 +98,7 @@ class Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
-        self.app_state = {_CHUNK_WRITER: partial(_try_write_chunk, transport, self.flow)}  # each scope gets a copy
+        self.app_state = {STATE_KEY: ChunkWriter(transport, self.flow, self.loop)}  # each scope gets a copy
         self.peer = peer_of(self.client[0] if self.client else "")
         self._set_deadline("sent", self._head_timeout_s)
         self._tracker.wait(self)
@@ -172,26 +166,6 @@ class Connection(H11Protocol):
     def _clear_deadline(self, event: str) -> None:
         if event in self._deadlines:
             self._deadlines.pop(event).cancel()
-
-
-def chunk_writer(scope: Scope) -> ChunkWriter | None:
-    """Return a function that writes body bytes straight to the socket, if the request's connection allows that.
-
-    It skips the middleware and h11, which take longer than building a stream's chunk. The response must have started,
-    without a content length, and the bytes must not be empty. If it returns False, pass them to ASGI's ``send``, which
-    waits for a slow reader.
-    """
-    if scope.get("http_version") != "1.1":  # HTTP/1.0 has no chunked encoding
-        return None
-    writer: ChunkWriter | None = scope.get("state", {}).get(_CHUNK_WRITER)
-    return writer
-
-
-def _try_write_chunk(transport: asyncio.Transport, flow: FlowControl, data: bytes) -> bool:
-    if flow.write_paused or transport.is_closing():
-        return False
-    transport.write(b"%x\r\n%b\r\n" % (len(data), data))
-    return True
 
 
 def peer_of(address: str) -> str:

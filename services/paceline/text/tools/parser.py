@@ -23,7 +23,7 @@ from paceline.text.tools.syntax import CallObject, Keywords, Layout, Tags
 from paceline.text.tools.tag_boundaries import TagBoundaries
 from paceline.text.tools.tags import TagReader
 from paceline.text.tools.toolset import Toolset
-from paceline.types.chat import ToolDelta
+from paceline.types.chat import ParsedText, ToolDelta
 
 
 class ToolCallParser:
@@ -49,6 +49,7 @@ class ToolCallParser:
         self._deltas = Deltas()
         self._scanner = Scanner(self._deltas)
         self._bracketed: tuple[BracketReader, Conversion] | None = None  # the readers of the current call
+        self._prose: re.Pattern[str] | None = None  # set while the parser waits after text, with nothing held back
         self._parser = self._output()
 
     @property
@@ -71,6 +72,9 @@ class ToolCallParser:
 
     def feed(self, text: str) -> list[ToolDelta]:
         """Parse more output text and return the deltas that are now certain."""
+        if text and self._prose is not None and self._prose.fullmatch(text):
+            self._scanner.pass_text(len(text))
+            return [ParsedText(text)]
         self._scanner.append(text)
         next(self._parser, None)
         return self._deltas.drain()
@@ -95,6 +99,7 @@ class ToolCallParser:
         initials = "".join(sorted({layout.trigger[0] for layout in layouts}))
         plain = re.compile(f"(?:[{SPACE}]*+[^{re.escape(initials)}{SPACE}]++)*+")  # words, without trailing space
         while (yield from scanner.peek()):
+            self._prose = None
             if not scanner.available(plain):
                 yield from scanner.space()  # it is dropped if a call follows
                 char = yield from scanner.peek()
@@ -102,6 +107,7 @@ class ToolCallParser:
                     continue
                 scanner.position += len(char)
             scanner.emit_pending()
+            self._prose = plain
         scanner.emit_pending()
 
     def _try(self, layouts: Sequence[Layout]) -> Parse[bool]:

@@ -80,6 +80,12 @@ class Scanner:
         self._buffer = self._buffer[self.pending_from - self._offset :] + text
         self._offset = self.pending_from
 
+    def pass_text(self, num_chars: int) -> None:
+        """Count text that the caller has emitted itself. No input may be pending or unread."""
+        self._buffer = ""
+        self.position += num_chars
+        self._offset = self.pending_from = self.text_end = self.position
+
     # Input
 
     def since(self, start: int) -> str:
