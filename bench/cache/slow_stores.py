@@ -126,7 +126,7 @@ class StandaloneVerifier:
             if served.results:
                 break
         ttft_s = time.monotonic() - started
-        outcome = served[0].result.outcome
+        outcome = served.results[0].outcome
         assert isinstance(outcome, Verdict), outcome
         await self._thread.run(lambda: None)  # waits for the block copies that are queued on the engine's thread
         self._verifier.release(session_id, 1)

@@ -86,7 +86,7 @@ class DraftBuffer:
         self._max_drafts = min(max_drafts, MAX_PATH_TOKENS)
         self._vocab_size = vocab_size
         self._rows: Sequence[TreeRow] = (NO_CHAIN.row,)
-        self._exhausted = self._rows  # the text has left all of their paths
+        self._exhausted: Sequence[TreeRow] = self._rows  # the text has left all of their paths
 
     def replace_rows(self, rows: Sequence[TreeRow]) -> None:
         if rows[0].tree_id >= self._rows[0].tree_id:
@@ -99,7 +99,7 @@ class DraftBuffer:
     def is_growing(self, text_len: int) -> bool:
         """Whether a draft model is extending the tree, so that a newer one arrives in every step."""
         row = self._rows[0]
-        return row.draft_step_us > 0 and bool(row.tokens) and 0 <= text_len - row.position < MAX_PATH_TOKENS
+        return row.draft_step_us > 0 and 0 <= text_len - row.position < MAX_PATH_TOKENS
 
     def chain(self, text: Sequence[int], sampled: Sequence[int] = (), limit: int = MAX_PATH_TOKENS) -> Chain:
         """Return up to ``limit`` drafts for the round after ``text`` and the ``sampled`` tokens, which it lacks.
@@ -107,9 +107,12 @@ class DraftBuffer:
         The chain has the highest expected gain by the rule of ``Prices.best_prefix``.
         """
         rows = self._rows
-        if rows is self._exhausted or not 0 <= len(text) - rows[0].position < MAX_PATH_TOKENS:
+        if rows is self._exhausted:
             return NO_CHAIN
-        committed = [*text[rows[0].position :], *sampled]
+        position = rows[0].position
+        if not 0 <= len(text) - position < MAX_PATH_TOKENS:
+            return NO_CHAIN
+        committed = [*text[position:], *sampled]
         best = NO_CHAIN
         best_gain = -1.0
         is_exhausted = True
@@ -118,18 +121,16 @@ class DraftBuffer:
             if start == end:
                 continue
             is_exhausted = False
-            confidences = row.confidences[
-                start : start + min(end - start, row.max_draft_tokens, self._max_drafts, limit)
-            ]
+            confidences = row.confidences[start:end][: min(row.max_draft_tokens, self._max_drafts, limit)]
             costs = _unpack_costs(row.row_costs)
             length = 0
             survival = 1.0
             gain = path_gain = 0.0
-            for position, confidence in enumerate(confidences):
+            for depth, confidence in enumerate(confidences):
                 survival *= FRACTIONS[confidence]
-                gain += survival - costs[position]
+                gain += survival - costs[depth]
                 if gain >= path_gain:
-                    length = position + 1
+                    length = depth + 1
                     path_gain = gain
             if length and path_gain > best_gain:
                 drafts = _UNPACK[length](row.tokens, TOKEN_BYTES * start)

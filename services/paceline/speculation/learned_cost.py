@@ -6,6 +6,9 @@ import math
 from bisect import bisect_left
 from collections.abc import Sequence
 
+import numpy as np
+from numpy.typing import NDArray
+
 from paceline.speculation.cost import MAX_SLOWDOWN, CostCurve, non_decreasing
 
 # Standard deviations of logarithms, so roughly relative errors.
@@ -31,8 +34,8 @@ class LearnedCostCurve(CostCurve):
 
     def __init__(self, points: Sequence[tuple[int, float]] = ()) -> None:
         super().__init__(points)
-        self._covariance: list[list[float]] = []  # built with the first step, which may define the knots
-        self._drift: list[list[float]] = []
+        self._covariance: NDArray[np.float64] = np.empty(0)  # built with the first step, which may define the knots
+        self._drift: NDArray[np.float64] = np.empty(0)
         self._run_rows = self._run_length = 0  # the latest steps of equal size
 
     def report(self, step_id: int) -> tuple[tuple[int, float], ...]:
@@ -55,29 +58,24 @@ class LearnedCostCurve(CostCurve):
         if (num_skipped := self._run_length - SETTLING_STEPS) > 0:
             self._set_logs([value + math.log(self._scale) for value in self._logs])
             drift = min(num_skipped * SLOPE_DRIFT**2, INITIAL_SLOPE_ERROR**2)
-            distances = [math.log(knot / min(self._run_rows, self._rows[-1])) for knot in self._rows]
-            for row, one in zip(self._covariance, distances, strict=True):
-                for index, other in enumerate(distances):
-                    if one * other > 0:
-                        row[index] += drift * min(abs(one), abs(other))
+            distances = np.array([math.log(knot / min(self._run_rows, self._rows[-1])) for knot in self._rows])
+            on_same_side = np.outer(distances, distances) > 0
+            self._covariance += drift * np.minimum.outer(abs(distances), abs(distances)) * on_same_side
         self._run_rows, self._run_length, self._scale = rows, 0, 1.0
 
     def _filter(self, rows: int, seconds: float) -> None:
         error = math.log(seconds / self.seconds(rows))
-        if is_first := not self._covariance:
+        if is_first := not self._covariance.size:
             self._covariance = self._random_walk(INITIAL_LEVEL_ERROR, INITIAL_SLOPE_ERROR)
             self._drift = self._random_walk(LEVEL_DRIFT, SLOPE_DRIFT)
         left, right, weight = self._neighbours(rows)
-        gains = [(1 - weight) * row[left] + weight * row[right] for row in self._covariance]
-        variance = (1 - weight) * gains[left] + weight * gains[right] + STEP_NOISE**2
+        gains = (1 - weight) * self._covariance[:, left] + weight * self._covariance[:, right]
+        variance = float((1 - weight) * gains[left] + weight * gains[right]) + STEP_NOISE**2
         if not is_first and error**2 > OUTLIER_DEVIATIONS**2 * variance:  # a stall or a change of load, not of shape
             self._set_logs([value + OUTLIER_WEIGHT * min(error, math.log(MAX_SLOWDOWN)) for value in self._logs])
             return
-        logs = [value + gain * error / variance for value, gain in zip(self._logs, gains, strict=True)]
-        self._covariance = [
-            [value + drift - gain / variance * other for value, drift, other in zip(row, drifts, gains, strict=True)]
-            for row, drifts, gain in zip(self._covariance, self._drift, gains, strict=True)
-        ]
+        logs = [value + gain * error / variance for value, gain in zip(self._logs, gains.tolist(), strict=True)]
+        self._covariance = self._covariance + self._drift - (gains / variance)[:, None] * gains
         self._set_logs(non_decreasing(logs))
 
     @property
@@ -87,10 +85,10 @@ class LearnedCostCurve(CostCurve):
     def _set_logs(self, logs: list[float]) -> None:
         self._seconds = list(map(math.exp, logs))
 
-    def _random_walk(self, level: float, slope: float) -> list[list[float]]:
+    def _random_walk(self, level: float, slope: float) -> NDArray[np.float64]:
         """Return the covariance of a common error, plus one that accumulates with the logarithm of the rows."""
         distances = [math.log(rows / self._rows[0]) for rows in self._rows]
-        return [[level**2 + slope**2 * min(one, other) for other in distances] for one in distances]
+        return np.array([[level**2 + slope**2 * min(one, other) for other in distances] for one in distances])
 
     def _neighbours(self, rows: float) -> tuple[int, int, float]:
         """Return the knots around ``rows``, and the weight of the right one."""

@@ -63,7 +63,8 @@ class TokenBytes:
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer = tokenizer
-        self.special = {i: token.content for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        self._added = tokenizer.get_added_tokens_decoder()
+        self.special = {i: token.content for i, token in self._added.items() if token.special}
         # Decoders treat the first token specially, so after a partial character this token stands in as context.
         plain_tokens = (token for token in range(tokenizer.get_vocab_size()) if self._is_plain(self._decode([token])))
         self._anchor = list(islice(plain_tokens, 1))
@@ -77,8 +78,10 @@ class TokenBytes:
 
     def added(self, token: int, context: list[int]) -> tuple[bytes, list[int]]:
         """Return the bytes a text token appends after ``context`` (initially empty), and the next context."""
-        preceding, text = self._decode(context), self._decode([*context, token])
-        text = text[len(preceding) :]
+        data = b""
+        if self._context_free and token not in self._added:  # reading its name is many times faster than decoding it
+            data = _byte_level_bytes(self._tokenizer.id_to_token(token) or "")
+        text = data.decode(errors="replace") or self._decode([*context, token])[len(self._decode(context)) :]
         if REPLACEMENT not in text:
             if self._context_free:
                 self.known_texts[token] = text
@@ -93,7 +96,7 @@ class TokenBytes:
         """Return ``within_text`` of every token, given their names by id."""
         pieces = [b""] * (max(names) + 1)
         if self._context_free:  # reading a byte-level token's name is many times faster than decoding it
-            for token in names.keys() - self._tokenizer.get_added_tokens_decoder().keys():
+            for token in names.keys() - self._added.keys():
                 pieces[token] = _byte_level_bytes(names[token])
         return [piece or self.within_text(token) for token, piece in enumerate(pieces)]
 

@@ -36,20 +36,29 @@ class _RunningStep:
         self.start_ns = time.time_ns()  # wall clock, for tracing
         self.follow_up: Callable[[Any], tuple[Any, Callable[[], Any]] | None] | None = None
         self.following: _RunningStep | None = None
+        self._thread = thread
+        self._loop = loop
+        self._has_tried_follow_up = False
         self._not_begun = threading.Lock()
         self._not_begun.acquire()
-        self.future = thread.submit(partial(self._run, work, thread, loop), loop)
+        self.future = thread.submit(partial(self._run, work), loop)
 
     def hand_over(self) -> None:
         """Release the GIL until the step has begun. Otherwise host work would precede the step, not overlap it."""
         self._not_begun.acquire(timeout=HANDOVER_S)
 
-    def _run(self, work: Callable[[], Any], thread: ComputeThread, loop: asyncio.AbstractEventLoop) -> Any:
+    def start_follow_up(self, outcome: Any) -> None:
+        follow_up = self.follow_up
+        if follow_up is None or self._has_tried_follow_up:
+            return
+        self._has_tried_follow_up = True
+        if (prepared := follow_up(outcome)) is not None:
+            self.following = _RunningStep(*prepared, self._thread, self._loop)
+
+    def _run(self, work: Callable[[], Any]) -> Any:
         self._not_begun.release()
         outcome = work()
-        follow_up = self.follow_up
-        if follow_up is not None and (prepared := follow_up(outcome)) is not None:
-            self.following = _RunningStep(*prepared, thread, loop)
+        self.start_follow_up(outcome)
         return outcome
 
 
@@ -139,6 +148,7 @@ class StepLoop:
         plan, started_s = step.plan, self._clock()
         try:
             outcome = await with_time_limit(step.future, self._step_timeout_s)
+            step.start_follow_up(outcome)  # in case the step ended before its predecessor was committed
         except Exception as error:
             self._running = step.follow_up = None
             self._num_failures += 1

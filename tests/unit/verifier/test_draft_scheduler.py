@@ -1,5 +1,6 @@
 """Which draft tokens a step verifies."""
 
+import random
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, product
@@ -8,7 +9,7 @@ from operator import mul
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.speculation.draft_scheduler import DraftOffer, select
+from paceline.speculation.draft_scheduler import DraftOffer, select, select_packed
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal
@@ -114,3 +115,12 @@ def test_malformed_confidences_are_refused(confidence):
     message.confidence.extend(confidence)
     with pytest.raises(InvalidRequest, match="confidence"):
         wire.from_verify_task(message)
+
+
+def test_packed_confidences_select_the_same_tokens() -> None:
+    rng = random.Random(0)
+    for _ in range(200):
+        chains = [bytes(rng.choices((0, 10, 128, 255), k=rng.randrange(5))) for _ in range(4)]
+        offers = [DraftOffer(len(chain), [value / 255 for value in chain]) for chain in chains]
+        budget = rng.randrange(12)
+        assert select_packed(chains, budget) == select(offers, budget)

@@ -78,3 +78,30 @@ async def test_results_are_delivered_while_the_next_step_runs() -> None:
     with contextlib.suppress(asyncio.CancelledError):
         await running
     loop.close()
+
+
+class LateScript(Script):
+    """The follow-up of the first step is ready only after the engine's thread has finished that step."""
+
+    def __init__(self, thread: ComputeThread) -> None:
+        super().__init__(plan(1))
+        self._thread = thread
+
+    def follow_up(self):
+        if self.events:
+            return None
+        ended = threading.Event()
+        self._thread.start(ended.set)
+        assert ended.wait(PATIENCE_S)
+        return lambda outcome: (plan(2), self.prepare(plan(2)))
+
+
+async def test_a_late_follow_up_still_spares_the_scheduler() -> None:
+    thread = ComputeThread("test")
+    script = LateScript(thread)
+    loop = StepLoop(script, script, thread, deliver=script.deliver, observe=None, clock=time.monotonic)
+    running = asyncio.create_task(loop.run())
+    await until(lambda: "deliver 2" in script.events, "the follow-up's results")
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    loop.close()

@@ -126,7 +126,9 @@ class KVStore:
         """
         if not self._pages_to_zero:
             return
-        fresh = [self._pages_to_zero.pop() for _ in range(len(self._pages_to_zero))]
+        fresh = []
+        while self._pages_to_zero:  # another thread may add pages, and none that this step writes may be left
+            fresh.append(self._pages_to_zero.pop())
         self.pages.index_fill_(0, index_tensor(fresh, self.pages.device), 0)
 
     @property

@@ -77,8 +77,12 @@ def schedule_step(
 
 
 def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int) -> None:
-    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.forced) for item in pending]
-    for item, count in zip(pending, select(offers, token_budget), strict=True):
+    counts = [item.num_draft_tokens for item in pending]
+    if sum(counts) > token_budget:
+        counts = select(
+            [DraftOffer(item.num_draft_tokens, item.confidence, item.forced) for item in pending], token_budget
+        )
+    for item, count in zip(pending, counts, strict=True):
         item.num_scheduled_drafts = count
 
 
@@ -166,8 +170,9 @@ class FairQueue:
         return session_id in self._queues.get(router_id, ())
 
     def push(self, router_id: str, session_id: str) -> None:
-        assert (router_id, session_id) not in self, session_id
-        self._queues.setdefault(router_id, {})[session_id] = None
+        queue = self._queues.setdefault(router_id, {})
+        assert session_id not in queue, session_id
+        queue[session_id] = None
 
     def remove(self, router_id: str, session_id: str) -> None:
         queue = self._queues.get(router_id)

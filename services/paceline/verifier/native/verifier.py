@@ -6,7 +6,7 @@ Only ``plan`` admits and preempts; the pages of sessions outside the running ste
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -206,8 +206,8 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
     def _schedulable(self) -> list[str]:
         return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
 
-    def _rows_by_tenant(self, now: float) -> Counter[str]:
-        rows: Counter[str] = Counter()
+    def _rows_by_tenant(self, now: float) -> dict[str, int]:
+        rows: defaultdict[str, int] = defaultdict(int)
         for session in self._table:
             if session.round is not None or session.last_active_s > now - PREEMPT_IDLE_S:
                 rows[session.ledger.opening.tenant] += session.num_uncomputed_tokens
@@ -302,6 +302,11 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
     start = session.num_computed_tokens
     drafts = session.round.drafts[: allocation.num_scheduled_drafts]
     engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
+    is_ordinary = not engine_judges_drafts and session.logits_processor is None and session.prompt_logprobs is None
+    if is_ordinary and allocation.num_uncomputed_tokens == 1:
+        tokens = (session.ledger.tokens[-1], *drafts)
+        options = opening.sampling, opening.prompt_len, opening.choice, (), opening.sampling.logprobs
+        return Slice(session.session_id, start, tokens, len(tokens), *options)
     # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
     draft_ids = tuple([token if token < vocab_size else 0 for token in drafts])
     return Slice(
