@@ -319,6 +319,9 @@ pace_faults:
   "concurrency 16, *": 0.9
   "concurrency 64, *": 0.89
 
+pace_guarded:  # provisional
+  "*, guarded / default, *": 0.7
+
 pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
   "served step time *": 1.39
   "sessions per message": 10
@@ -337,6 +340,20 @@ pace_replayed:
   "concurrency 16, * in-engine *": 0.34
   "concurrency 1, * baseline, *": 1.26
   "concurrency 16, * baseline, *": 0.9
+  # The rest are provisional.
+  "first token, *": 1.5
+  "memory, *": 1.05
+  "CPU per step, router *": 6
+  "CPU per step, all services *": 9
+  "*, 1 at a time, this / in-engine *": 0.73
+  "*, 16 at a time, this / in-engine *": 0.34
+  "*, 1 at a time, this / baseline, *": 0.85
+  "*, 16 at a time, this / baseline, *": 1
+  "*, 64 at a time, this / baseline, *": 1
+
+pace_serve:  # provisional
+  "HTTP, 16 at a time, *": 1
+  "HTTP, 64 at a time, *": 0.67
 
 pair_auto_chinese:
   "median speedup": 1.19
@@ -473,3 +490,4 @@ vllm_pace:
   "16 at a time, *": 0.87
   "64 at a time, unstreamed, *": 0.62
   "64 at a time, streamed, *": 0.4
+  "256 at a time, *": 0.4  # provisional

@@ -27,13 +27,13 @@ RELEASE = "72f6b428"
 RELEASE_VERSION = "0.4.0"
 RELEASE_0_3 = "cc9e22e7"  # for bars that demand a gain over that release
 _READY_PREFIX = "paceline ready "
-_SOURCE_FOLDERS = ("services", "clients/python")
+SOURCE_FOLDERS = ("services", "clients/python")
 _STOP_TIMEOUT_S = 60.0
 
 
-def add_against_option(options: argparse.ArgumentParser) -> None:
+def add_against_option(options: argparse.ArgumentParser, oldest: str = "82cfeeb") -> None:
     options.add_argument(
-        "--against", type=_checkout_folder, metavar="FOLDER", help="compare with a checkout of 82cfeeb or later"
+        "--against", type=_checkout_folder, metavar="FOLDER", help=f"compare with a checkout of {oldest} or later"
     )
 
 
@@ -48,21 +48,20 @@ def checkouts_to_compare(against: Path | None) -> dict[str, Path]:
     return {THIS: ROOT} | ({BASELINE: against} if against else {})
 
 
-def release_checkout(commit: str) -> Path:
+def release_checkout(commit: str, folders: Sequence[str] = SOURCE_FOLDERS) -> Path:
     """Return the source of a commit, unpacked into Paceline's cache on first use."""
 
     def unpack(staging: Path) -> Path:
         archive = str(staging / "source.tar")
-        command = ["git", "-C", str(ROOT), "archive", "--prefix=source/", "-o", archive, commit, *_SOURCE_FOLDERS]
+        command = ["git", "-C", str(ROOT), "archive", "--prefix=source/", "-o", archive, commit, *folders]
         subprocesses.run_tool(
             command, f"commit {commit} is not in this checkout's history; name a checkout with --against"
         )
         subprocesses.run_tool(["tar", "-xf", archive, "-C", str(staging)], f"cannot unpack commit {commit}")
         return staging / "source"
 
-    return cache_folder.ensure_built(
-        cache_folder.cache_root().absolute() / "bench" / f"source-{commit}", unpack, log_elapsed
-    )
+    name = "-".join(["source", commit, *(folder for folder in folders if folder not in SOURCE_FOLDERS)])
+    return cache_folder.ensure_built(cache_folder.cache_root().absolute() / "bench" / name, unpack, log_elapsed)
 
 
 def source_digest(checkout: Path) -> str:
@@ -77,7 +76,7 @@ def source_digest(checkout: Path) -> str:
 
 def checkout_environment(checkout: Path) -> dict[str, str]:
     """Return an environment in which Python imports Paceline from ``checkout``."""
-    paths = (str(checkout / part) for part in _SOURCE_FOLDERS)
+    paths = (str(checkout / part) for part in SOURCE_FOLDERS)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
 
 
@@ -112,13 +111,18 @@ class RunningCluster(NamedTuple):
 
 @contextmanager
 def paceline_up(
-    checkout: Path, options: Sequence[str], *, environment: Mapping[str, str] | None = None, log: Path | None = None
+    checkout: Path,
+    options: Sequence[str],
+    *,
+    environment: Mapping[str, str] | None = None,
+    log: Path | None = None,
+    subcommand: str = "up",
 ) -> Iterator[RunningCluster]:
     """Start a cluster on free ports and stop it afterwards. Raises RuntimeError if it does not become ready.
 
     ``environment`` has further variables, and ``log`` receives the command's standard error.
     """
-    command = module_command("paceline.cli.main", "up", "--http-port", "0", "--grpc-port", "0", *options)
+    command = module_command("paceline.cli.main", subcommand, "--http-port", "0", "--grpc-port", "0", *options)
     variables = {**checkout_environment(checkout), **(environment or {})}
     with log.open("w+") if log else tempfile.TemporaryFile("w+") as errors:
         process = psutil.Popen(

@@ -5,7 +5,9 @@ runner is replaced by a queue of timed steps, so neither pays for preparing a st
 Paceline's lookups gain nothing. One client sends the same new prompts to each server in turn through /v1/completions,
 and times whole requests, from sending the first to the end of the last.
 
-Bars: the share is at least 0.95 with 1, 16 and 64 requests, streamed and unstreamed; both return the same text.
+If Paceline streams several tokens per chunk, vLLM also runs with a `stream_interval` of that size, which has no bar.
+
+Bars: the share is at least 1 with 64 or more streams, and otherwise at least 0.95; all return the same text.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import sys
 import tempfile
 from argparse import Namespace
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,9 +34,11 @@ from bench.vllm_engine import servers
 from bench.vllm_engine.timed_device import STEP_S, TOKENS
 
 PROMPT_TOKENS = 64
-WARM_UP_TOKENS = 32
+WARM_UP_TOKENS = 128  # enough to show the size of the chunks
 MIN_SHARE = 0.95
-PACELINE, PLAIN = "Paceline", "vllm serve"
+MIN_BUSY_SHARE = 1.0
+BUSY_STREAMS = 64
+PACELINE, PLAIN, CHUNKED = "Paceline", "vllm serve", "vllm serve with equal chunks"
 VLLM_ARGS = (
     "--distributed-executor-backend=bench.vllm_engine.timed_executor.TimedExecutor",
     "--max-model-len=2048",
@@ -66,19 +71,37 @@ def valid_texts(samples: list[servers.Sample]) -> list[bytes]:
 async def compare(urls: Mapping[str, str], num_requests: int, stream: bool, arguments: Namespace) -> bool:
     case = f"{num_requests} at a time, {'streamed' if stream else 'unstreamed'}"
     generator = random.Random(case)  # noqa: S311
-    samples: dict[str, list[servers.Sample]] = {name: [] for name in urls}
-    for turn, max_tokens in enumerate([WARM_UP_TOKENS, *[arguments.max_tokens] * arguments.pairs]):
+
+    def new_prompts() -> list[list[int]]:
         # vLLM repeats a prompt that ends within a character, so the last token is fixed.
-        prompts = [[*generator.choices(TOKENS, k=PROMPT_TOKENS - 1), TOKENS[0]] for _ in range(num_requests)]
-        for name in sorted(urls, reverse=bool(turn % 2)):
-            samples[name].append(await servers.take_sample(urls[name], prompts, max_tokens=max_tokens, stream=stream))
-    rates = {name: [sample.tokens_per_s for sample in taken[1:]] for name, taken in samples.items()}
+        return [[*generator.choices(TOKENS, k=PROMPT_TOKENS - 1), TOKENS[0]] for _ in range(num_requests)]
+
+    sides = {name: partial(servers.take_sample, url, stream=stream) for name, url in urls.items()}
+    warm_up = {name: await take(new_prompts(), max_tokens=WARM_UP_TOKENS) for name, take in sides.items()}
+    latest = warm_up[PACELINE]
+    if stream and round(latest.tokens_per_chunk) > 1:
+        sides[CHUNKED] = partial(sides[PLAIN], cache_salt="chunked")  # the same server must prefill the prompts again
+    samples: dict[str, list[servers.Sample]] = {name: [] for name in sides}
+    for turn in range(arguments.pairs):
+        prompts = new_prompts()
+        for name in stats.alternating(turn, sides):
+            options: dict[str, Any] = {"stream_interval": round(latest.tokens_per_chunk)} if name == CHUNKED else {}
+            samples[name].append(await sides[name](prompts, max_tokens=arguments.max_tokens, **options))
+            latest = samples[PACELINE][-1]
+    rates = {name: [sample.tokens_per_s for sample in taken] for name, taken in samples.items()}
     for name, values in rates.items():
-        shares = [rate * STEP_S / num_requests for rate in values]
-        print(f"{case}, {name}: {stats.spread(shares)} of the device's {num_requests / STEP_S:.0f} tokens/s")
-    same_text = stats.bars({f"{case}, the same text": valid_texts(samples[PACELINE]) == valid_texts(samples[PLAIN])})
+        shares = stats.spread([rate * STEP_S / num_requests for rate in values])
+        sizes = stats.spread([sample.tokens_per_chunk for sample in samples[name]])
+        print(
+            f"{case}, {name}: {shares} of the device's {num_requests / STEP_S:.0f} tokens/s; tokens per chunk {sizes}"
+        )
+    if CHUNKED in rates:
+        print(f"{case}, share with equal chunks: {stats.ratio(rates[PACELINE], rates[CHUNKED])}")
+    texts = {tuple(valid_texts(taken)) for taken in samples.values()}
+    same_text = stats.bars({f"{case}, the same text": len(texts) == 1})
     share = stats.ratio(rates[PACELINE], rates[PLAIN])
-    return stats.at_least(f"{case}, share of the throughput of {PLAIN}", share, MIN_SHARE) and same_text
+    bar = MIN_BUSY_SHARE if stream and num_requests >= BUSY_STREAMS else MIN_SHARE
+    return stats.at_least(f"{case}, share of the throughput of {PLAIN}", share, bar) and same_text
 
 
 async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
@@ -87,16 +110,18 @@ async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
     spec = ClusterSpec(model=str(model), engine="vllm", engine_args=args, settings=settings, log_dir=logs)
     async with LocalCluster(spec) as cluster, servers.vllm_serve(model, args, logs / "vllm.log") as url:
         urls = {PACELINE: cluster.http_url, PLAIN: url}
-        met = [await compare(urls, size, stream, arguments) for size in arguments.requests for stream in (False, True)]
+        modes = (True,) if arguments.streamed else (False, True)
+        met = [await compare(urls, size, stream, arguments) for size in arguments.requests for stream in modes]
     return all(met)
 
 
 def main() -> int:
     options = base_parser(__doc__)
     add = options.add_argument
-    add("--requests", type=int, nargs="+", default=[1, 16, 64], help="concurrent requests (default: %(default)s)")
+    add("--requests", type=int, nargs="+", default=[1, 16, 64, 256], help="at a time (default: %(default)s)")
+    add("--streamed", action="store_true", help="leave out the unstreamed cases")
     add("--pairs", type=int, default=stats.MIN_REPEATS, help="timings per case (default and minimum: %(default)s)")
-    add("--max-tokens", type=int, default=SampleSize(256, quick=32), help="per response (default: %(default)s)")
+    add("--max-tokens", type=int, default=SampleSize(512, quick=32), help="per response (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as model:

@@ -88,6 +88,7 @@ async def complete(http: httpx.AsyncClient, prompt: Sequence[int], **options: An
 class Sample(NamedTuple):
     tokens_per_s: float
     texts: list[str]
+    tokens_per_chunk: float
 
 
 async def take_sample(url: str, prompts: Sequence[Sequence[int]], *, stream: bool = False, **options: Any) -> Sample:
@@ -111,7 +112,9 @@ async def take_sample(url: str, prompts: Sequence[Sequence[int]], *, stream: boo
         elapsed_s = time.perf_counter() - started_s
     responses = [_events(body) if stream else [json.loads(body)] for body in bodies]
     texts = ["".join(choice["text"] for event in events for choice in event["choices"]) for events in responses]
-    return Sample(sum(events[-1]["usage"]["completion_tokens"] for events in responses) / elapsed_s, texts)
+    num_tokens = sum(events[-1]["usage"]["completion_tokens"] for events in responses)
+    num_chunks = sum(bool(choice["text"]) for events in responses for event in events for choice in event["choices"])
+    return Sample(num_tokens / elapsed_s, texts, num_tokens / max(1, num_chunks))
 
 
 def _events(body: bytes) -> list[Any]:

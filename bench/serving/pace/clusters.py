@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 
 import psutil
 import yaml
+from paceline.engine.fake.meter import FOLDER_VARIABLE
 from paceline.local.child import ProcessSpec
 from paceline.local.supervisor import Supervisor
 
@@ -23,8 +25,10 @@ from bench.speculation.replay.engine import Curve
 from bench.speculation.replay.processes import Addresses
 
 Pids = Mapping[str, tuple[int, ...]]
+WORKERS = ("verifier", "draft")
+SERVICES = (*WORKERS, "router")
 
-# It runs in a checkout of release 0.3.0 or later, until its input ends.
+# It runs in either checkout, until its input ends.
 _SERVE_REPLAY = """
 import json, pathlib, sys
 from bench.speculation.replay.processes import replay_workers
@@ -37,18 +41,43 @@ with replay_workers(pathlib.Path(sys.argv[1]), *curves) as workers:
 
 class Endpoint(NamedTuple):
     address: str
+    http_url: str
     pids: Pids
+    api_key: str = ""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {}
+
+    def resident_mb(self) -> dict[str, float]:
+        return {name: psutil.Process(*self.pids[name]).memory_info().rss / 1e6 for name in SERVICES}
+
+
+@contextmanager
+def metering_engines() -> Iterator[None]:
+    """Make the engines of the processes that start in this block count their work in ``meter_folder``."""
+    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
+        os.environ[FOLDER_VARIABLE] = folder
+        try:
+            yield
+        finally:
+            del os.environ[FOLDER_VARIABLE]
+
+
+def meter_folder() -> Path:
+    return Path(os.environ[FOLDER_VARIABLE])
 
 
 def endpoint_of(cluster: RunningCluster) -> Endpoint:
     services = cluster.service_processes()
-    workers = {name: (services[name].pid,) for name in ("verifier", "draft")}
-    return _endpoint(cluster.addresses["grpc"], services["router"].pid, cluster.router_replica().pid, workers)
+    workers = {name: (services[name].pid,) for name in WORKERS}
+    pids = _with_router(workers, services["router"].pid, cluster.router_replica().pid)
+    return Endpoint(cluster.addresses["grpc"], cluster.addresses["http"], pids)
 
 
-def _endpoint(address: str, host_pid: int, replica_pid: int, workers: Pids) -> Endpoint:
+def _with_router(workers: Pids, host_pid: int, replica_pid: int) -> Pids:
     ray = {host_pid, *(child.pid for child in psutil.Process(host_pid).children(recursive=True))} - {replica_pid}
-    return Endpoint(address, {**workers, "router": (replica_pid,), "Ray": tuple(ray)})
+    return {**workers, "router": (replica_pid,), "Ray": tuple(ray)}
 
 
 def listening_pids(workers: Addresses) -> Pids:
@@ -81,7 +110,7 @@ async def router_for(
             (ready,) = await supervisor.start(
                 ProcessSpec("router", command, environment=checkout_environment(checkout))
             )
-            yield _endpoint(ready.address, ready.pid, ready.pids[0], pids)
+            yield Endpoint(ready.address, f"http://{ready.http}", _with_router(pids, ready.pid, ready.pids[0]))
         finally:
             await supervisor.stop()
 

@@ -1,4 +1,4 @@
-"""The cases with a fake engine, whose step lasts as long as a GPU's."""
+"""The cases without useful drafts, on a fake engine whose step lasts as long as a GPU's."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from itertools import count, islice, product
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib.checkout import BASELINE, THIS, RunningCluster, paceline_up
+from bench.serving.pace.baseline import checkouts
+from bench.serving.pace.clients import sdk_completions
 from bench.serving.pace.clusters import Endpoint, endpoint_of, frozen, router_for, router_settings
-from bench.serving.pace.samples import Load, Sample, Setting, judge, judge_ratio, measure_in_turn, take_sample
+from bench.serving.pace.samples import Load, Sample, Setting, judge, measure_in_turn, ratios, take_sample
 from bench.speculation.replay.processes import Addresses, network_delay
 
 STEP_S = 0.008
@@ -31,23 +33,23 @@ _SEEDS = count()
 
 def engine_share(sample: Sample) -> float:
     """Return the share of one token per request and step. Lucky drafts are left out, or they would hide idle time."""
-    return (sample.num_tokens - sample.num_accepted) / len(sample.outputs) * STEP_S / sample.seconds
+    return (sample.num_tokens - sample.counts["accepted_tokens"]) / len(sample.answers) * STEP_S / sample.seconds
 
 
 def _new_load(concurrency: int, num_tokens: int, speculation: Speculation = AUTO) -> Load:
     options = {"max_tokens": num_tokens, "temperature": TEMPERATURE, "speculation": speculation}
-    return [[{"prompt": f"{seed} hi", "seed": seed, **options}] for seed in islice(_SEEDS, concurrency)]
+    return [{"prompt": f"{seed} hi", "seed": seed, **options} for seed in islice(_SEEDS, concurrency)]
 
 
-async def _sample_new_text(endpoint: Endpoint, load: Load, streamed: bool) -> Sample:
+async def _sample_new_text(endpoint: Endpoint, load: Load) -> Sample:
     """Change the seeds, because the draft worker would look up the responses that another setting received."""
-    reseeded = [[{**request, "seed": next(_SEEDS)} for request in requests] for requests in load]
-    return await take_sample(endpoint, reseeded, streamed)
+    reseeded = [{**request, "seed": next(_SEEDS)} for request in load]
+    return await take_sample(sdk_completions, endpoint, reseeded)
 
 
 async def _warm_up(*endpoints: Endpoint) -> None:
     for endpoint in endpoints:
-        await take_sample(endpoint, _new_load(max(MIN_SHARES), QUICK_TOKENS))
+        await take_sample(sdk_completions, endpoint, _new_load(max(MIN_SHARES), QUICK_TOKENS))
 
 
 async def plain(cluster: RunningCluster, arguments: Namespace) -> bool:
@@ -56,17 +58,17 @@ async def plain(cluster: RunningCluster, arguments: Namespace) -> bool:
     met = True
     with ExitStack() as stack:
         endpoints = {THIS: endpoint_of(cluster)}
-        if arguments.against:
-            endpoints[BASELINE] = endpoint_of(stack.enter_context(paceline_up(arguments.against, UP_OPTIONS)))
+        if baseline := checkouts(arguments).get(BASELINE):
+            endpoints[BASELINE] = endpoint_of(stack.enter_context(paceline_up(baseline, UP_OPTIONS)))
         await _warm_up(*endpoints.values())
-        settings = {name: partial(take_sample, endpoint) for name, endpoint in endpoints.items()}
-        for concurrency, speculation in product(MIN_SHARES, (OFF, AUTO)):
+        settings = {name: partial(take_sample, sdk_completions, endpoint) for name, endpoint in endpoints.items()}
+        for concurrency, speculation in product(arguments.streams, (OFF, AUTO)):
             label = f"concurrency {concurrency}, speculation {speculation.mode}"
-            loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats + 1)]
-            figures = await measure_in_turn(label, settings, loads, engine_share)
-            met &= judge(label, figures[THIS], MIN_SHARES[concurrency])
-            if arguments.against:
-                met &= judge_ratio(f"{label}, this / baseline", figures[THIS], figures[BASELINE], 1.0)
+            loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats)]
+            samples = await measure_in_turn(label, settings, loads)
+            met &= judge(label, list(map(engine_share, samples[THIS])), MIN_SHARES.get(concurrency))
+            if baseline:
+                met &= judge(f"{label}, this / baseline", ratios(engine_share, samples[THIS], samples[BASELINE]), 1.0)
     return met
 
 
@@ -75,9 +77,9 @@ async def faults(cluster: RunningCluster, arguments: Namespace) -> bool:
     print(f"SIMULATED step times; share of the engine's rate in auto mode, with {num_tokens} tokens per request")
     direct, config = endpoint_of(cluster), router_settings(cluster)
 
-    async def sample_frozen(load: Load, streamed: bool) -> Sample:
+    async def sample_frozen(load: Load) -> Sample:
         with frozen(cluster.service_processes()["draft"]):
-            sample = await _sample_new_text(direct, load, streamed)
+            sample = await _sample_new_text(direct, load)
         await _until_drafting(direct)
         return sample
 
@@ -90,13 +92,15 @@ async def faults(cluster: RunningCluster, arguments: Namespace) -> bool:
                 "undisturbed": partial(_sample_new_text, direct),
                 "frozen": sample_frozen,
             }
-            for concurrency in MIN_SHARES:
+            for concurrency in arguments.streams:
                 label = f"concurrency {concurrency}"
-                loads = [_new_load(concurrency, num_tokens) for _ in range(arguments.repeats + 1)]
-                figures = await measure_in_turn(label, settings, loads, engine_share)
-                undisturbed = figures.pop("undisturbed")
-                for fault, disturbed in figures.items():
-                    met &= judge_ratio(f"{label}, {fault} / undisturbed", disturbed, undisturbed, MIN_FAULT_RATIO)
+                loads = [_new_load(concurrency, num_tokens) for _ in range(arguments.repeats)]
+                samples = await measure_in_turn(label, settings, loads)
+                undisturbed = samples.pop("undisturbed")
+                for fault, disturbed in samples.items():
+                    met &= judge(
+                        f"{label}, {fault} / undisturbed", ratios(engine_share, disturbed, undisturbed), MIN_FAULT_RATIO
+                    )
     return met
 
 

@@ -1,27 +1,53 @@
-"""The case that compares a replayed pair with ideal drafting inside the engine."""
+"""The cases that stream chats from engines which replay a recorded pair."""
 
 from __future__ import annotations
 
 import asyncio
+import json
+import tempfile
 from argparse import Namespace
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
+from itertools import product
+from pathlib import Path
 
 from bench.lib import stats
-from bench.lib.checkout import BASELINE, THIS, checkouts_to_compare
+from bench.lib.checkout import BASELINE, THIS
+from bench.serving.pace import floor
+from bench.serving.pace.baseline import checkouts
+from bench.serving.pace.clients import CHAT_APIS, greedy_chat, http_chats
 from bench.serving.pace.clusters import Endpoint, listening_pids, replay_workers_of, router_for
 from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
-from bench.serving.pace.samples import Load, Sample, judge, judge_ratio, measure_in_turn, take_sample
+from bench.serving.pace.samples import (
+    Load,
+    Sample,
+    Setting,
+    first_token_ms,
+    judge,
+    measure_in_turn,
+    ratios,
+    take_sample,
+    tokens_per_s,
+)
 from bench.speculation.pair import workload
-from bench.speculation.replay.engine import Curve, expected_output, prompt_of
+from bench.speculation.replay.engine import Curve, expected_output
+from bench.speculation.replay.processes import Addresses
 from bench.speculation.replay.recording import Position, Recording, load_recording, recording_file
 
 DRAFT_STEP_S = 0.0015
 PROMPTS_PER_KIND = 1
+NUM_ANSWERS = 16
+WARM_UP_TOKENS = 96
+FIRST_TOKEN_PAIRS = 21
 MAX_K = 64
-MIN_RATIOS = {1: 1.0, 16: 0.85}  # by concurrency
-MIN_BASELINE_RATIOS = {1: 1.1, 16: 1.2}
+MIN_IN_ENGINE_RATIOS = {1: 1.0, 16: 0.9}  # by streams
+MIN_BASELINE_RATIOS = {1: 1.0, 16: 1.7, 64: 2.0}
+MIN_GUARDED_RATIO = 0.9
+_API_KEY = "example-key"
+_TENANT = {"tenant": "acme", "admin": True, "tokens_per_day": 10**9, "responses_per_month": 10**6}
+_PARAMETERS = {"type": "object", "properties": {"city": {"type": "string"}}}
+_TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": _PARAMETERS}}]
 
 
 def in_engine_s(output: Sequence[Position], k: int) -> float:
@@ -46,45 +72,135 @@ def _flat(step_s: float) -> Curve:
     return (1, step_s), (4096, step_s)
 
 
-async def measure(arguments: Namespace) -> bool:
+def long_answers(recording: Recording, count: int) -> Recording:
+    """Join the recorded outputs. Each answer starts at another point, so that streams do not move in lockstep."""
+    text = [position for output in recording for position in output]
+    starts = (index * len(text) // count for index in range(count))
+    return [text[start:] + text[:start] for start in starts]
+
+
+@contextmanager
+def recorded_answers(arguments: Namespace) -> Iterator[Path]:
     prompts = workload.load(workload.HELD_OUT, PROMPTS_PER_KIND)
-    path = await asyncio.to_thread(recording_file, arguments.model, arguments.draft_model, prompts)
-    recording = [output[: QUICK_TOKENS if arguments.quick else None] for output in load_recording(path)]
-    expected = {prompt_of(i): tuple(expected_output(recording, i, len(output))) for i, output in enumerate(recording)}
-    requests = [
-        {"prompt": prompt, "max_tokens": len(output), "temperature": 0, "seed": index}
-        for index, (prompt, output) in enumerate(expected.items())
-    ]
-    best_s, best_k = best_in_engine(recording)
-    num_tokens = sum(map(len, recording))
+    recording = load_recording(recording_file(arguments.model, arguments.draft_model, prompts))
+    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
+        path = Path(folder, "answers.json")
+        path.write_text(json.dumps(long_answers(recording, NUM_ANSWERS)))
+        yield path
+
+
+class ReplayCluster:
+    def __init__(self, path: Path, workers: Addresses, endpoint: Endpoint, arguments: Namespace) -> None:
+        self.workers = workers
+        self.endpoint = endpoint
+        self.recording = [output[: QUICK_TOKENS if arguments.quick else None] for output in load_recording(path)]
+        self.num_tokens = len(self.recording[0])
+        self._repeats = arguments.repeats
+
+    async def compare(self, label: str, settings: Mapping[str, Setting], streams: int) -> dict[str, list[Sample]]:
+        """Raises RuntimeError if an answer is not the recorded one."""
+        seeds = [stream % NUM_ANSWERS for stream in range(streams)]
+        for setting in settings.values():
+            await setting([greedy_chat(seed, min(WARM_UP_TOKENS, self.num_tokens)) for seed in seeds])
+        load = [greedy_chat(seed, self.num_tokens) for seed in seeds]
+        samples = await measure_in_turn(label, settings, [load] * self._repeats)
+        expected = [bytes(expected_output(self.recording, seed, self.num_tokens)).decode() for seed in seeds]
+        for name, taken in samples.items():
+            if any([answer.text for answer in sample.answers] != expected for sample in taken):
+                raise RuntimeError(f"{label}, {name}: an answer differs from the recording")
+        return samples
+
+
+@asynccontextmanager
+async def replay_cluster(checkout: Path, arguments: Namespace) -> AsyncIterator[ReplayCluster]:
+    curves = _flat(STEP_S), _flat(DRAFT_STEP_S)
+    with recorded_answers(arguments) as path, replay_workers_of(checkout, path, curves) as workers:
+        async with router_for(workers, listening_pids(workers), {}, checkout) as endpoint:
+            yield ReplayCluster(path, workers, endpoint, arguments)
+
+
+async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
+    total_s, best_k = best_in_engine(cluster.recording)
+    best_s = total_s / NUM_ANSWERS
     print(f"SIMULATED step times; {arguments.model} with {arguments.draft_model}")
-    print(f"each client requests all {len(recording)} recorded outputs ({num_tokens} tokens), one after another")
-    speedup = num_tokens * STEP_S / best_s
+    print(f"streamed chats of {cluster.num_tokens} tokens, each checked against the recording")
+    speedup = cluster.num_tokens * STEP_S / best_s
     print(f"in-engine drafting (computed): K = {best_k}, {speedup:.2f} times as fast as plain decoding")
-    met = identical = True
-
-    async def checked(endpoint: Endpoint, load: Load, streamed: bool) -> Sample:
-        nonlocal identical
-        sample = await take_sample(endpoint, load, streamed)
-        identical &= sample.outputs == [expected[request["prompt"]] for client in load for request in client]
-        return sample
-
+    met = True
     async with AsyncExitStack() as stack:
-        settings = {}
-        for side, checkout in checkouts_to_compare(arguments.against).items():
-            workers = stack.enter_context(replay_workers_of(checkout, path, (_flat(STEP_S), _flat(DRAFT_STEP_S))))
-            endpoint = await stack.enter_async_context(router_for(workers, listening_pids(workers), {}, checkout))
-            settings[side] = partial(checked, endpoint)
-        for concurrency, bar in MIN_RATIOS.items():
-            label = f"concurrency {concurrency}, tokens/s, this / in-engine drafting"
-            starts = [client % len(requests) for client in range(concurrency)]
-            load = [requests[start:] + requests[:start] for start in starts]
-            for setting in settings.values():
-                await setting([client[:1] for client in load], streamed=False)  # warm-up
-            loads = [load] * (arguments.repeats + 1)
-            figures = await measure_in_turn(label, settings, loads, lambda ours: best_s / ours.seconds)
-            met &= judge(label, figures[THIS], bar)
-            if arguments.against:
-                label = f"concurrency {concurrency}, tokens/s, this / baseline"
-                met &= judge_ratio(label, figures[THIS], figures[BASELINE], MIN_BASELINE_RATIOS[concurrency])
-    return stats.bars({"all outputs equal the recording": identical}) and met
+        endpoints = {THIS: cluster.endpoint}
+        if baseline := checkouts(arguments).get(BASELINE):
+            endpoints[BASELINE] = (await stack.enter_async_context(replay_cluster(baseline, arguments))).endpoint
+        for streams, api in product(arguments.streams, arguments.apis):
+            label = f"{api}, {streams} at a time"
+            settings = {side: partial(take_sample, CHAT_APIS[api], endpoint) for side, endpoint in endpoints.items()}
+            samples = await cluster.compare(label, settings, streams)
+            shares = [best_s / sample.seconds for sample in samples[THIS]]
+            judge(f"{label}, this / one token per step", [speedup * share for share in shares], None)
+            met &= judge(f"{label}, this / in-engine drafting", shares, MIN_IN_ENGINE_RATIOS.get(streams))
+            if baseline:
+                gains = ratios(tokens_per_s, samples[THIS], samples[BASELINE])
+                met &= judge(f"{label}, this / baseline", gains, MIN_BASELINE_RATIOS.get(streams))
+                delays = ratios(first_token_ms, samples[THIS], samples[BASELINE])
+                met &= judge(f"first token, {label}, this / baseline", delays, 1.0, stats.at_most)
+            if arguments.floor and (api, streams) == ("HTTP", floor.STREAMS):
+                met &= await asyncio.to_thread(floor.compare, arguments.floor, samples[THIS])
+        if baseline:
+            met &= await _compare_first_tokens(endpoints)
+            met &= _compare_memory(endpoints)
+    return met
+
+
+async def _compare_first_tokens(endpoints: Mapping[str, Endpoint]) -> bool:
+    """Short answers give many more pairs than the long ones."""
+    settings = {side: partial(take_sample, http_chats, endpoint) for side, endpoint in endpoints.items()}
+    samples = await measure_in_turn("short answers", settings, [[greedy_chat(0, 8)]] * FIRST_TOKEN_PAIRS)
+    delays = ratios(first_token_ms, samples[THIS], samples[BASELINE])
+    return judge("first token, short answers, this / baseline", delays, 1.0, stats.at_most)
+
+
+def _compare_memory(endpoints: Mapping[str, Endpoint]) -> bool:
+    print("\nresident MB after all loads")
+    totals = {}
+    for side, endpoint in endpoints.items():
+        sizes = endpoint.resident_mb()
+        totals[side] = sum(sizes.values())
+        print(f"  {side}:", ", ".join(f"{name} {size:.0f}" for name, size in sizes.items()))
+    return stats.at_most("memory, this / baseline", totals[THIS] / totals[BASELINE], 1.0)
+
+
+@contextmanager
+def _guarded_settings() -> Iterator[dict[str, object]]:
+    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
+        keys = Path(folder, "keys.yaml")
+        keys.write_text(json.dumps({_API_KEY: _TENANT}))
+        yield {
+            "api_keys_file": str(keys),
+            "budget_state_folder": f"{folder}/budgets",
+            "audit": {"folder": f"{folder}/audit"},
+            "reasoning_parser": "think",
+            "tool_format": "hermes",
+        }
+
+
+async def guarded(cluster: ReplayCluster, arguments: Namespace) -> bool:
+    print("SIMULATED step times; a second router with keys, budgets, the audit log, and reasoning and tool parsers")
+    print("its requests declare a tool; the parsers read all text, but find no reasoning and no call")
+
+    async def sample_guarded(load: Load) -> Sample:
+        with_tools = [{**request, "tools": _TOOLS} for request in load]
+        return await take_sample(http_chats, endpoint._replace(api_key=_API_KEY), with_tools)
+
+    settings: dict[str, Setting] = {
+        "guarded": sample_guarded,
+        "default": partial(take_sample, http_chats, cluster.endpoint),
+    }
+    met = True
+    with _guarded_settings() as config:
+        async with router_for(cluster.workers, cluster.endpoint.pids, config) as endpoint:
+            for streams in arguments.streams:
+                label = f"HTTP, {streams} at a time"
+                samples = await cluster.compare(label, settings, streams)
+                shares = ratios(tokens_per_s, samples["guarded"], samples["default"])
+                met &= judge(f"{label}, guarded / default", shares, MIN_GUARDED_RATIO)
+    return met

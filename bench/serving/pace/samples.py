@@ -5,107 +5,120 @@ from __future__ import annotations
 import asyncio
 import statistics
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
 
-from paceline_client import AsyncClient, Generation
+import aiohttp
+from paceline.engine.fake.meter import read_work
 
 from bench.lib import stats
 from bench.lib.usage import usages
-from bench.serving.pace.clusters import Endpoint
+from bench.serving.pace.clients import Answer, Connect, Request
+from bench.serving.pace.clusters import WORKERS, Endpoint, meter_folder
 
 SAMPLE_TIMEOUT_S = 300.0
-Request = Mapping[str, Any]  # the arguments of ``AsyncClient.generate``
-Load = Sequence[Sequence[Request]]  # concurrent clients, each of which sends its requests one after another
+Load = Sequence[Request]  # sent at once
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
     seconds: float
-    outputs: Sequence[tuple[int, ...]]
-    num_accepted: int  # draft tokens
-    cpu_s: Mapping[str, float]  # by process
+    answers: Sequence[Answer]
+    counts: Counter[str]  # the router's counters, the verifier's steps, and each engine's rows
+    cpu_s: Mapping[str, float]  # by process; the workers' engines have entries of their own
 
     @property
     def num_tokens(self) -> int:
-        return sum(map(len, self.outputs))
+        return sum(answer.num_tokens for answer in self.answers)
 
 
-Setting = Callable[[Load, bool], Awaitable[Sample]]  # the flag selects streaming
-
-
-class Figures(NamedTuple):
-    unstreamed: Sequence[float]
-    streamed: float
+Setting = Callable[[Load], Awaitable[Sample]]
+Figure = Callable[[Sample], float]
 
 
 def tokens_per_s(sample: Sample) -> float:
     return sample.num_tokens / sample.seconds
 
 
-async def take_sample(endpoint: Endpoint, load: Load, streamed: bool = False) -> Sample:
-    async with asyncio.timeout(SAMPLE_TIMEOUT_S), AsyncClient(endpoint.address) as client:
+def first_token_ms(sample: Sample) -> float:
+    return 1e3 * statistics.median(answer.first_token_s for answer in sample.answers)
 
-        async def generate(request: Request) -> Generation:
-            if not streamed:
-                return await client.generate(**request)
-            async with client.stream(**request) as stream:
-                return await stream.result()
 
-        async def send(requests: Sequence[Request]) -> list[Generation]:
-            return [await generate(request) for request in requests]
+def cpu_ms_per_step(sample: Sample, *processes: str) -> float:
+    return 1e3 * sum(sample.cpu_s[name] for name in processes) / sample.counts["steps"]
 
-        await client.models()  # connects
-        before = usages(endpoint.pids)
-        started, started_cpu_s = time.perf_counter(), time.process_time()
-        by_client = await asyncio.gather(*map(send, load))
-        seconds, client_cpu_s = time.perf_counter() - started, time.process_time() - started_cpu_s
-        after = usages(endpoint.pids)
-    responses = [response for responses in by_client for response in responses]
-    return Sample(
-        seconds,
-        [response.token_ids for response in responses],
-        sum(response.speculation.accepted_tokens for response in responses),
-        {name: (after[name] - before[name]).spent.cpu_ms / 1e3 for name in after} | {"client": client_cpu_s},
-    )
+
+async def take_sample(connect: Connect, endpoint: Endpoint, load: Load) -> Sample:
+    async with asyncio.timeout(SAMPLE_TIMEOUT_S), connect(endpoint) as send:
+        earlier_counts = await _read_counts(endpoint)
+        earlier_cpu_s = _read_cpu_s(endpoint)
+        started, client_started_s = time.perf_counter(), time.process_time()
+        responses = await asyncio.gather(*map(send, load))
+        seconds, client_s = time.perf_counter() - started, time.process_time() - client_started_s
+        cpu_s = {name: total - earlier_cpu_s[name] for name, total in _read_cpu_s(endpoint).items()}
+        counts = await _read_counts(endpoint) - earlier_counts
+    return Sample(seconds, [parse() for parse in responses], counts, cpu_s | {"client": client_s})
+
+
+async def _read_counts(endpoint: Endpoint) -> Counter[str]:
+    url = f"{endpoint.http_url}/internal/status"
+    async with aiohttp.request("GET", url, headers=endpoint.headers, raise_for_status=True) as response:
+        counts: Counter[str] = Counter((await response.json())["stats"]["rounds"])
+    work = {name: read_work(meter_folder(), *endpoint.pids[name]) for name in WORKERS}
+    counts.update(steps=work["verifier"].steps, verifier_rows=work["verifier"].rows, draft_rows=work["draft"].rows)
+    return counts
+
+
+def _read_cpu_s(endpoint: Endpoint) -> dict[str, float]:
+    cpu_s = {name: usage.spent.cpu_ms / 1e3 for name, usage in usages(endpoint.pids).items()}
+    for name in WORKERS:
+        engine_s = read_work(meter_folder(), *endpoint.pids[name]).cpu_s
+        cpu_s[name] -= engine_s
+        cpu_s[f"{name}'s engine"] = engine_s
+    return cpu_s
 
 
 async def measure_in_turn(
-    label: str, settings: Mapping[str, Setting], loads: Sequence[Load], figure: Callable[[Sample], float]
-) -> dict[str, Figures]:
-    """Run each load with every setting in alternating order, and print the figures. The last load is streamed."""
+    label: str, settings: Mapping[str, Setting], loads: Sequence[Load]
+) -> dict[str, list[Sample]]:
+    """Run each load with every setting in alternating order, and describe the samples."""
     samples: dict[str, list[Sample]] = {name: [] for name in settings}
     for index, load in enumerate(loads):
         for name in stats.alternating(index, settings):
-            samples[name].append(await settings[name](load, index == len(loads) - 1))
+            samples[name].append(await settings[name](load))
     print(f"\n{label}")
-    figures = {}
-    for name, (*unstreamed, streamed) in samples.items():
-        print(f"  {name}: {_describe(unstreamed, figure)}")
-        print(f"  {name}, streamed: {_describe([streamed], figure)}", flush=True)
-        figures[name] = Figures([figure(sample) for sample in unstreamed], figure(streamed))
-    return figures
+    for name, taken in samples.items():
+        _describe(name, taken)
+    return samples
 
 
-def _describe(samples: Sequence[Sample], figure: Callable[[Sample], float]) -> str:
-    num_tokens = sum(sample.num_tokens for sample in samples)
-    accepted = sum(sample.num_accepted for sample in samples) / num_tokens
-    cpu_s = {name: sum(sample.cpu_s[name] for sample in samples) for name in samples[0].cpu_s}
-    cpu = ", ".join(f"{name} {1e6 * seconds / num_tokens:.0f}" for name, seconds in cpu_s.items())
-    values = " ".join(f"{figure(sample):.3g}" for sample in samples)
-    return f"{values}; {accepted:.1%} of tokens from drafts; CPU µs per token: {cpu}"
+def _describe(name: str, samples: Sequence[Sample]) -> None:
+    counts = sum((sample.counts for sample in samples), Counter[str]())
+    rates = " ".join(f"{tokens_per_s(sample):.0f}" for sample in samples)
+    first_token = stats.spread([first_token_ms(sample) for sample in samples])
+    step_ms = 1e3 * sum(sample.seconds for sample in samples) / counts["steps"]
+    print(f"  {name}: tokens/s {rates}; first token, ms {first_token}; ms per step {step_ms:.1f}")
+    rounds = counts["rounds"]
+    ahead = counts["ahead_hits"] + counts["ahead_misses"] + counts["ahead_absent"]
+    print(
+        f"    per round: accepted tokens {counts['accepted_tokens'] / rounds:.2f}, "
+        f"target rows {counts['verifier_rows'] / rounds:.2f}, draft rows {counts['draft_rows'] / rounds:.2f}; "
+        f"drafted ahead {ahead / rounds:.0%}, tree hits {counts['ahead_hits'] / max(1, ahead):.0%}, "
+        f"no tree {counts['ahead_absent'] / max(1, ahead):.0%}"
+    )
+    cpu_ms = {part: statistics.median(cpu_ms_per_step(sample, part) for sample in samples) for part in samples[0].cpu_s}
+    print("    CPU ms per step:", ", ".join(f"{part} {ms:.2f}" for part, ms in cpu_ms.items()), flush=True)
 
 
-def judge(name: str, figures: Figures, bar: float) -> bool:
-    """Judge the median. It is shown with the range, and marked inconclusive if samples fall on both sides."""
-    values = figures.unstreamed
+def ratios(figure: Figure, ours: Sequence[Sample], reference: Sequence[Sample]) -> list[float]:
+    return [figure(a) / figure(b) for a, b in zip(ours, reference, strict=True)]
+
+
+def judge(name: str, values: Sequence[float], bar: float | None, bound: Callable[..., bool] = stats.at_least) -> bool:
+    """Judge the median, if there is a bar. It is marked inconclusive if samples fall on both sides."""
     estimate = stats.Interval(statistics.median(values), min(values), max(values))
-    return stats.at_least(f"{name}, median [range] of {len(values)},", estimate, bar)
-
-
-def judge_ratio(name: str, ours: Figures, reference: Figures, bar: float) -> bool:
-    pairs = zip(ours.unstreamed, reference.unstreamed, strict=True)
-    ratios = Figures([a / b for a, b in pairs], ours.streamed / reference.streamed)
-    print(f"  {name}, streamed: {ratios.streamed:.3g}")
-    return judge(name, ratios, bar)
+    if bar is None:
+        print(f"  {name}: {estimate}", flush=True)
+        return True
+    return bound(f"{name}, median [range] of {len(values)},", estimate, bar)

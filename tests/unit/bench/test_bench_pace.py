@@ -1,11 +1,15 @@
 """``bench pace``: its computed baseline, its figures and its choice of cases."""
 
+from collections import Counter
+
 import pytest
 
+from bench.serving.pace import floor
 from bench.serving.pace.__main__ import parse_options
+from bench.serving.pace.clients import Answer, parse_stream
 from bench.serving.pace.fake import engine_share
-from bench.serving.pace.replayed import best_in_engine, in_engine_s
-from bench.serving.pace.samples import Figures, Sample, judge_ratio, measure_in_turn, tokens_per_s
+from bench.serving.pace.replayed import best_in_engine, in_engine_s, long_answers
+from bench.serving.pace.samples import Sample, judge, ratios, tokens_per_s
 from bench.speculation.replay.recording import Position
 
 HIT, MISS = Position(0, [0.9]), Position(3, [0.4])
@@ -22,26 +26,43 @@ def test_the_baseline_uses_its_best_k(output, ms, k):
     assert best_in_engine([output]) == (pytest.approx(ms / 1e3), k)
 
 
+def sample_of(*lengths, cpu_s=None, **counts):
+    return Sample(1.0, [Answer("", length, 0.01) for length in lengths], Counter(counts), cpu_s or {})
+
+
 def test_accepted_drafts_do_not_raise_the_share_of_the_engines_rate():
-    assert engine_share(Sample(1.0, [(0,) * 125] * 2, 50, {})) == pytest.approx(0.8)
+    assert engine_share(sample_of(125, 125, accepted_tokens=50)) == pytest.approx(0.8)
 
 
-def test_a_bar_judges_the_median_of_the_unstreamed_pairs():
-    ours, reference = Figures([9, 18, 60], 100), Figures([10, 20, 30], 1)
-    assert judge_ratio("x", ours, reference, 0.89)
-    assert not judge_ratio("x", ours, reference, 0.97)
+def test_a_bar_judges_the_median_of_the_pairs():
+    values = ratios(tokens_per_s, [*map(sample_of, (9, 18, 60))], [*map(sample_of, (10, 20, 30))])
+    assert judge("x", values, 0.89)
+    assert not judge("x", values, 0.97)
 
 
-async def test_only_the_last_load_is_streamed():
-    async def setting(load, streamed):
-        return Sample(2.0 if streamed else 1.0, [(0,)] * len(load), 0, {})
-
-    figures = await measure_in_turn("x", {"a": setting}, [[[]] * n for n in (1, 2, 3)], tokens_per_s)
-    assert figures == {"a": Figures([1, 2], 1.5)}
+def test_every_long_answer_has_the_whole_recording():
+    assert long_answers([[1, 2, 3], [4]], 2) == [[1, 2, 3, 4], [3, 4, 1, 2]]
 
 
-def test_cases_that_share_a_cluster_run_first():
-    assert parse_options(["--cases", "faults,replayed,plain"]).cases == ["plain", "faults", "replayed"]
+def test_only_a_complete_stream_counts():
+    parts = [b'data: {"choices": [{"delta": {"con', b'tent": "ab"}}]}\n\n']
+    parts.append(b'data: {"choices": [], "usage": {"completion_tokens": 2}}\n\ndata: [DONE]\n\n')
+    response = [b"HTTP/1.1 200 OK\r\n\r\n", *(b"%x\r\n%s\r\n" % (len(part), part) for part in parts)]
+    assert parse_stream(b"".join(response)) == ("ab", 2)
+    with pytest.raises(RuntimeError, match="ended early"):
+        parse_stream(b"".join(response[:-1]))
+
+
+@pytest.mark.parametrize(("router_s", "draft_s", "met"), [(4, 8, True), (6, 1, False), (4, 10, False)])
+def test_the_floor_bounds_the_router_and_all_services_without_engines(router_s, draft_s, met, tmp_path):
+    script = tmp_path / "floor.py"
+    script.write_text("print('CPU ms per step: verifier 1.0, draft 1.0, router 2.0, client 9.0')")
+    cpu_s = {"verifier": 1, "draft": draft_s, "router": router_s, "draft's engine": 100}
+    assert floor.compare(script, [sample_of(1, cpu_s=cpu_s, steps=1000)]) is met
+
+
+def test_cases_that_share_a_cluster_run_together():
+    assert parse_options(["--cases", "faults,replayed,plain"]).cases == ["replayed", "plain", "faults"]
 
 
 @pytest.mark.parametrize(("case", "message"), [("real", "compare --cases requests"), ("plan", "unknown case")])

@@ -1,0 +1,41 @@
+"""The source to compare with, which gets this checkout's stand-in engines so that only the services differ."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from argparse import Namespace
+from pathlib import Path
+
+from paceline.engine.loader import cache_folder
+
+from bench.lib.checkout import BASELINE, RELEASE, RELEASE_VERSION, SOURCE_FOLDERS, THIS, release_checkout, source_digest
+from bench.lib.machine import ROOT
+from bench.lib.progress import log_elapsed
+
+_FOLDERS = (*SOURCE_FOLDERS, "bench")
+_ENGINES = ("services/paceline/engine/fake/*.py", "services/paceline/simulation/replay.py")
+
+
+def checkouts(arguments: Namespace) -> dict[str, Path]:
+    """Return the sides of a comparison, and name the baseline in the report."""
+    if arguments.alone:
+        return {THIS: ROOT}
+    name = arguments.against.name if arguments.against else f"release {RELEASE_VERSION}"
+    print(f"the baseline is {name}, with this checkout's stand-in engines and client")
+    return {THIS: ROOT, BASELINE: _with_our_engines(arguments.against or release_checkout(RELEASE, _FOLDERS))}
+
+
+def _with_our_engines(checkout: Path) -> Path:
+    engines = sorted(path for pattern in _ENGINES for path in ROOT.glob(pattern))
+
+    def build(staging: Path) -> Path:
+        for folder in _FOLDERS:
+            shutil.copytree(checkout / folder, staging / "source" / folder)
+        for path in engines:
+            shutil.copy(path, staging / "source" / path.relative_to(ROOT))
+        return staging / "source"
+
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, engines))).hexdigest()[:12]
+    name = f"pace-{source_digest(checkout)}-{digest}"
+    return cache_folder.ensure_built(cache_folder.cache_root().absolute() / "bench" / name, build, log_elapsed)

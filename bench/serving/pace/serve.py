@@ -1,0 +1,54 @@
+"""The case that anyone can repeat with one command: a fake pair under ``paceline serve``."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from contextlib import ExitStack
+from functools import partial
+
+from bench.lib import stats
+from bench.lib.checkout import THIS, paceline_up
+from bench.serving.pace.baseline import checkouts
+from bench.serving.pace.clients import Request, greedy_chat, http_chats
+from bench.serving.pace.clusters import endpoint_of
+from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
+from bench.serving.pace.samples import judge, measure_in_turn, take_sample, tokens_per_s
+
+OPTIONS = (
+    "fake:step_ms=8,order=6 --draft-model fake:step_ms=1.5,order=6,quality=0.9 "
+    "--set router.draft_ahead=always --cache none"
+)
+OUTPUT_TOKENS = 1000
+MIN_SPEEDUPS = {16: 1.7, 64: 1.4}  # by streams
+
+
+def _chat(seed: int, num_tokens: int) -> Request:
+    """All chat prompts end alike and so have the same answer, which must not be looked up.
+
+    The prompt is short, so that 64 whole chats fit in the default KV cache.
+    """
+    messages = [{"role": "user", "content": str(seed)}]
+    return {**greedy_chat(seed, num_tokens), "messages": messages, "speculation": {"continuations": False}}
+
+
+async def measure(arguments: Namespace) -> bool:
+    num_tokens = QUICK_TOKENS if arguments.quick else OUTPUT_TOKENS
+    print(f"SIMULATED step times; paceline serve {OPTIONS}")
+    print(f"greedy chats of {num_tokens} tokens; all have the same answer, so lookups of earlier ones are off")
+    met = True
+    texts = set()
+    with ExitStack() as stack:
+        settings = {}
+        for side, checkout in checkouts(arguments).items():
+            cluster = stack.enter_context(paceline_up(checkout, OPTIONS.split(), subcommand="serve"))
+            settings[side] = partial(take_sample, http_chats, endpoint_of(cluster))
+            await settings[side]([_chat(0, num_tokens)])  # warm-up, after which the engines know the logits
+        for streams in arguments.streams:
+            label = f"HTTP, {streams} at a time"
+            load = [_chat(seed, num_tokens) for seed in range(streams)]
+            for side, samples in (await measure_in_turn(label, settings, [load] * arguments.repeats)).items():
+                speedups = [tokens_per_s(sample) * STEP_S / streams for sample in samples]
+                bar = MIN_SPEEDUPS.get(streams) if side == THIS else None
+                met &= judge(f"{label}, {side} / one token per step", speedups, bar)
+                texts |= {answer.text for sample in samples for answer in sample.answers}
+    return stats.bars({"no answer differs": len(texts) == 1}) and met
