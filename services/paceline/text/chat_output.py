@@ -7,10 +7,10 @@ therefore restores its state after a failover, even within a call's arguments.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from paceline.text.output_processor import TokenReader, make_stop_matcher
 from paceline.text.reasoning import Block, ReasoningMarkers
@@ -42,6 +42,11 @@ class OutputSpec:
     include_stop: bool = False
 
 
+class ChunkReader(TokenReader, Protocol):
+    def feed_known(self, tokens: Sequence[int]) -> str | None:
+        """Consume the tokens and return their text if each is plain text in any context. Otherwise return None."""
+
+
 class ChatOutputParser:
     """Parses one output. Tool calls are recognised after the reasoning, or if they end both it and the output.
 
@@ -52,7 +57,7 @@ class ChatOutputParser:
         session_id: Determines the ids of calls, so that a resumed stream repeats them.
     """
 
-    def __init__(self, spec: OutputSpec, reader: TokenReader, *, block: Block, session_id: str) -> None:
+    def __init__(self, spec: OutputSpec, reader: ChunkReader, *, block: Block, session_id: str) -> None:
         self.num_reasoning_tokens = 0  # between the markers, without the sentence that a budget adds
         self._spec = spec
         self._reader = reader
@@ -91,8 +96,7 @@ class ChatOutputParser:
 
     def feed(self, tokens: Sequence[int]) -> list[Delta]:
         """Parse more tokens, without a stop token that has no text, and return the deltas that became final."""
-        if self._tags.keys().isdisjoint(tokens) and all(map(self._reader.is_text, tokens)):
-            self._feed_text_tokens(tokens)
+        if self._tags.keys().isdisjoint(tokens) and self._feed_text_tokens(tokens):
             return self._take_deltas()
         for token in tokens:
             tag = self._tags.get(token, "")
@@ -122,25 +126,30 @@ class ChatOutputParser:
                 self._add_tool_deltas(self._tools.finish(ended_turn=ended_turn))
         return self._take_deltas()
 
-    def _feed_text_tokens(self, tokens: Sequence[int]) -> None:
-        """Parse them as one text, unless the reasoning may begin or end among them, since its tokens are counted."""
-        texts = list(map(self._reader.feed, tokens))
-        if self._spec.stop:
-            texts = [self._before_stop(text, flush=False) for text in texts]
-        joined = "".join(texts)
+    def _feed_text_tokens(self, tokens: Sequence[int]) -> bool:
+        """Parse the tokens, or return False if one is special."""
+        reader = self._reader
+        texts: Iterable[str]
+        if not self._spec.stop and (joined := reader.feed_known(tokens)) is not None:
+            texts = map(reader.read, tokens)
+        elif all(map(reader.is_text, tokens)):
+            texts = [self._before_stop(reader.feed(token), flush=False) for token in tokens]
+            joined = "".join(texts)
+        else:
+            return False
         splitter = self._splitter
-        if splitter is None or splitter.is_plain_content(joined):
-            self._add_content(joined)
-            return
         budget = self._spec.budget
         is_within_budget = budget is None or self._budget_used + len(tokens) <= budget.num_tokens
-        if is_within_budget and splitter.is_plain_reasoning(joined):
+        if splitter is None or splitter.is_plain_content(joined):
+            self._add_content(joined)
+        elif is_within_budget and splitter.is_plain_reasoning(joined):
             self._budget_used += len(tokens)
             self.num_reasoning_tokens += len(tokens)
             self._add_reasoning(self._unclosed.feed(joined))
-            return
-        for token, text in zip(tokens, texts, strict=True):
-            self._split(splitter, token, text, "")
+        else:  # the reasoning may begin or end here, and its tokens are counted
+            for token, text in zip(tokens, texts, strict=True):
+                self._split(splitter, token, text, "")
+        return True
 
     def _decode(self, token: int, is_marker: bool) -> str:
         """Return a token's text, within the stop strings. Special tokens may be skipped outside markers and calls."""

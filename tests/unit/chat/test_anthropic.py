@@ -116,7 +116,8 @@ async def test_a_full_context_is_not_reported_as_max_tokens():
 
 async def test_the_arguments_of_eager_tools_stream_and_calls_keep_their_order():
     tools = [{"name": "tide", "eager_input_streaming": True}, {"name": "wind"}]
-    async with scripted_cluster(Script(CALL + CALL.replace("tide", "wind") + CALL)) as served:
+    script = Script(CALL + CALL.replace("tide", "wind") + CALL)
+    async with scripted_cluster(script, stream_merge_ms=0, credit=1) as served:  # a chunk for each round
         stream = events(await served.http.post("/v1/messages", json=BODY | {"tools": tools, "stream": True}))
     assert [event["content_block"]["name"] for event in stream if "content_block" in event] == ["tide", "wind", "tide"]
     for index in range(3):

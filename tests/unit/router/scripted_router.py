@@ -216,5 +216,8 @@ class _Characters:
     def feed(self, token):
         return {number: text for text, number in SPECIAL.items()}.get(token) or chr(token)
 
+    def feed_known(self, tokens):
+        return None
+
     def flush(self):
         return ""

@@ -12,9 +12,8 @@ from itertools import chain
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.session import SessionSpec
 from paceline.text.chat_format import ChatFormat
-from paceline.text.chat_output import ChatOutputParser, OutputSpec
+from paceline.text.chat_output import ChatOutputParser, ChunkReader, OutputSpec
 from paceline.text.codec import TextCodec
-from paceline.text.output_processor import TokenReader
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
 from paceline.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
@@ -29,7 +28,7 @@ _PROMPT_TAIL_TOKENS = 64  # enough for an empty reasoning block, at one byte per
 _REPLAY_BATCH_TOKENS = 1024  # parsed before yielding to the event loop
 _NO_TOOLS = "[]"
 
-MakeReader = Callable[[Sequence[int]], TokenReader]  # takes the preceding tokens
+MakeReader = Callable[[Sequence[int]], ChunkReader]  # takes the preceding tokens
 
 
 class ChatTurn:
