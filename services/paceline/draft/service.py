@@ -235,6 +235,8 @@ class LaneRunner:
                 continue
             self._deliver(batch.expired)
             await self._run(batch)
+            if batch.ahead is not None:
+                await asyncio.sleep(0)  # the stream writes the trees before the next run takes the GIL
 
     async def _until_woken(self) -> None:
         """Wait for new work, or until a task's wait for features times out."""

@@ -162,4 +162,6 @@ def _draft_after(tokens: Sequence[int], end: int, length: int, max_tokens: int) 
 def _match_length(tokens: Sequence[int], end: int, length: int) -> int:
     """Count the matching tokens before ``end`` and ``length``, up to MAX_MATCH_TOKENS."""
     limit = min(end, MAX_MATCH_TOKENS)
+    if tokens[end - limit : end] == tokens[length - limit : length]:  # as throughout a long copy
+        return limit
     return next((n for n in range(limit) if tokens[end - 1 - n] != tokens[length - 1 - n]), limit)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from paceline.engine.interface import DraftSequence
 
 Ints = NDArray[np.int64]
-Floats = NDArray[np.float64]
+Floats = NDArray[np.floating]
 
 
 def ranges(starts: Ints, counts: Ints) -> Ints:

@@ -47,14 +47,14 @@ class StandInStepper:
             contexts = [engine.write(one.session_id, one.start, one.pending) for one in sequences]
             predicted = self._predict(batch, contexts)
             runners_up, odds = runners_up_among(predicted.likeliest, predicted.probabilities, predicted.tokens)
-            tokens, confidences, runners_up, odds = (
-                column.reshape(batch.num_steps, num_sequences, *column.shape[1:]).swapaxes(0, 1)
-                for column in (predicted.tokens, predicted.confidences, runners_up, odds)
-            )
-            for one, chain, length in zip(sequences, tokens.tolist(), batch.lengths.tolist(), strict=True):
+            columns = (predicted.tokens, predicted.confidences, runners_up, odds)
+            shape = batch.num_steps, num_sequences
+            by_sequence = [column.reshape(*shape, *column.shape[1:]).swapaxes(0, 1) for column in columns]
+            chains = Chains._make([*by_sequence, duration_s])
+            for one, chain, length in zip(sequences, chains.tokens.tolist(), batch.lengths.tolist(), strict=True):
                 if length > 1:
                     engine.write(one.session_id, one.start + len(one.pending), chain[: length - 1])
-        return Chains(tokens, confidences, runners_up, odds, duration_s)
+        return chains
 
     def _predict(self, batch: ChainBatch, contexts: list[Context]) -> Predictions:
         """Return the predictions for all sequences, step after step."""

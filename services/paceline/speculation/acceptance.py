@@ -15,6 +15,7 @@ PRIOR_WEIGHT = 12.0  # tokens
 WINDOW_TOKENS = 400.0  # effective averaging window, in tokens per bucket
 SESSION_DECAY = 0.99  # of all counts, per new session: a drafter that stopped being used is eventually tried again
 OFFSET_LEARNING_RATE = 0.15
+MAX_SINGLE_UPDATES = 16  # a longer draft is scored in one update
 MAX_OFFSET_CHANGE = 1.5  # in one update from many tokens
 OFFSET_DECAY = 1 - 1 / 128  # per round
 
@@ -61,10 +62,20 @@ class SessionAcceptance:
     def begin_round(self, text: Sequence[int], base_len: int) -> None:
         """Score the previous round's drafts against ``text[:base_len]``, up to the first mismatch."""
         self._offset *= OFFSET_DECAY
+        buckets = []
+        is_accepted = True
         for (token, bucket), committed in zip(self._drafts, text[self._base_len : base_len], strict=False):
-            self.observe(bucket, accepted=token == committed)
-            if token != committed:
+            buckets.append(bucket)
+            if not (is_accepted := token == committed):
                 break
+        if len(buckets) > MAX_SINGLE_UPDATES:
+            seen = [buckets.count(bucket) for bucket in range(max(buckets) + 1)]
+            rejected = [0] * len(seen)
+            rejected[buckets[-1]] = int(not is_accepted)
+            self.observe_counts(seen, rejected)
+        else:
+            for count, bucket in enumerate(buckets, 1):
+                self.observe(bucket, accepted=is_accepted or count < len(buckets))
         self._base_len = base_len
         self._drafts = []
 

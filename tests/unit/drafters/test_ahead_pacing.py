@@ -10,9 +10,10 @@ from paceline.engine.stand_in_chains import stand_in_stepper
 from paceline.types.params import SamplingParams
 
 
-def paced(step_s=1.0, host_s=0.25):
+def paced(step_s=1.0, host_s=0.25, num_branches=64):
     pacing = Pacing()
-    pacing.observe(step_s, host_s, best_step_s=1.0, interval_s=6.0, was_full=True)
+    pacing.observe(step_s, host_s)
+    pacing.adapt_width(num_branches, host_s, best_step_s=1.0, interval_s=6.0, was_full=True)
     return pacing
 
 
@@ -31,10 +32,15 @@ def test_a_pass_ends_in_time(until_due_s, until_commits_s, num_steps):
     assert paced().num_steps(until_due_s, until_commits_s) == num_steps
 
 
+def test_a_slow_host_does_not_shrink_passes_to_single_steps():
+    assert paced(host_s=2.0).num_steps(0.0, 9.0) == 4
+
+
 def test_either_a_slow_model_or_a_slow_host_narrows_the_trees():
     assert paced().width > INITIAL_WIDTH
     assert paced(step_s=2.0).width < INITIAL_WIDTH
     assert paced(host_s=2.0).width < INITIAL_WIDTH
+    assert paced(host_s=2.0, num_branches=4).width > INITIAL_WIDTH, "fewer would not relieve the host"
 
 
 @pytest.mark.parametrize(("num_starts", "host_s", "wait_s"), [(1, 0, 3.4), (1, 0.5, 2.9), (1, 9, 2.2), (2, 0, 4.6)])

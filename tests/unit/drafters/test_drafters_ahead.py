@@ -264,6 +264,17 @@ def test_a_long_prompt_is_prefilled_in_chunks_while_other_trees_grow(defer_prefi
     assert max(plan.rows for plan in bench.engine.plans) <= 32
 
 
+def test_the_model_rests_while_the_text_keeps_leaping_beyond_its_trees():
+    bench = Bench()
+    state = bench.open()
+    bench.grow(1)
+    for num_tokens, has_tree in ((40, True), (40, False), (1, False), (40, False), (6, True)):
+        state.tokens += bench.text(num_tokens)
+        before = bench.engine.rows
+        bench.grow(3)
+        assert bool(bench.check_tree(state)) == (bench.engine.rows > before) == has_tree
+
+
 def test_a_token_that_the_model_lacks_ends_only_its_own_sessions_trees():
     bench = Bench()
     state, other = bench.open(), bench.open("other")
@@ -439,6 +450,8 @@ def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
     *others, copier = states
     for state in states:
         bench.request(state, proposer_limits=(("small", 0),))
+    bench.step()
+    for state in states:
         state.tokens += bench.text(20)
     for token in range(40):
         copier.tokens.append(token)

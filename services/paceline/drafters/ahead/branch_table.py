@@ -16,12 +16,12 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.speculation.length import NUM_LEVELS
 
 RING = 128  # positions that a row remembers: more than a branch's lag, a commit and a tree's depth together
-ZERO = np.array(0)
-ONE = np.array(1)
-_RING = np.array(RING)
-_RING_MASK = np.array(RING - 1)
+ZERO: Ints = np.array(0)
+ONE: Ints = np.array(1)
+_RING: Ints = np.array(RING)
+_RING_MASK: Ints = np.array(RING - 1)
 _WHOLE_RING = np.dtype((np.void, 8 * RING))
-_NUM_LEVELS = np.array(NUM_LEVELS)
+_NUM_LEVELS: Ints = np.array(NUM_LEVELS)
 _INITIAL_ROWS = 16
 
 

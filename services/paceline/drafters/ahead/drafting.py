@@ -165,6 +165,9 @@ class AheadDrafting:
             if session.text_len >= session.calibration_len:
                 session.calibrate()
         self._forest.free_stale_spares()
+        best_step_s = self._step_times.measured_step_s(1)
+        resumed_s = clock()
+        overlapped_s = min(resumed_s - running.started_s, best_step_s) if running.finish else 0.0
         chains, errors = self._run_model(running)
         computed_s = clock()
         self._forest.extend(rows, batch.lengths, chains)
@@ -174,12 +177,17 @@ class AheadDrafting:
         num_nodes = sum(batch.lengths.tolist())
         num_computed = len(batch.pending) + num_nodes - len(rows)
         self._num_nodes += num_nodes
-        self._step_times.observe(num_computed // batch.num_steps, chains.duration_s / batch.num_steps)
+        model_s = overlapped_s + computed_s - resumed_s
+        duration_s = chains.duration_s
+        if running.finish is not None:  # either may include time in which the host was late
+            model_s = duration_s = min(model_s, duration_s or model_s)
+        self._step_times.observe(num_computed // batch.num_steps, duration_s / batch.num_steps)
         now = clock()
-        self._pacing.observe(
-            (computed_s - running.started_s) / batch.num_steps,
+        self._pacing.observe(model_s / batch.num_steps, running.host_s + now - running.started_s - model_s)
+        self._pacing.adapt_width(
+            len(rows),
             running.host_s + now - computed_s,
-            best_step_s=self._step_times.measured_step_s(1),
+            best_step_s=best_step_s,
             interval_s=running.sessions[0].timer.schedule.interval_s,
             was_full=running.is_full,
         )
@@ -218,7 +226,9 @@ class AheadDrafting:
             self._num_committed += count
             session.text_len += count
             session.has_changed = True
-            if count > max_count or session.text_len > session.max_text_len or max(committed) >= vocab_size:
+            if count > max_count:
+                session.overtake(count)
+            elif session.text_len > session.max_text_len or max(committed) >= vocab_size:
                 session.drop_tree()
             if session.tree != NO_TREE:
                 trees.append(session.tree)
@@ -231,6 +241,7 @@ class AheadDrafting:
     def _plant(self) -> None:
         for _ in range(2):  # making room for one tree may drop the others
             bare = [session for session in self._sessions.values() if session.tree == NO_TREE and session.may_plant]
+            bare = [session for session in bare if session.text_len >= session.resume_len]
             if not bare:
                 return
             for session in bare:

@@ -17,6 +17,7 @@ from paceline.speculation.tree_timing import TreeTimer
 from paceline.types.draft_tree import pack_fractions
 
 NO_TREE = -1
+PAUSE_TOKENS = 6  # more than the rounds between two long lookups commit
 MIN_CALIBRATION_TOKENS = 8  # between calibrations, which become rarer as the output grows
 MAX_CALIBRATION_TOKENS = 64
 
@@ -43,12 +44,14 @@ class FollowedSession:
         self.text_len = len(self.tokens)  # that the tree continues
         self.tree = NO_TREE  # while the model prefills, or has no room
         self.calibration_len = 0  # the length of the text at which ``calibrate`` is due
+        self.resume_len = 0  # no tree is planted for a shorter text
         self.has_changed = True
         self.timer = TreeTimer(request.schedule)
         self._host = host
         self._forest = forest
         self._computed: list[int] = []  # see DraftKvCache.prepare
         self.max_text_len = 0  # beyond it, the model's window moves
+        self._overtaken_until = 0
         self._planted_len = 0
         self._planted_pending: list[int] = []
         self.renew(request)
@@ -93,6 +96,13 @@ class FollowedSession:
         num_output_tokens = self.text_len - self.state.session.prompt_len
         interval = min(max(MIN_CALIBRATION_TOKENS, num_output_tokens // 2), MAX_CALIBRATION_TOKENS)
         self.calibration_len = self.text_len + interval
+
+    def overtake(self, num_committed: int) -> None:
+        """The text has leapt beyond the tree. While lookups keep doing that, the model would only prefill."""
+        self.drop_tree()
+        if self.text_len - num_committed < self._overtaken_until:
+            self.resume_len = self.text_len + PAUSE_TOKENS
+        self._overtaken_until = self.text_len + PAUSE_TOKENS
 
     def drop_tree(self) -> None:
         """Hand the session's own sequence back, with the text that it has computed."""

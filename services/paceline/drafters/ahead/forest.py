@@ -26,7 +26,6 @@ from paceline.speculation.length import LEVEL_EDGES, NUM_LEVELS, DraftLength
 from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES
 
 MAX_DEPTH = 32
-BRANCH_PENALTY = 0.5  # added to a runner-up's surprise, since its first step takes several rows
 MAX_SPARE_LAG = PAGE  # tokens; a fork of whole pages would catch up sooner
 MAX_PRIVATE_TOKENS = 4 * PAGE  # a spare with a longer copy of the text is freed
 _LEVEL_EDGES = np.array(LEVEL_EDGES)
@@ -38,10 +37,11 @@ _CERTAIN = np.array(1 + 1e-9)  # slightly more, which avoids a division by zero
 class Cutoffs(NamedTuple):
     max_surprise: float  # less likely nodes are not extended
     min_branch_probability: float  # of a runner-up, once the text has reached its parent
+    branch_penalty: float  # added to a runner-up's surprise, since its first step takes several rows
 
 
-CPU_CUTOFFS = Cutoffs(-math.log(0.02), 0.05)
-DEVICE_CUTOFFS = Cutoffs(-math.log(0.005), 0.02)  # further rows cost a GPU almost nothing
+CPU_CUTOFFS = Cutoffs(-math.log(0.02), 0.05, 0.5)
+DEVICE_CUTOFFS = Cutoffs(-math.log(0.005), 0.02, 0.0)  # further rows cost a GPU almost nothing
 
 
 class _RunnersUp:
@@ -183,7 +183,7 @@ class Forest:
         surprises = table.surprises[cells_of(tips, table.end[tips] - ONE)] - origins[tips]
         if may_branch:
             parents = self._runners_up.parents
-            others = self._runners_up.surprises - origins[parents] + BRANCH_PENALTY
+            others = self._runners_up.surprises - origins[parents] + self._cutoffs.branch_penalty
             is_full = self._count_branches() >= table.max_branches
             others[is_full[table.tree[parents]]] = math.inf
             surprises = np.concatenate((surprises, others))

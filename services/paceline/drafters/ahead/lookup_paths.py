@@ -1,6 +1,6 @@
 """Adds the lookups' best guess to each tree, without searching for every session in every step.
 
-A search costs as much as growing ten trees, and mostly finds nothing that beats the model. So a path is reused while
+A search costs more than growing a tree, and mostly finds nothing that beats the model. So a path is reused while
 the text follows it, and only sessions that are copying search at once when it runs out. The others take turns.
 """
 
@@ -17,12 +17,13 @@ from paceline.types.messages import Proposer
 TURNS_PER_MESSAGE = 2
 MIN_COPIED_TOKENS = 6  # a session whose text has followed this much of its paths is copying
 EDIT_TOKENS = 16  # and it counts as copying for this many more
+OPENING_TOKENS = 4  # for which a new session counts as copying
 
 
 @dataclass(slots=True)
 class _Session:
     text: list[int]
-    copying_until: int  # a length of the text
+    copying_until: int = 0  # a length of the text
     searched_at: int = 0  # the number of a message
     num_copied: int = 0  # on earlier paths, since the text last left one
     position: int = 0  # where its path begins
@@ -40,8 +41,7 @@ class LookupPaths:
         self._num_messages = 0
 
     def open(self, session: DraftSession) -> None:
-        """Predictions and earlier completions match from the start, so a new session counts as copying."""
-        self._sessions[session.session_id] = _Session(session.tokens, len(session.tokens) + EDIT_TOKENS)
+        self._sessions[session.session_id] = _Session(session.tokens)
 
     def close(self, session_id: str) -> None:
         self._sessions.pop(session_id, None)
@@ -55,6 +55,8 @@ class LookupPaths:
             if session is None:
                 continue
             request, position = rows[index][:2]
+            if not session.searched_at:  # predictions and earlier completions match from the start
+                session.copying_until = position + OPENING_TOKENS
             is_running_out = session.paths is None or _follow(session, request, position)
             if is_running_out and position < session.copying_until:
                 searching.append(index)

@@ -13,8 +13,10 @@ from paceline.types.moving_average import Ema
 STEP_SLACK = 1.4  # branches may lengthen the shortest possible step by this factor
 MIN_STEPS_PER_INTERVAL = 6.0  # or further, while this many steps fit into one of the verifier's
 HOST_SHARE = 0.2  # of the verifier's step, which the bookkeeping of one pass may take
+FREE_BRANCHES = 24  # up to this many, the bookkeeping hardly depends on their number
 INITIAL_WIDTH = 2.0
-WIDTH_GAIN = 0.1  # exponent of the correction after each pass
+WIDTH_GAIN = 0.2  # exponent of the correction after each pass
+SLOW_HOST_STEPS = 1.5  # a host is slow if it leaves the model idle for more steps than this in each pass
 MAX_PASS_STEPS = 5  # commits, new branches and awaited drafts all wait for the end of a pass
 
 
@@ -22,7 +24,7 @@ class Pacing:
     def __init__(self) -> None:
         self.width = INITIAL_WIDTH  # branches per session and pass
         self._step_s = Ema(0.2)
-        self._host_s = Ema(0.2)  # of a pass, while the model is idle
+        self._host_s = Ema(0.2)  # of a pass, while the model is idle; includes handing the trees over
 
     @property
     def shortest_pass_s(self) -> float:
@@ -40,20 +42,26 @@ class Pacing:
         after_commits = (until_due_s - 2 * host_s) / step_s - before_commits
         if until_commits_s > -step_s and after_commits >= 1:
             num_steps = before_commits
+        if host_s > SLOW_HOST_STEPS * step_s:  # punctual trees would be too shallow to reach beyond the text
+            num_steps = max(num_steps, int(2 * host_s / step_s))
         return min(max(1, num_steps), MAX_PASS_STEPS)
 
-    def observe(self, step_s: float, host_s: float, *, best_step_s: float, interval_s: float, was_full: bool) -> None:
-        step_s = _add_unless_stalled(self._step_s, step_s)
-        host_s = _add_unless_stalled(self._host_s, host_s)
+    def observe(self, step_s: float, host_s: float) -> None:
+        _add_clipped(self._step_s, step_s)
+        _add_clipped(self._host_s, host_s)
+
+    def adapt_width(
+        self, num_branches: int, bookkeeping_s: float, *, best_step_s: float, interval_s: float, was_full: bool
+    ) -> None:
         goal_s = max(STEP_SLACK * best_step_s, interval_s / MIN_STEPS_PER_INTERVAL)
-        load = max(step_s / goal_s, host_s / (HOST_SHARE * interval_s))
+        load = self._step_s.get(0.0) / goal_s
+        if num_branches > FREE_BRANCHES:
+            load = max(load, min(bookkeeping_s / (HOST_SHARE * interval_s), MAX_SLOWDOWN))
         has_only_chains = round(self.width) == 1  # which never fill a pass
         if load > 1 or (load > 0 and (was_full or has_only_chains)):
             self.width = max(1.0, self.width / load**WIDTH_GAIN)
 
 
-def _add_unless_stalled(average_s: Ema, sample_s: float) -> float:
-    """Clip a sample that far exceeds the average, add it, and return it."""
-    sample_s = min(sample_s, MAX_SLOWDOWN * (average_s.value or sample_s))
-    average_s.add(sample_s)
-    return sample_s
+def _add_clipped(average_s: Ema, sample_s: float) -> None:
+    """A sample that far exceeds the average was a stall."""
+    average_s.add(min(sample_s, MAX_SLOWDOWN * (average_s.value or sample_s)))
