@@ -5,7 +5,7 @@ runner is replaced by a queue of timed steps, so neither pays for preparing a st
 Paceline's lookups gain nothing. One client sends the same new prompts to each server in turn through /v1/completions,
 and times whole requests, from sending the first to the end of the last.
 
-If Paceline streams several tokens per chunk, vLLM also runs with a `stream_interval` of that size, which has no bar.
+Under load, vLLM also runs with a `stream_interval` of Paceline's tokens per chunk, which has no bar.
 
 Bars: the share is at least 1 with 64 or more streams, and otherwise at least 0.95; all return the same text.
 """
@@ -79,7 +79,7 @@ async def compare(urls: Mapping[str, str], num_requests: int, stream: bool, argu
     sides = {name: partial(servers.take_sample, url, stream=stream) for name, url in urls.items()}
     warm_up = {name: await take(new_prompts(), max_tokens=WARM_UP_TOKENS) for name, take in sides.items()}
     latest = warm_up[PACELINE]
-    if stream and round(latest.tokens_per_chunk) > 1:
+    if stream and (num_requests >= BUSY_STREAMS or round(latest.tokens_per_chunk) > 1):
         sides[CHUNKED] = partial(sides[PLAIN], cache_salt="chunked")  # the same server must prefill the prompts again
     samples: dict[str, list[servers.Sample]] = {name: [] for name in sides}
     for turn in range(arguments.pairs):
