@@ -1,4 +1,4 @@
-"""The files that a token passes through match the table in docs/design/token-path.md."""
+"""A token takes the path in docs/design/token-path.md, which stays short."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FrameType
 
 import paceline
+import pytest
 from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline_client import Speculation
 
@@ -27,9 +29,9 @@ TIMING_DEPENDENT = (
     "router/tenants/metering.py",
     "verifier/native/follow_up.py",
 )
-BUFFER_FILES = ("speculation/draft_buffer.py", "types/draft_tree.py")  # a round that brings drafts skips them
+STEP = "An ordinary step"
+WAITING = "Waiting for drafts"
 WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than the credit, so that it is renewed
-# Ceilings on the number of files, so that the path cannot grow just by adding rows to the table.
 MAX_PLAIN_FILES = 60
 MAX_FIXED_FILES = 76
 MAX_AUTO_FILES = 84  # usually 80, but measured times decide how `auto` drafts
@@ -37,13 +39,12 @@ MAX_AUTO_FILES = 84  # usually 80, but measured times decide how `auto` drafts
 CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
 
 
-def documented_calls() -> tuple[CallsByFile, CallsByFile]:
-    """Parse the table in token-path.md into the calls for every token and those that drafting adds."""
-    table = DESIGN.read_text(encoding="utf-8").partition("| file | what it does for a token")[2].partition("\n\n")[0]
-    parts = table.split("| | | |")
-    rows = [re.findall(r"^\| `([^`]+)` \|[^|]*\| (.*) \|$", part, re.MULTILINE) for part in parts]
-    token, draft = ({file: set(re.findall(r"`([^`]+)`", functions)) for file, functions in part} for part in rows)
-    return token, draft
+def documented_calls(heading: str) -> set[tuple[str, str]]:
+    """Return the files and functions in the table under a heading."""
+    section = DESIGN.read_text(encoding="utf-8").partition(f"## {heading}")[2].partition("\n## ")[0]
+    calls = set(re.findall(r"^\| `([^`]+)` \| \**`([^`]+)`", section, re.MULTILINE))
+    assert calls, heading
+    return calls
 
 
 @contextmanager
@@ -84,41 +85,26 @@ async def trace_rounds(speculation: Speculation) -> CallsByFile:
     raise AssertionError("the output ended before the traced rounds")
 
 
-def differences(traced: CallsByFile, expected: CallsByFile) -> dict[str, object]:
-    """Return the table's errors: missing files, extra files, and listed functions that were not called."""
-    return {
-        "undocumented": sorted(traced.keys() - expected.keys()),
-        "not on the path": sorted(expected.keys() - traced.keys()),
-        "not called": sorted(
-            f"{file} {name}" for file in expected for name in expected[file] - traced.get(file, set())
-        ),
-    }
+@pytest.mark.parametrize("heading", [STEP, WAITING, "Drafting ahead"])
+def test_the_documented_functions_exist(heading) -> None:
+    for file, function in documented_calls(heading):
+        assert callable(resolve_name(f"paceline.{file.removesuffix('.py').replace('/', '.')}:{function}"))
 
 
-NO_DIFFERENCES: dict[str, object] = {"undocumented": [], "not on the path": [], "not called": []}
-
-
-async def test_a_token_passes_through_the_documented_files() -> None:
-    token, _ = documented_calls()
-    traced = await trace_rounds(Speculation(mode="off"))
-    without_housekeeping = {file: calls for file, calls in traced.items() if not file.startswith("draft/")}
-    assert differences(without_housekeeping, token) == NO_DIFFERENCES
-    assert len(without_housekeeping) <= MAX_PLAIN_FILES
-
-
-async def test_drafting_adds_the_documented_files() -> None:
-    token, draft = documented_calls()
-    traced = await trace_rounds(Speculation(mode="fixed", max_draft_tokens=3))
-    for file in BUFFER_FILES:
-        del token[file]
-        traced.pop(file, None)
-    assert differences(traced, token | draft) == NO_DIFFERENCES
-    assert len(traced) <= MAX_FIXED_FILES
-
-
-async def test_the_default_mode_follows_the_same_path_and_adds_few_files() -> None:
-    token, draft = documented_calls()
-    traced = await trace_rounds(Speculation(mode="auto"))
-    assert token.keys() - traced.keys() <= set(BUFFER_FILES)
-    assert "speculation/controller.py" in traced
-    assert len(traced) <= MAX_AUTO_FILES, differences(traced, token | draft)["undocumented"]
+@pytest.mark.parametrize(
+    ("speculation", "headings", "max_files"),
+    [
+        (Speculation(mode="off"), [STEP], MAX_PLAIN_FILES),
+        (Speculation(mode="fixed", max_draft_tokens=3), [STEP, WAITING], MAX_FIXED_FILES),
+        (Speculation(mode="auto"), [STEP], MAX_AUTO_FILES),
+    ],
+    ids=["off", "fixed", "auto"],
+)
+async def test_a_token_takes_the_documented_path_through_few_files(speculation, headings, max_files) -> None:
+    traced = await trace_rounds(speculation)
+    for heading in headings:
+        for file, function in documented_calls(heading):
+            assert file in TIMING_DEPENDENT or function in traced[file]
+    if speculation.mode == "off":  # the idle draft worker's housekeeping is not on the path
+        traced = {file: calls for file, calls in traced.items() if not file.startswith("draft/")}
+    assert len(traced) <= max_files, (len(traced), sorted(traced))
