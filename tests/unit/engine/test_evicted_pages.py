@@ -1,4 +1,4 @@
-"""An evicted page keeps its content until the next step, because its copy to a cache tier may still be queued."""
+"""An evicted page keeps its content until a step writes it, because its copy to a cache tier may be queued."""
 
 import pytest
 import torch
@@ -23,8 +23,8 @@ class Real:
     def admit(self):
         self.memory.admit(REQUEST, b"salt")
 
-    def step(self):
-        self.memory.zero_new_pages()
+    def step(self, plan):
+        self.memory.zero_new_pages(plan)
 
 
 class Fake:
@@ -34,8 +34,12 @@ class Fake:
     def admit(self):
         self.memory.admit(REQUEST)
 
-    def step(self):
-        self.memory.step(StepPlan(1, (Slice("new", 0, (1,), 1, SamplingParams(temperature=0), 1),)))
+    def step(self, plan):
+        self.memory.step(plan)
+
+
+def plan_of(start, count):
+    return StepPlan(1, (Slice("new", start, (1,) * count, 1, SamplingParams(temperature=0), 1),))
 
 
 def read(memory, page):
@@ -46,7 +50,7 @@ def read(memory, page):
 
 @pytest.mark.parametrize("allocation", ["admit", "reserve"])
 @pytest.mark.parametrize("kind", [Real, Fake])
-def test_only_a_step_clears_a_reallocated_page(kind, allocation):
+def test_only_the_step_that_writes_it_clears_a_reallocated_page(kind, allocation):
     engine = kind()
     memory = engine.memory
     content = b"\1" * memory.segments[KV]
@@ -58,6 +62,9 @@ def test_only_a_step_clears_a_reallocated_page(kind, allocation):
     memory.write_pages(KV, [LOADED], memoryview(content))  # a load that was queued before the copy
     assert read(memory, SAVED) == content
 
-    engine.step()
-    assert read(memory, SAVED) != content
+    engine.step(plan_of(0, PAGE))  # it was under way when the page was evicted
+    assert read(memory, SAVED) == content
+
+    engine.step(plan_of(PAGE, 1))
+    assert read(memory, SAVED)[-4:] != content[-4:]
     assert read(memory, LOADED) == content

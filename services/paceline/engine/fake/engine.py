@@ -66,7 +66,7 @@ class FakeEngine:
         self.options = options or FakeOptions()
         self._table = BlockTable(kv_tokens)
         self._slots = [_UNWRITTEN] * ((self._table.total + 1) * PAGE)  # the token at each position of each page
-        self._pages_to_clear: set[int] = set()  # by the next step; until then, they may be copied to a cache tier
+        self._pages_to_clear: set[int] = set()  # when first written; until then, they may be copied to a cache tier
         self._sleep = sleep
         self._computing_clock = clock
         self._duration = duration or self._default_duration
@@ -152,7 +152,7 @@ class FakeEngine:
         if new_pages is None:
             return False
         self._pages_to_clear.update(new_pages)
-        self._clear_new_pages()  # later, it would erase the copy
+        self._clear(new_pages[0])  # later, it would erase the copy
         first, count = new_pages[0] * PAGE, length % PAGE
         if count:
             source = self._table.session_pages(parent_id).pages[length // PAGE] * PAGE
@@ -257,10 +257,10 @@ class FakeEngine:
         order = self.options.order
         end = start + len(tokens)
         self._table.check_writable(session_id, start, end)
-        if self._pages_to_clear:
-            self._clear_new_pages()
         session = self._table.session_pages(session_id)
         pages = session.pages
+        for page in self._pages_to_clear.intersection(pages[start // PAGE : -(-end // PAGE)]):
+            self._clear(page)
         assert 0 <= min(tokens) <= max(tokens) < self.options.vocab_size, tokens
         slots = self._slots
         for position, token in enumerate(tokens, start):
@@ -292,10 +292,9 @@ class FakeEngine:
         assert _UNWRITTEN not in tokens, (pages, start, end, tokens)
         return tokens
 
-    def _clear_new_pages(self) -> None:
-        while self._pages_to_clear:
-            page = self._pages_to_clear.pop()
-            self._slots[page * PAGE : (page + 1) * PAGE] = [_UNWRITTEN] * PAGE
+    def _clear(self, page: int) -> None:
+        self._pages_to_clear.discard(page)
+        self._slots[page * PAGE : (page + 1) * PAGE] = [_UNWRITTEN] * PAGE
 
     def _default_duration(self, plan: StepPlan) -> float:
         return self.step_seconds(plan.rows, len(plan.slices))

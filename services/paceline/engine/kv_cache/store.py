@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine.hardware import map_huge_pages
+from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
@@ -118,18 +119,27 @@ class KVStore:
             self.pages[new_pages[0]] = self.pages[self._table.session_pages(parent_id).pages[length // PAGE]]
         return True
 
-    def zero_new_pages(self) -> None:
-        """Zero the pages allocated since the last step. Call it before a step, in the engine's thread.
+    def zero_new_pages(self, plan: StepPlan | None = None) -> None:
+        """Zero the new pages that a step writes, or all of them. Call it before the step, in the engine's thread.
 
+        Other pages may have been evicted while the step was starting, and their copy to a cache tier may follow it.
         Torch attention multiplies masked positions by 0, so a previous owner's inf or NaN would leak into the result.
         Newly allocated pages are never shared. Features need no zeroing, because they are never read before a write.
         """
         if not self._pages_to_zero:
             return
-        fresh = []
-        while self._pages_to_zero:  # another thread may add pages, and none that this step writes may be left
-            fresh.append(self._pages_to_zero.pop())
-        self.pages.index_fill_(0, index_tensor(fresh, self.pages.device), 0)
+        fresh = self._pages_to_zero.copy()  # another thread may add to it
+        if plan is not None:
+            fresh &= {
+                page
+                for piece in plan.slices
+                for page in self._table.session_pages(piece.session_id).pages[
+                    piece.start // PAGE : -(-piece.end // PAGE)
+                ]
+            }
+        if fresh:
+            self._pages_to_zero.difference_update(fresh)
+            self.pages.index_fill_(0, index_tensor(list(fresh), self.pages.device), 0)
 
     @property
     def segments(self) -> dict[str, int]:
