@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 BUSY_ROUNDS_PER_S = 500  # a write for each would take about a tenth of a slow core
+MAX_WRITES_PER_STEP = 64
 LOAD_WINDOW_S = 0.1
 _TIMER_RESOLUTION_S = 0.001
 
@@ -53,6 +54,10 @@ class Pacer:
         self._step_gap_s = elapsed_s / self._window_steps
         self._steps_per_write = 1
         if self._window_rounds >= BUSY_ROUNDS_PER_S * elapsed_s:
+            # Too many writes would themselves keep the steps far apart, and so prevent any gathering.
+            min_steps = self._window_rounds / self._window_steps / MAX_WRITES_PER_STEP
+            if min_steps > 1 and self._max_hold_s:
+                self._step_gap_s = min(self._step_gap_s, self._max_hold_s / min_steps)
             self._steps_per_write += int(self._max_hold_s / self._step_gap_s)
         self._window_start = now
         self._window_steps = 0

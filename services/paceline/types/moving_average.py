@@ -15,7 +15,7 @@ class Ema:
     def add(self, value: float) -> None:
         self.value = value if self.value is None else self.value + self._alpha * (value - self.value)
 
-    def add_repeated(self, value: float, count: int) -> None:
+    def add_repeated(self, value: float, count: float) -> None:
         self.value = value if self.value is None else value + (1 - self._alpha) ** count * (self.value - value)
 
     def get(self, default: float) -> float:

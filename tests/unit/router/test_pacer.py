@@ -91,3 +91,10 @@ def test_holding_ends_with_the_load():
     streams.run(1, 0.008, 30)
     streams.run(1, 0.008, 10)
     assert streams.longest_hold_s == 0
+
+
+def test_a_router_that_its_own_writes_slow_down_begins_to_gather():
+    streams = Streams()
+    streams.run(256, 0.04, 10)
+    assert sum(at == streams.now for at, _ in streams.writes) <= 64
+    assert streams.longest_hold_s == pytest.approx(MAX_HOLD_S)

@@ -26,3 +26,12 @@ def test_a_retry_lasts_only_if_it_gains(accepted):
     for _ in range(100):
         gain.add(accepted)
     assert [gain.review(1, now) for now in (2.0, 3.0)] == [bool(accepted)] * 2
+
+
+@pytest.mark.parametrize("batch_size", [1, 64])
+@pytest.mark.parametrize(("num_steps", "continues"), [(50, True), (400, False)])
+def test_a_large_batch_gets_as_many_steps_to_show_a_gain(batch_size, num_steps, continues):
+    gain = AheadGain()
+    assert gain.review(batch_size, 0.0)
+    gain.add(0, num_steps * batch_size)
+    assert gain.review(batch_size, 1.0) == continues

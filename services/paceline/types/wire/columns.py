@@ -33,7 +33,7 @@ _HasProposers = common_pb2.TreeColumns | common_pb2.ProposalColumns | verifier_p
 
 def to_verdicts(results: Iterable[VerifyResult], into: verifier_pb2.VerdictColumns) -> list[VerifyResult]:
     """Encode the ordinary results of one verifier's step, and return those that need a full record."""
-    rows = []
+    rows: list[tuple[object, ...]] = []
     others = []
     for result in results:
         verdict = result.outcome
