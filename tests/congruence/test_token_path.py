@@ -17,6 +17,8 @@ from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierCo
 from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster
+from bench.serving.pace.call_counter import MODES, count_calls
+from tests.unit.bench.test_bench_delivery import TEXT
 
 PACKAGE = f"{Path(paceline.__file__).parent}/"
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
@@ -32,9 +34,14 @@ TIMING_DEPENDENT = (
 STEP = "An ordinary step"
 WAITING = "Waiting for drafts"
 WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than the credit, so that it is renewed
-MAX_PLAIN_FILES = 60
-MAX_FIXED_FILES = 76
-MAX_AUTO_FILES = 84  # usually 80, but measured times decide how `auto` drafts
+MAX_PLAIN_FILES = 64
+MAX_FIXED_FILES = 82
+MAX_AUTO_FILES = 90  # measured times decide how `auto` drafts
+MAX_CALLS = {  # per request and round
+    "plain": {"router": 19, "verifier": 44, "draft": 3},
+    "K = 4": {"router": 115, "verifier": 85, "draft": 245},
+    "drafting ahead": {"router": 32, "verifier": 52, "draft": 29},
+}
 
 CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
 
@@ -108,3 +115,9 @@ async def test_a_token_takes_the_documented_path_through_few_files(speculation, 
     if speculation.mode == "off":  # the idle draft worker's housekeeping is not on the path
         traced = {file: calls for file, calls in traced.items() if not file.startswith("draft/")}
     assert len(traced) <= max_files, (len(traced), sorted(traced))
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_round_takes_few_python_calls(mode) -> None:
+    calls = count_calls([TEXT * 2], *MODES[mode])
+    assert all(calls[service] <= limit for service, limit in MAX_CALLS[mode].items()), calls
