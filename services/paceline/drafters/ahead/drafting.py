@@ -179,14 +179,17 @@ class AheadDrafting:
         self._num_nodes += num_nodes
         model_s = overlapped_s + computed_s - resumed_s
         duration_s = chains.duration_s
-        if running.finish is not None:  # either may include time in which the host was late
-            model_s = duration_s = min(model_s, duration_s or model_s)
+        late_s = 0.0  # the device waited for the host, whose work between steps grows with the rows
+        if running.finish is not None:
+            duration_s = min(model_s, duration_s or model_s)
+            late_s = model_s - duration_s
+            model_s = duration_s
         self._step_times.observe(num_computed // batch.num_steps, duration_s / batch.num_steps)
         now = clock()
         self._pacing.observe(model_s / batch.num_steps, running.host_s + now - running.started_s - model_s)
         self._pacing.adapt_width(
             len(rows),
-            running.host_s + now - computed_s,
+            running.host_s + late_s + now - computed_s,
             best_step_s=best_step_s,
             interval_s=running.sessions[0].timer.schedule.interval_s,
             was_full=running.is_full,

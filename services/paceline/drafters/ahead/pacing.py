@@ -12,7 +12,7 @@ from paceline.types.moving_average import Ema
 
 STEP_SLACK = 1.4  # branches may lengthen the shortest possible step by this factor
 MIN_STEPS_PER_INTERVAL = 6.0  # or further, while this many steps fit into one of the verifier's
-HOST_SHARE = 0.2  # of the verifier's step, which the bookkeeping of one pass may take
+HOST_SHARE = 0.35  # of the verifier's step, which the bookkeeping of one pass may take
 FREE_BRANCHES = 24  # up to this many, the bookkeeping hardly depends on their number
 INITIAL_WIDTH = 2.0
 WIDTH_GAIN = 0.2  # exponent of the correction after each pass

@@ -284,10 +284,15 @@ class FakeEngine:
 
     def _read(self, pages: Sequence[int], start: int, end: int) -> tuple[int, ...]:
         """Return the tokens at positions [start, end) of a page table. All must have been written."""
-        slots: list[int] = []
-        for page in pages[start // PAGE : (end + PAGE - 1) // PAGE]:
-            slots += self._slots[page * PAGE : (page + 1) * PAGE]
-        tokens = tuple(slots[start % PAGE : start % PAGE + end - start])
+        offset = start % PAGE
+        if offset < offset + end - start <= PAGE:
+            slots = self._slots
+            offset += pages[start // PAGE] * PAGE
+        else:
+            slots = []
+            for page in pages[start // PAGE : (end + PAGE - 1) // PAGE]:
+                slots += self._slots[page * PAGE : (page + 1) * PAGE]
+        tokens = tuple(slots[offset : offset + end - start])
         assert len(tokens) == end - start, (pages, start, end)
         assert _UNWRITTEN not in tokens, (pages, start, end, tokens)
         return tokens

@@ -42,7 +42,7 @@ class FakeModel:
         with self._lock:
             if len(cache) > _CACHED_CONTEXTS:
                 cache.clear()
-            missing = [context for context in contexts if context not in cache]
+            missing = list({context for context in contexts if context not in cache})
             for start in range(0, len(missing), _BATCH_ROWS):
                 batch = missing[start : start + _BATCH_ROWS]
                 cache.update(zip(batch, self._compute(batch), strict=True))
