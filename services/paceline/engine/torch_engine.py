@@ -322,7 +322,7 @@ class TorchEngine:
     def _run_model(self, plan: StepPlan, table: BlockTable, store: KVStore, tokens: Tensor | None = None) -> _Forward:
         """``tokens``, int64 [rows] on the device, replace the tokens of the plan."""
         table.begin(plan)
-        store.zero_new_pages(plan)
+        store.zero_new_pages((piece.session_id, piece.start, piece.end) for piece in plan.slices)
         batch = self._layout.lay_out(plan, table)
         if tokens is not None:
             batch.input_ids[0, : len(tokens)] = tokens

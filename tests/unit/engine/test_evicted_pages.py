@@ -24,7 +24,7 @@ class Real:
         self.memory.admit(REQUEST, b"salt")
 
     def step(self, plan):
-        self.memory.zero_new_pages(plan)
+        self.memory.zero_new_pages((piece.session_id, piece.start, piece.end) for piece in plan.slices)
 
 
 class Fake:

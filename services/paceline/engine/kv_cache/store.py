@@ -5,7 +5,7 @@ Context features are stored by slot too, so they are shared and evicted together
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from paceline.engine.hardware import map_huge_pages
-from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
@@ -119,9 +118,10 @@ class KVStore:
             self.pages[new_pages[0]] = self.pages[self._table.session_pages(parent_id).pages[length // PAGE]]
         return True
 
-    def zero_new_pages(self, plan: StepPlan | None = None) -> None:
+    def zero_new_pages(self, written: Iterable[tuple[str, int, int]] | None = None) -> None:
         """Zero the new pages that a step writes, or all of them. Call it before the step, in the engine's thread.
 
+        ``written`` has the session id, start and end of each of its slices.
         Other pages may have been evicted while the step was starting, and their copy to a cache tier may follow it.
         Torch attention multiplies masked positions by 0, so a previous owner's inf or NaN would leak into the result.
         Newly allocated pages are never shared. Features need no zeroing, because they are never read before a write.
@@ -129,13 +129,11 @@ class KVStore:
         if not self._pages_to_zero:
             return
         fresh = self._pages_to_zero.copy()  # another thread may add to it
-        if plan is not None:
+        if written is not None:
             fresh &= {
                 page
-                for piece in plan.slices
-                for page in self._table.session_pages(piece.session_id).pages[
-                    piece.start // PAGE : -(-piece.end // PAGE)
-                ]
+                for session_id, start, end in written
+                for page in self._table.session_pages(session_id).pages[start // PAGE : -(-end // PAGE)]
             }
         if fresh:
             self._pages_to_zero.difference_update(fresh)
