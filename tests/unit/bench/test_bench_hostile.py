@@ -11,11 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 from google.protobuf import descriptor_pool
 from paceline.router import __main__ as router_main
-from paceline.router.rounds import loop
 from paceline.runtime import calls, command
 from paceline.runtime.http.errors import dump, error_body
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.messages import StepReport, VerifyResult
 from paceline.v1 import common_pb2 as common
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
@@ -133,13 +133,13 @@ def assert_message_and_exception_found(monitor: HealthMonitor, exception: str) -
     assert last_line.startswith(exception)
 
 
-def test_an_internal_error_in_a_round_is_found_in_the_log(monitor, monkeypatch) -> None:
+def test_an_internal_error_in_a_round_is_found_in_the_log(monitor) -> None:
     router = Router()
     for step in ("verifier v", "submit s mode=off", "opened s"):
         router.play(step)
-    monkeypatch.setattr(loop, "_is_valid_verdict", None)
-    router.play("verdict s 4")
-    assert_message_and_exception_found(monitor, "TypeError")
+    broken = VerifyResult(router.tasks["s"][1].fence, outcome=None)
+    router.rounds.on_verdicts("v", [broken], StepReport(), router.now)
+    assert_message_and_exception_found(monitor, "AttributeError")
 
 
 def test_an_internal_error_in_an_http_handler_is_found_in_the_log(monitor) -> None:

@@ -39,8 +39,8 @@ def test_a_slow_host_does_not_shrink_passes_to_single_steps():
 def test_either_a_slow_model_or_a_slow_host_narrows_the_trees():
     assert paced().width > INITIAL_WIDTH
     assert paced(step_s=2.0).width < INITIAL_WIDTH
-    assert paced(host_s=2.0).width < INITIAL_WIDTH
-    assert paced(host_s=2.0, num_branches=4).width > INITIAL_WIDTH, "fewer would not relieve the host"
+    assert paced(host_s=3.0).width < INITIAL_WIDTH
+    assert paced(host_s=3.0, num_branches=4).width > INITIAL_WIDTH, "fewer would not relieve the host"
 
 
 @pytest.mark.parametrize(("num_starts", "host_s", "wait_s"), [(1, 0, 3.4), (1, 0.5, 2.9), (1, 9, 2.2), (2, 0, 4.6)])

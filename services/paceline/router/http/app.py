@@ -195,7 +195,7 @@ class _Api:
             admin=caller.admin,
             trace=parse_trace_context(headers),
             baggage=parse_baggage(headers),
-            delivery=Delivery(is_stream=parsed.stream, by_round=parsed.include_provenance),
+            delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
         )
         return GenerationResponse(
             self._backend,

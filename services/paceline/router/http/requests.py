@@ -84,6 +84,11 @@ class ParsedRequest:
     warnings: Warnings = field(default_factory=Warnings, compare=False)  # more follow once the model is known
     client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
 
+    @property
+    def has_round_events(self) -> bool:
+        """Whether each round has its own server-sent event, for a client that looks at single tokens."""
+        return self.include_provenance or self.return_token_ids
+
     def to_request(self) -> Request:
         """Return the router's request, without the text prompt and what identifies the caller."""
         return Request(

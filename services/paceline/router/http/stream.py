@@ -202,12 +202,11 @@ class GenerationResponse:
             await stream.write(b"data: [DONE]\n\n")
 
     def _output_frames(self, index: int, output: Chunk) -> bytes:
-        """Provenance describes one round, so with it each round has its own server-sent event."""
         self._unaudited |= output.unaudited
         if not self._unaudited and (frame := self.builder.add_text(index, output)) is not None:
             return frame
         frames = b""
-        for part in output.split() if self.parsed.include_provenance else (output,):
+        for part in output.split() if self.parsed.has_round_events else (output,):
             self.builder.add_event(index, part)
             for chunk in self.builder.chunks(index, part):
                 frames += self._frame(chunk)
