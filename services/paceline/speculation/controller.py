@@ -230,7 +230,7 @@ class SpeculationController:
 
     def gains_ahead(self, batch_size: float, now: float) -> bool:
         """Whether drafting ahead pays for most requests, or for this one."""
-        self._average_ahead_rounds()
+        self.average_ahead_rounds()
         return self.stats.ahead_gain.review(batch_size, now) or self._ahead_gain.get(0.0) >= MIN_AHEAD_GAIN
 
     @property
@@ -343,9 +343,10 @@ class SpeculationController:
         """Learn from a round whose session is drafted ahead."""
         self._ahead_rounds.append((verified, accepted, draft_step_s))
         if len(self._ahead_rounds) >= AHEAD_ROUNDS_PER_UPDATE:
-            self._average_ahead_rounds()
+            self.average_ahead_rounds()
 
-    def _average_ahead_rounds(self) -> None:
+    def average_ahead_rounds(self) -> None:
+        """Call this when the request ends too, or short ones would never count."""
         count = len(self._ahead_rounds)
         if not count:
             return
