@@ -319,8 +319,8 @@ pace_faults:
   "concurrency 16, *": 0.9
   "concurrency 64, *": 0.89
 
-pace_guarded:  # provisional
-  "*, guarded / default, *": 0.7
+pace_guarded:
+  "*, guarded / default, *": 0.75
 
 pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
   "served step time *": 1.39
@@ -336,24 +336,19 @@ pace_plain:
   "concurrency 64, speculation auto, *": 0.36
 
 pace_replayed:
-  "concurrency 1, * in-engine *": 0.73
-  "concurrency 16, * in-engine *": 0.34
-  "concurrency 1, * baseline, *": 1.26
-  "concurrency 16, * baseline, *": 0.9
-  # The rest are provisional.
   "first token, *": 1.5
   "memory, *": 1.05
-  "CPU per step, router *": 6
-  "CPU per step, all services *": 9
-  "*, 1 at a time, this / in-engine *": 0.73
-  "*, 16 at a time, this / in-engine *": 0.34
+  "CPU per step, router *": 4
+  "CPU per step, all services *": 5
+  "*, 1 at a time, this / in-engine *": 0.95
+  "*, 16 at a time, this / in-engine *": 0.6
   "*, 1 at a time, this / baseline, *": 0.85
-  "*, 16 at a time, this / baseline, *": 1
-  "*, 64 at a time, this / baseline, *": 1
+  "*, 16 at a time, this / baseline, *": 1.1
+  "*, 64 at a time, this / baseline, *": 1.05
 
-pace_serve:  # provisional
-  "HTTP, 16 at a time, *": 1
-  "HTTP, 64 at a time, *": 0.67
+pace_serve:
+  "HTTP, 16 at a time, *": 1.4
+  "HTTP, 64 at a time, *": 0.75
 
 pair_auto_chinese:
   "median speedup": 1.19
