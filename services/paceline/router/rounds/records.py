@@ -32,7 +32,7 @@ class RoundRecords:
             self._notify([fact], _log_error)
 
     def report(self, on_error: Callable[[str], None]) -> None:
-        """Report a step's rounds. ``on_error`` handles an observer's exception, given the session that caused it."""
+        """Report a step's rounds. ``on_error`` handles an observer's exception, once for each of their sessions."""
         facts = self.facts
         self.facts = []
         self._state.counters.count_rounds(facts)
