@@ -135,8 +135,11 @@ async def test_a_start_that_is_cancelled_lets_its_children_end_in_order(
     assert _words(note) == ["router", "draft-0"]
 
 
-async def test_a_start_timeout_reports_the_log_tail(supervisor: Supervisor, specs: Specs) -> None:
+async def test_a_start_timeout_reports_the_log_tail(tmp_path: Path, specs: Specs) -> None:
     for timeout_s in doubling_deadlines():
+        log_dir = tmp_path / f"logs-{timeout_s}"
+        log_dir.mkdir()
+        supervisor = Supervisor(log_dir)  # a child's name and log serve only one attempt
         with pytest.raises(StartFailed, match=f"mute: .* not ready within {timeout_s:g} s; .*") as caught:
             await supervisor.start(specs("mute", "mute", timeout_s=timeout_s))
         assert caught.value.returncode is None
