@@ -139,6 +139,7 @@ class LeasedSession:
         new_tokens = task.appended[overlap:]
         if len(new_tokens) > self.num_remaining_tokens:
             return False
+        self.session.digest.catch_up(tokens, known)
         self.session.digest.extend(new_tokens)
         if self.session.digest.value != task.fence.prefix_digest:
             self.session.digest = PrefixDigest(tokens)  # rare; a digest cannot be rolled back
@@ -154,7 +155,6 @@ class LeasedSession:
                 return
             appended = appended[overlap:]
         if len(tokens) + len(appended) <= self._max_len:
-            self.session.digest.extend(appended)
             tokens += appended
 
     def begin_round(self, fence: Fence) -> None:

@@ -39,7 +39,7 @@ class DraftSession:
     """A draft worker's advisory copy of the tokens that the target has committed.
 
     ``tokens`` is append-only, so a drafter may read ``tokens[:base_len]`` while another thread appends. Invariants: 0 <
-    prompt_len <= len(tokens), and ``digest`` is the digest of ``tokens``.
+    prompt_len <= len(tokens), and ``digest`` covers a prefix of ``tokens``.
     """
 
     session_id: str

@@ -5,18 +5,16 @@ Chains are chosen between two steps, while the engine is idle. Paths therefore s
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import repeat
 from struct import Struct
 from typing import NamedTuple
 
-from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate
+from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate, find_path
 from paceline.types.messages import NO_PROPOSER, Proposer
 from paceline.types.static_frozen import static_frozen_dataclass
 
-SEPARATOR = b"\xff" * TOKEN_BYTES
 _UNPACK = [Struct(f"{length}I").unpack_from for length in range(MAX_PATH_TOKENS + 1)]
 
 
@@ -60,21 +58,6 @@ def rows_by_lease(trees: Trees) -> dict[tuple[str, int], list[TreeRow]]:
     for session_id, lease_epoch, values in zip(trees.session_ids, trees.lease_epochs, fields, strict=True):
         grouped.setdefault((session_id, lease_epoch), []).append(tuple.__new__(TreeRow, values))
     return grouped
-
-
-def find_path(paths: bytes, committed: Sequence[int]) -> tuple[int, int]:
-    """Return the range of tokens that follow ``committed`` on the first path that begins with it. It may be empty."""
-    prefix = SEPARATOR + array("I", committed)
-    offset = paths.find(prefix)
-    while offset > 0 and offset % TOKEN_BYTES:
-        offset = paths.find(prefix, offset + 1)
-    if offset < 0:
-        return 0, 0
-    start = offset + len(prefix)
-    end = paths.find(SEPARATOR, start)
-    while end > 0 and end % TOKEN_BYTES:
-        end = paths.find(SEPARATOR, end + 1)
-    return start // TOKEN_BYTES, (len(paths) if end < 0 else end) // TOKEN_BYTES
 
 
 class DraftBuffer:

@@ -19,7 +19,7 @@ from paceline.types.params import MAX_DRAFT_TOKENS
 
 MAX_PATH_TOKENS = MAX_DRAFT_TOKENS
 TOKEN_BYTES = 4
-_SEPARATOR = b"\xff" * TOKEN_BYTES
+SEPARATOR = b"\xff" * TOKEN_BYTES
 _ONE = 255
 FRACTIONS = tuple(value / _ONE for value in range(_ONE + 1))  # by packed value
 
@@ -45,26 +45,32 @@ class Paths(NamedTuple):
 
     def after(self, committed: Sequence[int]) -> Proposal:
         """Return the rest of the first path that begins with ``committed``."""
-        separator = self._find(_SEPARATOR + array("I", committed).tobytes(), 0)
-        start = separator + 1 + len(committed)
-        end = self._find(_SEPARATOR, start)
-        if start >= end:
+        start, end = find_path(self.tokens, committed)
+        if start == end:
             return EMPTY_PROPOSAL
         tokens = array("I", self.tokens[TOKEN_BYTES * start : TOKEN_BYTES * end])
         confidence = [FRACTIONS[value] for value in self.confidences[start:end]]
         return Proposal(tuple(tokens), self.drafter, self.proposer_model_id, tuple(confidence))
 
-    def _find(self, pattern: bytes, start: int) -> int:
-        """Return the index of the first match from the token ``start`` on, or the end if there is none."""
-        offset = self.tokens.find(pattern, TOKEN_BYTES * start)
-        while offset > 0 and offset % TOKEN_BYTES:
-            offset = self.tokens.find(pattern, offset + 1)
-        return len(self.confidences) if offset < 0 else offset // TOKEN_BYTES
+
+def find_path(paths: bytes, committed: Sequence[int]) -> tuple[int, int]:
+    """Return the range of tokens that follow ``committed`` on the first path that begins with it. It may be empty."""
+    prefix = SEPARATOR + array("I", committed)
+    offset = paths.find(prefix)
+    while offset > 0 and offset % TOKEN_BYTES:
+        offset = paths.find(prefix, offset + 1)
+    if offset < 0:
+        return 0, 0
+    start = offset + len(prefix)
+    end = paths.find(SEPARATOR, start)
+    while end > 0 and end % TOKEN_BYTES:
+        end = paths.find(SEPARATOR, end + 1)
+    return start // TOKEN_BYTES, (len(paths) if end < 0 else end) // TOKEN_BYTES
 
 
 def join_paths(tokens: Iterable[array[int]], confidences: Iterable[bytes | bytearray]) -> tuple[bytes, bytes]:
     """Return the last two fields of ``Paths``."""
-    return _SEPARATOR.join([b"", *tokens]), b"\0".join([b"", *confidences])
+    return SEPARATOR.join([b"", *tokens]), b"\0".join([b"", *confidences])
 
 
 class DraftTree(NamedTuple):
@@ -72,12 +78,6 @@ class DraftTree(NamedTuple):
     proposers: tuple[Paths, ...] = ()
     row_costs: bytes = b""  # packed fractions of a token, for each successive draft token; the last repeats
     draft_step_us: int = 0  # set if a draft model keeps extending it
-
-    def is_passed(self, text_len: int) -> bool:
-        return text_len >= self.position + MAX_PATH_TOKENS
-
-    def may_continue(self, text_len: int) -> bool:
-        return bool(self.proposers) and self.position <= text_len < self.position + MAX_PATH_TOKENS
 
 
 class TreeUpdate(NamedTuple):

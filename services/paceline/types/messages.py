@@ -77,10 +77,11 @@ class PrefixDigest:
     on how the tokens were split across calls.
     """
 
-    __slots__ = ("_hash", "_value")
+    __slots__ = ("_hash", "_length", "_value")
 
     def __init__(self, tokens: Sequence[int] = ()) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
+        self._length = 0
         self._value: bytes | None = None
         self.extend(tokens)
 
@@ -90,7 +91,19 @@ class PrefixDigest:
         if words.itemsize != 4:  # pragma: no cover - no such platform is supported
             raise RuntimeError("array('I') is not 32 bits wide here")
         self._hash.update(words.tobytes())
+        self._length += len(words)
         self._value = None
+
+    def catch_up(self, text: Sequence[int], length: int) -> bytes:
+        """Return the digest of ``text[:length]``. The tokens hashed so far must be the beginning of ``text``.
+
+        Few rounds need a digest, so the owner of a text calls this on demand instead of extending it in every round.
+        """
+        if length < self._length:  # only a repeated or late message looks back
+            return PrefixDigest(text[:length]).value
+        if length > self._length:
+            self.extend(text[self._length : length])
+        return self.value
 
     @property
     def value(self) -> bytes:

@@ -28,7 +28,7 @@ class SessionLedger:
     Invariant: ``tokens`` starts with ``opening.tokens`` and never shrinks. They are hashed only on demand.
     """
 
-    __slots__ = ("_digest", "_last", "_num_hashed", "lease_epoch", "opening", "tokens")
+    __slots__ = ("_digest", "_last", "lease_epoch", "opening", "tokens")
 
     def __init__(self, opening: SessionOpen) -> None:
         assert 0 < opening.prompt_len <= len(opening.tokens), opening
@@ -36,7 +36,6 @@ class SessionLedger:
         self.lease_epoch = opening.lease_epoch
         self.tokens = list(opening.tokens)
         self._digest = PrefixDigest(opening.tokens)
-        self._num_hashed = len(opening.tokens)
         self._last: tuple[Fence, Verdict] | None = None
 
     @property
@@ -84,11 +83,7 @@ class SessionLedger:
         self._last = (fence, verdict)
 
     def _digest_of(self, length: int) -> bytes:
-        if length < self._num_hashed:  # only a repeated or late message looks back
-            return PrefixDigest(self.tokens[:length]).value
-        self._digest.extend(self.tokens[self._num_hashed : length])
-        self._num_hashed = length
-        return self._digest.value
+        return self._digest.catch_up(self.tokens, length)
 
     def _mismatch(self, fence: Fence, incarnation: str) -> ResyncReason | None:
         last_id = self.last_round_id

@@ -32,9 +32,9 @@ from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.draft_buffer import NO_CHAIN, SEPARATOR, Chain
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES
+from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 from paceline.vllm_adapter.launch_timing import LaunchTiming
 from paceline.vllm_adapter.outputs import RequestOutput
 from paceline.vllm_adapter.requests import make_masks, make_request, read_scores

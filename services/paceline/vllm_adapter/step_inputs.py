@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.speculation.draft_buffer import find_path
+from paceline.types.draft_tree import find_path
 
 OPTIONS_KEY = "paceline"  # in the extra_args of vLLM's SamplingParams
 

@@ -13,11 +13,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paceline.types.draft_tree import TOKEN_BYTES
+from paceline.types.draft_tree import SEPARATOR, TOKEN_BYTES
 from paceline.vllm_adapter.step_inputs import PlacedDraft
 
 _NUM_FIELDS = 4
-_SEPARATOR = -1  # as int32
+_SEPARATOR = int.from_bytes(SEPARATOR, signed=True)
 
 
 def make_table(slots: Sequence[int], drafts: Sequence[PlacedDraft]) -> NDArray[np.int64]:

@@ -97,6 +97,13 @@ def test_a_digest_does_not_depend_on_how_tokens_arrived(tokens: list[int], data:
     assert digest.value == PrefixDigest(tokens).value
 
 
+@given(st.lists(st.integers(0, 2**32 - 1)), st.data())
+def test_a_digest_catches_up_with_any_prefix_in_any_order(text, data):
+    digest = PrefixDigest()
+    for length in data.draw(st.lists(st.integers(0, len(text)), min_size=1)):
+        assert digest.catch_up(text, length) == PrefixDigest(text[:length]).value
+
+
 def test_digests_distinguish_prefixes() -> None:
     values = [PrefixDigest(tokens).value for tokens in ([], [0], [0, 0], [1], [256], [1, 0])]
     assert len(set(values)) == len(values)

@@ -7,8 +7,8 @@ from operator import mul
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.speculation.draft_buffer import DraftBuffer, find_path
-from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, join_paths
+from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 
 TEXT = [7, 8, 9]
 # Next to each other or to a separator, their bytes form a separator at an unaligned offset.

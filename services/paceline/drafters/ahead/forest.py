@@ -23,13 +23,13 @@ from paceline.engine.chains import ChainBatch, Chains, Floats, Ints, ranges
 from paceline.engine.interface import DraftSequence, ForkingEngine
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.speculation.length import LEVEL_EDGES, NUM_LEVELS, DraftLength
-from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES
+from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 
 MAX_DEPTH = 32
 MAX_SPARE_LAG = PAGE  # tokens; a fork of whole pages would catch up sooner
 MAX_PRIVATE_TOKENS = 4 * PAGE  # a spare with a longer copy of the text is freed
 _LEVEL_EDGES = np.array(LEVEL_EDGES)
-_SEPARATOR = 2**32 - 1
+_SEPARATOR = int.from_bytes(SEPARATOR)
 _PACKED_ONE = len(FRACTIONS) - 1
 _CERTAIN = np.array(1 + 1e-9)  # slightly more, which avoids a division by zero
 

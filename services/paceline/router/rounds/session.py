@@ -89,7 +89,6 @@ class Session:
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.tokens = [*spec.prompt, *spec.committed]
         self._digest = PrefixDigest()
-        self._num_digested = 0  # only tasks and endings need the digest, so it is extended on demand
         self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
@@ -124,10 +123,7 @@ class Session:
 
     @property
     def digest(self) -> bytes:
-        if self._num_digested < len(self.tokens):
-            self._digest.extend(self.tokens[self._num_digested :])
-            self._num_digested = len(self.tokens)
-        return self._digest.value
+        return self._digest.catch_up(self.tokens, len(self.tokens))
 
     def enter(self, phase: Phase) -> None:
         assert phase in TRANSITIONS[self.phase], (self.phase, phase)
