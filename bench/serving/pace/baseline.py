@@ -14,7 +14,11 @@ from bench.lib.machine import ROOT
 from bench.lib.progress import log_elapsed
 
 _FOLDERS = (*SOURCE_FOLDERS, "bench")
-_ENGINES = ("services/paceline/engine/fake/*.py", "services/paceline/simulation/replay.py")
+_ENGINES = (
+    "services/paceline/engine/fake/*.py",
+    "services/paceline/sampling/noise.py",
+    "services/paceline/simulation/replay.py",
+)
 
 
 def checkouts(arguments: Namespace) -> dict[str, Path]:

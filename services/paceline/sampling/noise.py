@@ -120,20 +120,32 @@ def target_exponentials(seed: int, choice: int, position: int, tokens: Sequence[
 
 def dense_exponentials(coordinates: Sequence[tuple[int, int, int]], vocab_size: int) -> NDArray[np.float64]:
     """Return every token's noise in the target's stream, as [R, V] for R tuples of seed, choice and position."""
-    seeds, choices, positions = np.array(coordinates, np.uint64).T
-    num_blocks, num_quads = -(-vocab_size // BLOCK), -(-vocab_size // 4)
-    counter = np.empty((4, num_blocks + num_quads, len(seeds)), np.uint64)  # level 0, then level 1
-    counter[0] = np.concatenate((np.arange(num_blocks), np.arange(num_quads)))[:, None]
-    counter[1], counter[2] = positions, choices
-    counter[3, :num_blocks], counter[3, num_blocks:] = 2 * STREAM_TARGET, 2 * STREAM_TARGET + 1
-    words = _philox_numpy(counter, np.array((seeds, seeds >> 32))[:, None]).astype(np.uint32)
-    high, low, offsets, _ = words[:, :num_blocks].astype(np.int64)
+    values, _ = token_exponentials(np.array(coordinates, np.uint64), np.arange(vocab_size), vocab_size)
+    return values
+
+
+def token_exponentials(
+    coordinates: NDArray[np.uint64], tokens: NDArray[np.int64], vocab_size: int
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the columns ``tokens`` of ``dense_exponentials``, and a lower bound [R] on all its columns."""
+    seeds, choices, positions = coordinates.T
+    num_blocks = -(-vocab_size // BLOCK)
+    quads = np.flatnonzero(np.bincount(tokens >> 2))
+    counter = np.empty((4, num_blocks + len(quads), len(seeds)), np.uint64)  # level 0, then level 1
+    counter[0] = np.concatenate((np.arange(num_blocks), quads))[:, None]
+    counter[1] = positions
+    counter[2] = choices
+    counter[3, :num_blocks] = 2 * STREAM_TARGET
+    counter[3, num_blocks:] = 2 * STREAM_TARGET + 1
+    words = _philox_numpy(counter, np.array((seeds, seeds >> 32))[:, None]).view(np.int64)
+
+    high, low, offsets, _ = words[:, :num_blocks]
     minima = -np.log1p(-np.minimum((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
-    excess = np.log1p((words[:, num_blocks:].T.reshape(len(seeds), -1) + 0.5) * -(2.0**-32))
-    values: NDArray[np.float64] = minima.T.repeat(BLOCK, axis=1)
-    values[:, : 4 * num_quads] -= excess
-    values[np.arange(len(seeds)), np.arange(num_blocks)[:, None] * BLOCK + offsets % BLOCK] = minima
-    return values[:, :vocab_size]
+    own_words = words[tokens & 3, num_blocks + quads.searchsorted(tokens >> 2)]
+    excess = -np.log1p((own_words + 0.5) * -(2.0**-32))
+    blocks = tokens // BLOCK
+    excess[(offsets % BLOCK)[blocks] == (tokens % BLOCK)[:, None]] = 0
+    return (minima[blocks] + excess).T, minima.min(axis=0)
 
 
 def _uniform32(words: Tensor) -> Tensor:

@@ -9,10 +9,12 @@ import torch
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake import meter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files, parse_options
+from paceline.engine.fake.model import FakeModel
 from paceline.engine.fake.predictions import Rows
-from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
+from paceline.engine.fake.tokenizer import IM_END, IM_START, TEXT_TOKENS, VOCAB_SIZE
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.engine.step_output import draw
+from paceline.sampling.sampler import Row, sample
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
@@ -70,6 +72,29 @@ def test_steps_and_predictions_equal_the_real_samplers(options) -> None:
         assert ours.probabilities == pytest.approx(theirs.probabilities, abs=1e-5)
     contexts = [engine.write("a", position, PROMPT[position : position + 1]) for position in range(4, len(PROMPT))]
     assert tuple(engine.predict(contexts, Rows.of(slices[:1])).tokens) == expected.samples[0]
+
+
+@pytest.mark.parametrize("seed", [0, 77, 2**64 - 1])
+@pytest.mark.parametrize(("temperature", "leaves_shortlist"), [(1.0, False), (4.0, True)])
+def test_the_shortlist_changes_no_sample(seed, temperature, leaves_shortlist):
+    engine = FakeEngine()
+    sampling = SamplingParams(seed=seed, temperature=temperature)
+    positions = range(300)  # several spans of noise
+    contexts = [divmod(position, 100) for position in positions]
+    tokens = [
+        engine.predict([contexts[position]], Rows([sampling], [position], [2])).tokens[0] for position in positions
+    ]
+    logits = torch.from_numpy(engine.logits_after(contexts))
+    assert tokens == sample(logits, [Row(sampling, position, 2) for position in positions]).tolist()
+    assert bool(set(tokens) - {*TEXT_TOKENS, IM_END}) == leaves_shortlist
+
+
+def test_logits_stay_the_same_when_their_cache_overflows():
+    options = FakeOptions(vocab_size=16384)  # the cache holds 256 rows
+    contexts = [(index % 290,) for index in range(600)]
+    logits = FakeModel(options).logits(contexts)
+    for index in range(0, 600, 50):
+        assert (logits[index] == FakeModel(options).logits([contexts[index]])[0]).all()
 
 
 def test_a_meter_counts_steps_and_rows(tmp_path, monkeypatch) -> None:

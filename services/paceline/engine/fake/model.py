@@ -15,12 +15,12 @@ import torch
 from numpy.typing import NDArray
 
 from paceline.engine.fake.options import FakeOptions
-from paceline.engine.fake.tokenizer import IM_START, VOCAB_SIZE
+from paceline.engine.fake.tokenizer import IM_START, TEXT_TOKENS, VOCAB_SIZE
 
 Context = tuple[int, ...]  # the last ``order`` tokens as Python integers, or all of a shorter text
 
-_NOT_TEXT = np.array([not (byte == 32 or 97 <= byte <= 122) for byte in range(VOCAB_SIZE)], np.float32)  # space, a–z
-_CACHED_CONTEXTS = 65536
+_NOT_TEXT = np.array([token not in list(TEXT_TOKENS) for token in range(VOCAB_SIZE)], np.float32)
+_CACHED_LOGITS = 1 << 22
 _BATCH_ROWS = 256
 _NEVER = -1e4  # a logit that is never sampled, but finite because a grammar may allow only EOS
 
@@ -31,23 +31,27 @@ class FakeModel:
     def __init__(self, options: FakeOptions) -> None:
         self._options = options
         self._lock = threading.Lock()
-        self._cache: dict[Context, NDArray[np.float32]] = {}
+        num_rows = max(_BATCH_ROWS, _CACHED_LOGITS // options.vocab_size)
+        self._cache = np.empty((num_rows, options.vocab_size), np.float32)
+        self._cache_rows: dict[Context, int] = {}
         self._generator = torch.Generator()
         self._noise_buffer = np.empty((_BATCH_ROWS, options.vocab_size), np.float32)
         self._noise_rows: list[torch.Tensor] = []  # views of the buffer, which cost as much to make as to fill
 
     def logits(self, contexts: Sequence[Context]) -> NDArray[np.float32]:
         """Return the logits [R, V] of the token after each context."""
-        cache = self._cache
+        if len(contexts) > _BATCH_ROWS:
+            starts = range(0, len(contexts), _BATCH_ROWS)
+            return np.concatenate([self.logits(contexts[start : start + _BATCH_ROWS]) for start in starts])
+        rows = self._cache_rows
         with self._lock:
-            if len(cache) > _CACHED_CONTEXTS:
-                cache.clear()
-            missing = list({context for context in contexts if context not in cache})
-            for start in range(0, len(missing), _BATCH_ROWS):
-                batch = missing[start : start + _BATCH_ROWS]
-                cache.update(zip(batch, self._compute(batch), strict=True))
-            rows = [cache[context] for context in contexts]
-        return np.array(rows, np.float32).reshape(-1, self._options.vocab_size)
+            if len(rows) + len(contexts) > len(self._cache):
+                rows.clear()
+            if missing := list(set(contexts).difference(rows)):
+                new_rows = range(len(rows), len(rows) + len(missing))
+                self._cache[new_rows.start : new_rows.stop] = self._compute(missing)
+                rows.update(zip(missing, new_rows, strict=True))
+            return self._cache[[rows[context] for context in contexts]]
 
     def digest(self, stream: str, context: Context) -> bytes:
         return self._digests(stream, _spell([context]))

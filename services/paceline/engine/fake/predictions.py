@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paceline.engine.fake.shortlist import SHORTLIST, shortlist_scores
+from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.interface import Slice, StepResult
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.dense_sampler import MAX_VOCAB_SIZE
@@ -18,6 +20,8 @@ from paceline.sampling.sampler import Row, sample
 from paceline.sampling.truncation import truncates
 from paceline.types.messages import SparseDistribution
 from paceline.types.params import SamplingParams
+
+_Ranking = tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float32]]  # ``Predictions`` without confidences
 
 
 class Rows(NamedTuple):
@@ -51,19 +55,39 @@ class Predictions(NamedTuple):
 def predict(logits: NDArray[np.float32], rows: Rows, num_likeliest: int) -> Predictions:
     """Sample from logits [R, V] that have a finite maximum in every row."""
     vocab_size = logits.shape[1]
-    tokens = logits.argmax(axis=1)
+    count = min(num_likeliest, vocab_size)
     weights = _softmax(logits)
-    confidences = weights[np.arange(len(tokens)), tokens]
-    if noisy := [index for index, sampling in enumerate(rows.samplings) if not sampling.greedy]:
-        if vocab_size > MAX_VOCAB_SIZE or any(map(truncates, rows.samplings)):
-            return _predict_sparsely(torch.from_numpy(logits), rows, num_likeliest, confidences)
-        coordinates = [(rows.samplings[index].seed, rows.choices[index], rows.positions[index]) for index in noisy]
-        temperatures = np.array([rows.samplings[index].temperature for index in noisy], np.float64)[:, None]
-        scores = logits[noisy] / temperatures - np.log(dense_exponentials(coordinates, vocab_size))
-        tokens[noisy] = scores.argmax(axis=1)
-        if num_likeliest:
-            weights[noisy] = _softmax((scores * temperatures).astype(np.float32))
-    return Predictions(tokens, confidences, *_take_highest(weights, min(num_likeliest, vocab_size)))
+    confidences = weights.max(axis=1)
+    noisy = [index for index, sampling in enumerate(rows.samplings) if not sampling.greedy]
+    if noisy and (vocab_size > MAX_VOCAB_SIZE or any(map(truncates, rows.samplings))):
+        return _predict_sparsely(torch.from_numpy(logits), rows, num_likeliest, confidences)
+    if noisy and len(noisy) == len(logits):
+        tokens, likeliest, probabilities = _rank_with_noise(logits, rows, count)
+        return Predictions(tokens, confidences, likeliest, probabilities)
+    tokens = logits.argmax(axis=1)
+    likeliest, probabilities = _take_highest(weights, count)
+    if noisy:
+        noisy_rows = Rows._make([column[index] for index in noisy] for column in rows)
+        tokens[noisy], likeliest[noisy], probabilities[noisy] = _rank_with_noise(logits[noisy], noisy_rows, count)
+    return Predictions(tokens, confidences, likeliest, probabilities)
+
+
+def _rank_with_noise(logits: NDArray[np.float32], rows: Rows, count: int) -> _Ranking:
+    seeds = [sampling.seed for sampling in rows.samplings]
+    coordinates = list(zip(seeds, rows.choices, rows.positions, strict=True))
+    temperatures = np.array([sampling.temperature for sampling in rows.samplings], np.float64)[:, None]
+    if logits.shape[1] == VOCAB_SIZE:
+        scores, bounds = shortlist_scores(logits, coordinates, temperatures)
+        if (scores > bounds).sum(axis=1).min() >= max(1, count):  # no other token can be among the best
+            best, likeliest, probabilities = _rank(scores, temperatures, count)
+            return SHORTLIST[best], SHORTLIST[likeliest], probabilities
+    scores = logits / temperatures - np.log(dense_exponentials(coordinates, logits.shape[1]))
+    return _rank(scores, temperatures, count)
+
+
+def _rank(scores: NDArray[np.float64], temperatures: NDArray[np.float64], count: int) -> _Ranking:
+    weights = (scores * temperatures).astype(np.float32)
+    return scores.argmax(axis=1), *_take_highest(_softmax(weights) if count else weights, count)
 
 
 def _predict_sparsely(logits: torch.Tensor, rows: Rows, count: int, confidences: NDArray[np.float32]) -> Predictions:

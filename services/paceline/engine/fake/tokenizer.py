@@ -12,6 +12,7 @@ from paceline.text.output_processor import BYTE_SYMBOLS
 IM_START = 256  # token id of <|im_start|>
 IM_END = 257  # token id of <|im_end|>, the EOS token
 VOCAB_SIZE = 258
+TEXT_TOKENS = b" abcdefghijklmnopqrstuvwxyz"  # the fake model hardly ever writes others
 
 _TEMPLATE = (
     "{% for message in messages %}{{ '<|im_start|>' + message['role'] + '\n' + message['content'] + '<|im_end|>\n' }}"
