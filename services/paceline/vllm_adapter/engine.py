@@ -127,10 +127,12 @@ class VllmEngine:
             was_idle = not self._in_flight
             if was_idle:
                 self._launch(batch, rounds, [entry for entry in rounds if not entry.outputs])
+            was_delayed = False
             if ahead := self._may_run_ahead(rounds):
-                self._wait_for_trees(batch.rounds)
+                was_delayed = self._wait_for_trees(batch.rounds)
                 self._launch(batch, rounds, ahead)
             launch = self._in_flight.popleft()
+            launched_s = time.perf_counter()
             output = launch.output.result()
             started_s = max(launch.started_s, self._last_output_s)
             self._last_output_s = time.perf_counter()
@@ -138,7 +140,9 @@ class VllmEngine:
             results += self._take_outputs(batch.rounds)
             if results or was_idle:
                 break
-        self._timing.observe(self._last_output_s - started_s, launch.host_s)
+        if not launch.prefill_starts:  # its duration says nothing about the decode steps that follow
+            slack_s = self._last_output_s - launched_s if was_delayed else math.inf
+            self._timing.observe(self._last_output_s - started_s, launch.host_s, slack_s)
         return BatchResult(
             results,
             self._last_output_s - started_s,
@@ -198,12 +202,14 @@ class VllmEngine:
             return []
         return [entry for entry in rounds if not entry.outputs and (entry in able or not entry.is_sampling)]
 
-    def _wait_for_trees(self, items: Sequence[Round]) -> None:
-        """Give draft models most of the step in flight to answer the last step's tokens."""
+    def _wait_for_trees(self, items: Sequence[Round]) -> bool:
+        """Give draft models most of the step in flight to answer the last step's tokens. Return whether it waited."""
         started_s = max(self._in_flight[0].started_s, self._last_output_s)
         wait_s = started_s + self._timing.delay_s - time.perf_counter()
         if wait_s > 0 and any(item.buffer and item.buffer.is_growing(len(item.tokens)) for item in items):
             time.sleep(wait_s)
+            return True
+        return False
 
     def _launch(self, batch: RoundBatch, rounds: dict[_Entry, Round], entries: Sequence[_Entry]) -> None:
         started_s = time.perf_counter()

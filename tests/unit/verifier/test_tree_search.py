@@ -45,3 +45,16 @@ def test_a_launch_ends_before_the_shortest_recent_step_would(launch_s, delay_s):
         timing.observe(0.008, launch_s)
     timing.observe(0.1, 0.0)
     assert timing.delay_s == pytest.approx(delay_s)
+
+
+def test_the_launch_delay_recovers_quickly_from_slow_steps():
+    timing = LaunchTiming()
+    launch_s = 0.001
+    idle_s = []
+    for device_s in [0.2] * 20 + [0.008] * 30:
+        launched_s = timing.delay_s + launch_s
+        idle_s.append(max(0.0, launched_s - device_s))
+        timing.observe(max(device_s, launched_s), launch_s, max(0.0, device_s - launched_s))
+    assert sum(idle_s) < 0.4
+    assert not any(idle_s[25:])
+    assert timing.delay_s == pytest.approx(0.008 - launch_s - MARGIN_S)
