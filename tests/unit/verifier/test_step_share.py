@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+from paceline.verifier.native.step_share import MAX_LIGHT_ROWS, MIN_HEAVY_ROWS
 
 from tests.unit.verifier.verifier_kit import STEP_S, ScriptedEngine, make_verifier, opening, task
 
@@ -40,3 +41,23 @@ def test_a_light_tenant_is_in_every_step_and_steps_take_at_most_twice_as_long():
 )
 def test_a_lone_tenant_cheap_rows_or_a_high_latency_target_fill_the_step(tenant, row_s, max_itl_s):
     assert run(tenant, row_s, max_itl_s=max_itl_s)[0] == 61
+
+
+@pytest.mark.parametrize(("tenant_of_last", "num_rows"), [("light", 1 + MIN_HEAVY_ROWS), ("heavy", 61)])
+def test_a_running_batch_notices_a_tenant_that_is_light_only_after_its_prefill(tenant_of_last, num_rows):
+    verifier, engine = make_verifier(ScriptedEngine(kv_tokens=16384))
+    sources = [opening(str(index), (1,), tenant="heavy", max_tokens=40) for index in range(60)]
+    sources.append(opening("last", (1,) * (MAX_LIGHT_ROWS + 4), tenant=tenant_of_last, max_tokens=40))
+    for source in sources:
+        verifier.open(source, 0)
+        verifier.submit("r1", replace(task(source), credit=64), 0)
+    following = None
+    for step in range(NUM_STEPS):
+        plan = following or verifier.plan(step)
+        result = engine.step(plan)
+        follow_up = verifier.follow_up()
+        following = follow_up and follow_up.plan(result)
+        verifier.complete(plan, result, step + 1, following)
+        verifier.check_integrity()
+    assert plan.rows == num_rows
+    assert "last" in [piece.session_id for piece in plan.slices]

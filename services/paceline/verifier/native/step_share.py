@@ -17,11 +17,22 @@ MIN_STEP_LIMIT_S = 0.015  # shorter steps would mostly be host work
 MAX_GROWTH = 1.25  # per step
 
 
+def find_light_tenants(rows_by_tenant: Mapping[str, int]) -> set[str]:
+    """There are none unless there is also a heavy one."""
+    if not _has_heavy_tenant(rows_by_tenant):
+        return set()
+    return {tenant for tenant, rows in rows_by_tenant.items() if rows <= MAX_LIGHT_ROWS}
+
+
+def _has_heavy_tenant(rows_by_tenant: Mapping[str, int]) -> bool:
+    return max(rows_by_tenant.values(), default=0) > MIN_HEAVY_ROWS
+
+
 class StepShare:
     """``max_itl_s`` replaces the limit on a step's duration unless it is 0."""
 
     def __init__(self, curve: CostCurve, max_itl_s: float = 0.0) -> None:
-        self.light_tenants: set[str] = set()  # empty unless there is also a heavy one
+        self.light_tenants: set[str] = set()
         self._curve = curve
         self._max_itl_s = max_itl_s
         self._light_rows = 0
@@ -29,10 +40,9 @@ class StepShare:
 
     def token_budget(self, rows_by_tenant: Mapping[str, int], max_tokens: int) -> int:
         """Return the next step's budget, given the tokens that each active tenant has yet to compute."""
-        contended = any(rows > MIN_HEAVY_ROWS for rows in rows_by_tenant.values())
-        self.light_tenants = {tenant for tenant, rows in rows_by_tenant.items() if contended and rows <= MAX_LIGHT_ROWS}
+        self.light_tenants = find_light_tenants(rows_by_tenant)
         self._light_rows = sum(rows_by_tenant[tenant] for tenant in self.light_tenants)
-        if not contended:
+        if not _has_heavy_tenant(rows_by_tenant):
             self._heavy_rows = MIN_HEAVY_ROWS  # the next heavy request may be of a costlier kind
         return min(max_tokens, self._light_rows + int(self._heavy_rows)) if self.light_tenants else max_tokens
 

@@ -16,9 +16,11 @@ from paceline.types.messages import StepReport
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.follow_up import FollowUp
 from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
-from paceline.verifier.native.step_share import StepShare
+from paceline.verifier.native.step_share import StepShare, find_light_tenants
 from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import StepOutput, Verifier
+
+SHARE_REVIEW_STEPS = 4
 
 
 class NativeVerifier(Verifier[StepPlan, StepResult]):
@@ -168,6 +170,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
             self._begin_step(following, running, now)
             if not self._share.light_tenants:  # their share is reviewed when the pages run out
                 self._admission.reserve_ahead(filter(None, running), self.info.kv_tokens)
+                self._look_for_light_tenants(now)
         return output
 
     def fail(self, plan: StepPlan, now: float) -> StepOutput:
@@ -205,6 +208,11 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _schedulable(self) -> list[str]:
         return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
+
+    def _look_for_light_tenants(self, now: float) -> None:
+        """A tenant can become light within a running batch, when its prefill or its other requests end."""
+        if self._num_steps % SHARE_REVIEW_STEPS == 0 and find_light_tenants(self._rows_by_tenant(now)):
+            self._follow_up = None
 
     def _rows_by_tenant(self, now: float) -> dict[str, int]:
         rows: defaultdict[str, int] = defaultdict(int)
