@@ -12,10 +12,10 @@ from fractions import Fraction
 from functools import cache
 
 import torch
-from paceline.sampling.acceptance import agree
 from paceline.sampling.rejection import accepts, residual
 from paceline.types.messages import SparseDistribution
 
+from tests.agreement import agree
 from tests.theorems.coupling import Distribution
 
 Prefix = tuple[int, ...]

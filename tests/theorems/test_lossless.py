@@ -1,7 +1,7 @@
 """Agreement mode is lossless: two consecutive committed tokens have exactly the target's joint distribution.
 
 Every path of every schedule over a tiny vocabulary is enumerated with its exact probability, using the production
-``acceptance.agree``. Subtly wrong rules must fail the same check.
+``count_accepted``. Subtly wrong rules must fail the same check.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from fractions import Fraction
 from itertools import product
 
 import pytest
-from paceline.sampling.acceptance import agree
 
+from tests.agreement import agree
 from tests.theorems.coupling import Distribution, coupling
 
 VOCABULARY = 3

@@ -14,8 +14,9 @@ from itertools import product
 from typing import NamedTuple
 
 import pytest
-from paceline.sampling.acceptance import agree
 from paceline.sampling.rejection import accepts
+
+from tests.agreement import agree
 
 QUARTERS, TWELFTHS = 4, 12
 P = {(): 3, (0,): 1, (1,): 2}  # probability of token 0 after each prefix, in quarters

@@ -94,12 +94,8 @@ class AheadRequest:
     limits: DraftRequest  # of each round, with its prices
     round_id: int  # of the task that set them
     max_branches: int
-    schedule: TreeSchedule
+    schedule: TreeSchedule  # may be replaced while the drafter runs in another thread
     expires_s: float = math.inf  # unless it is renewed
-
-    def reschedule(self, schedule: TreeSchedule) -> None:
-        """May be called while the drafter runs in another thread."""
-        self.schedule = schedule
 
 
 # A request, and then a row of ``Trees`` from ``positions`` on. A named tuple is much slower to build.

@@ -39,7 +39,7 @@ def draw(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None = None) -
 
     A proposing row samples a draft token for rejection mode. A row with a draft yields the draft token if it is
     accepted and a different token otherwise. "Equal to the draft" therefore means "accepted" in every mode, and
-    ``acceptance.agree`` serves them all. Greedy rows are sampled in any mode, since they have nothing to reject.
+    ``count_accepted`` serves them all. Greedy rows are sampled in any mode, since they have nothing to reject.
 
     Args:
         logits: [R, V], any float type and device.

@@ -310,7 +310,7 @@ async def test_the_service_follows_commits_survives_malformed_ones_and_counts_un
     async with served(drafter, observe=runs.append) as cluster:
         await cluster.open(opening("s", PROMPT, sampling=GREEDY))
         stream = cluster.rounds()
-        message = batch(replace(task(PROMPT), tree_interval_us=INTERVAL_US))
+        message = batch(replace(task(PROMPT), tree_interval_us=10**6))  # so that it outlasts any stall
         message.commits.add(session_ids=["s"])
         await stream.write(message)
         await stream.write(wire.to_draft_batch("r", [Commits.of([Commit("s", 1, 3, [4, 5])], step_us=INTERVAL_US)]))

@@ -68,7 +68,7 @@ class Trees:
         """Run one pass, after which every tree that has changed is due."""
         self.now += 10.0
         for request in self.requests.values():
-            request.reschedule(TreeSchedule(self.now, 1.0))
+            request.schedule = TreeSchedule(self.now, 1.0)
         self.drafter.prefill()
         result = self.drafter.draft_ahead(list(self.requests.values()), self._clock, lambda: True)
         self.latest |= {request.limits.session_id: tree for request, tree in result.trees}

@@ -12,7 +12,6 @@ from typing import Any
 import grpc
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.runtime.server import CHANNEL_OPTIONS
-from paceline.sampling.acceptance import agree
 from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
@@ -38,6 +37,7 @@ from paceline.v1 import draft_pb2_grpc as draft_grpc
 from paceline.v1 import verifier_pb2 as verifier
 from paceline.v1 import verifier_pb2_grpc as verifier_grpc
 
+from tests.agreement import agree
 from tests.waiting import until
 
 VOCAB = 258

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.sampling.acceptance import agree
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import PrefixDigest, RoundStats, TokenSource, Verdict
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
+
+from tests.agreement import agree
 
 WRONG = [
     ("temperature", math.nan),

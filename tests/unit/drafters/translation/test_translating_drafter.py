@@ -10,13 +10,13 @@ from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.grammar import make_grammars
-from paceline.sampling.acceptance import agree
 from paceline.sampling.noise import Noise, target_exponentials
 from paceline.sampling.sampler import Row, sample
 from paceline.speculation.pricing import Prices
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
+from tests.agreement import agree
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.translation.kit import KINDS, ScriptedEngine, propose, random_text, reciting, tokenizer_files
 
