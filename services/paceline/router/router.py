@@ -26,6 +26,7 @@ from paceline.router.preparation import PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats
 from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.records import best_effort
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import Workers
 from paceline.router.routes.model_aliases import alias_cards
@@ -113,10 +114,11 @@ class Router:
         self._storage = TenantStorage(config, keys)
         self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
+        telemetry = [best_effort(observer) for observer in (*span_observers, on_round) if observer is not None]
         self._rounds = Rounds(
             policy,
             self._workers,
-            observers=(*span_observers, *self._monitors.observers, *((on_round,) if on_round else ())),
+            observers=(*telemetry, *self._monitors.observers),
             traced=bool(span_observers),
             perf=time.perf_counter,
         )

@@ -47,6 +47,18 @@ class RoundRecords:
                     on_error(fact.session_id)
 
 
+def best_effort(observer: RoundObserver) -> RoundObserver:
+    """For telemetry, whose failure is no reason to end a step's requests."""
+
+    def observe(facts: Sequence[RoundFact]) -> None:
+        try:
+            observer(facts)
+        except Exception:
+            log.exception("internal error while recording a step")
+
+    return observe
+
+
 def _log_error(session_id: str) -> None:
     log.exception("internal error while recording a round of session %s", session_id)
 
