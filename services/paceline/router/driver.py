@@ -234,10 +234,12 @@ class Driver:
     def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
         if self._rounds.relay_commits(results, step):
             self.flush()
+        self._rounds.record_router_time(start)
         # The links write first. This still runs before the verifier's next message is read.
-        asyncio.get_running_loop().call_soon(self._commit, address, results, step, start)
+        asyncio.get_running_loop().call_soon(self._commit, address, results, step)
 
-    def _commit(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
+    def _commit(self, address: str, results: Sequence[VerifyResult], step: StepReport) -> None:
+        start = self._rounds.perf()
         self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
         self._rounds.record_router_time(start)
