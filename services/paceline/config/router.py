@@ -170,7 +170,8 @@ class RouterConfig(ServiceConfig):
     waits for the router."""
     stream_merge_ms: float = Field(30.0, ge=0, le=1_000)
     """While a router serves over 500 rounds per second, it gathers a stream's tokens for up to this long and sends them
-    in one write, which saves CPU time. A first token and an ending are never held. With 0, nothing is."""
+    in one write, which saves CPU time. A first token and an ending are never held. With 0, every round has
+    its own chunk."""
     cohorts: int = Field(0, ge=0, le=2)
     """Groups of sessions verified in turn: 1 alternates drafting and verification, 2 overlaps them, and 0 chooses from
     measured step times."""

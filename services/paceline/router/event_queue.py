@@ -40,6 +40,9 @@ class EventQueue:
         """Until this is called, each round is a chunk of its own and is due at once."""
         self.is_gathering = True
         self._max_rounds = self._delivery.max_rounds
+        has_only_rounds = self._error is None and all(isinstance(event, Committed) for event in self._events)
+        if has_only_rounds and not self._delivery.is_stream:  # those that came early wait for a full chunk too
+            self._num_due -= self._num_due % self._max_rounds
 
     def put_round(self, committed: Committed) -> None:
         self._events.append(committed)

@@ -193,7 +193,10 @@ class Generation:
             fact.prompt_cache = prompt.audit_cache
         context.sessions.bind(fact, spec, prompt.codec)
         context.spans.bind_session(span, spec.session_id, spec.sampling)
-        return context.sessions.submit(spec, prompt.model, finish, fact.request.delivery), turn, prediction
+        delivery = fact.request.delivery
+        if delivery.is_stream and not context.preparation.config.stream_merge_ms:
+            delivery = replace(delivery, max_rounds=1)
+        return context.sessions.submit(spec, prompt.model, finish, delivery), turn, prediction
 
     async def _complete(
         self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: Deadline

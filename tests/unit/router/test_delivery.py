@@ -10,8 +10,9 @@ import grpc
 import pytest
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
-from paceline.types.requests import Chunk, Delivery
+from paceline.types.requests import Chunk, Delivery, Request, SamplingRequest
 from paceline.v1 import generation_pb2, generation_pb2_grpc
 from paceline_client import AsyncClient, StreamClosedError
 from paceline_client.transport import MERGED_ROUNDS_KEY, ROUNDS_KEY
@@ -27,6 +28,7 @@ from tests.waiting import bounded, until
 
 ANSWER = 'It is "100%d" at\nnoon.'
 OFF = {"mode": "off"}
+SIX_TOKENS = Request(text=ANSWER[0], sampling=SamplingRequest(max_tokens=6))
 
 
 class Gathering:
@@ -76,12 +78,35 @@ async def test_gathered_text_is_one_event_in_one_write(path, body, text_of):
     assert list(filter(None, texts)) == [[ANSWER[0]], *([ANSWER[at : at + 5]] for at in range(1, len(ANSWER), 5))]
 
 
-async def test_provenance_keeps_an_event_for_each_round():
-    body = {"messages": ASK, "speculation": OFF, "stream_options": {"include_provenance": True}}
+@pytest.mark.parametrize("details", [{"stream_options": {"include_provenance": True}}, {"logprobs": True}])
+async def test_details_of_tokens_keep_an_event_for_each_round(details):
+    body = {"messages": ASK, "speculation": OFF, **details}
     async with scripted_cluster(Script(THOUGHT + ANSWER)) as served:
         apart, together = [await writes_of(Gathering(served.router, n), "/v1/chat/completions", **body) for n in (1, 5)]
     assert max(map(len, together)) == 5
     assert [event["choices"] for events in together for event in events] == [event["choices"] for (event,) in apart]
+
+
+@pytest.mark.parametrize(("merge_ms", "sizes"), [(0, [1] * 6), (30, [1, 5])])
+async def test_a_backlog_is_one_chunk_unless_merging_is_off(merge_ms, sizes):
+    async with scripted_cluster(Script(ANSWER), drafts=[], stream_merge_ms=merge_ms) as served:
+        stream = served.router.stream(SIX_TOKENS)
+        await anext(stream)
+        await until(lambda: served.router.snapshot().rounds.answers_completed)
+        assert [len(event.tokens) async for event in stream if isinstance(event, Chunk)] == sizes
+
+
+async def test_a_failure_of_metrics_ends_no_request(caplog):
+    def broken(_facts):
+        raise RuntimeError("broken metrics")
+
+    async with scripted_cluster(Script(ANSWER), drafts=[]) as served:
+        other = await Router.connect(served.router.config, on_round=broken)
+        try:
+            assert len(tokens_of(await collect(other, SIX_TOKENS))) == 6
+        finally:
+            await other.close()
+    assert "broken metrics" in caplog.text
 
 
 async def test_the_sdk_yields_a_chunk_for_each_round_of_a_message():

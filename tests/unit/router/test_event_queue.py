@@ -81,6 +81,18 @@ async def test_an_unstreamed_reader_gets_full_chunks_and_the_rest_before_an_erro
         await queue.get()
 
 
+@pytest.mark.parametrize("num_early", range(1, 7))
+async def test_chunks_are_full_however_late_the_reader_takes_the_first_round(num_early):
+    queue = HeldQueue(gathering=False, max_rounds=3, is_stream=False)
+    queue.commit(*range(num_early))
+    assert (await queue.get()).tokens == [0]
+    queue.start_gathering()
+    chunks = await queue.due()
+    queue.commit(*range(num_early, 6))
+    queue.put(END)
+    assert chunks + await queue.due() == [[1, 2, 3], [4, 5], END]
+
+
 async def test_a_slow_reader_pauses_its_session_until_it_catches_up():
     queue = HeldQueue()
     num_rounds = HIGH_WATERMARK + 2  # rounds in flight may still finish

@@ -87,7 +87,7 @@ class ParsedRequest:
     @property
     def has_round_events(self) -> bool:
         """Whether each round has its own server-sent event, for a client that looks at single tokens."""
-        return self.include_provenance or self.return_token_ids
+        return self.include_provenance or self.return_token_ids or self.sampling.logprobs is not None
 
     def to_request(self) -> Request:
         """Return the router's request, without the text prompt and what identifies the caller."""
