@@ -33,7 +33,7 @@ TIMING_DEPENDENT = (
 )
 STEP = "An ordinary step"
 WAITING = "Waiting for drafts"
-WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than the credit, so that it is renewed
+WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than half of the credit, so that it is renewed
 MAX_PLAIN_FILES = 64
 MAX_FIXED_FILES = 82
 MAX_AUTO_FILES = 90  # measured times decide how `auto` drafts
