@@ -484,5 +484,6 @@ vllm_pace:
   "1 at a time, *": 0.93
   "16 at a time, *": 0.87
   "64 at a time, unstreamed, *": 0.62
-  "64 at a time, streamed, *": 0.4
-  "256 at a time, *": 0.4  # provisional
+  "64 at a time, streamed, *": 0.66
+  "256 at a time, streamed, *": 0.66
+  "256 at a time, unstreamed, *": 0.4  # never measured
