@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 
 def count_accepted(draft: Sequence[int], samples: Sequence[int]) -> int:
-    """``samples[j]`` is the target's token after ``draft[:j]``. Those after a rejected draft token are never read."""
+    """Count the leading draft tokens that equal the target's samples. No sample after a mismatch is read."""
     accepted = 0
     for token in draft:
         if token != samples[accepted]:

@@ -203,7 +203,7 @@ class VllmEngine:
         return [entry for entry in rounds if not entry.outputs and (entry in able or not entry.is_sampling)]
 
     def _wait_for_trees(self, items: Sequence[Round]) -> bool:
-        """Give draft models most of the step in flight to answer the last step's tokens. Return whether it waited."""
+        """Sleep until the running step nearly ends, so that newer draft trees arrive. Return whether it slept."""
         started_s = max(self._in_flight[0].started_s, self._last_output_s)
         wait_s = started_s + self._timing.delay_s - time.perf_counter()
         if wait_s > 0 and any(item.buffer and item.buffer.is_growing(len(item.tokens)) for item in items):

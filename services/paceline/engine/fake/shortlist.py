@@ -1,4 +1,4 @@
-"""Noisy scores of the few tokens that the fake model normally writes, at a fraction of the cost of all scores."""
+"""Gumbel-max scores of the fake model's likely tokens: letters, space and EOS. Skipping the rest saves CPU time."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ class RoundRecords:
 
 
 def best_effort(observer: RoundObserver) -> RoundObserver:
-    """For telemetry, whose failure is no reason to end a step's requests."""
+    """Wrap an observer so that its exceptions are logged, instead of failing every request of the step."""
 
     def observe(facts: Sequence[RoundFact]) -> None:
         try:

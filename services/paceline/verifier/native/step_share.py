@@ -18,7 +18,7 @@ MAX_GROWTH = 1.25  # per step
 
 
 def find_light_tenants(rows_by_tenant: Mapping[str, int]) -> set[str]:
-    """There are none unless there is also a heavy one."""
+    """Return the tenants that need few rows, but only while another tenant needs many."""
     if not _has_heavy_tenant(rows_by_tenant):
         return set()
     return {tenant for tenant, rows in rows_by_tenant.items() if rows <= MAX_LIGHT_ROWS}

@@ -210,7 +210,10 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
 
     def _look_for_light_tenants(self, now: float) -> None:
-        """A tenant can become light within a running batch, when its prefill or its other requests end."""
+        """Make the scheduler plan the next step if a tenant now qualifies for shorter steps (see ``step_share``).
+
+        That can happen without a new request, when the tenant's prefill or its other requests end.
+        """
         if self._num_steps % SHARE_REVIEW_STEPS == 0 and find_light_tenants(self._rows_by_tenant(now)):
             self._follow_up = None
 
