@@ -29,6 +29,7 @@ from paceline.types.messages import (
 from paceline.v1 import draft_pb2, verifier_pb2
 
 from tests.congruence.test_wire import draft_results, draft_tasks, names, tokens, u32, u64, verify_tasks
+from tests.packed_drafts import commit_rows
 
 FENCE = Fence("s", "i", 1, 2, 3, bytes(8))
 VERDICT = Verdict((5, 6), (TokenSource.ACCEPTED, TokenSource.CORRECTED), 2, 1, "ab", verifier_model_id="m")
@@ -142,7 +143,7 @@ def test_trees_share_a_batch_with_tasks(updates, task):
 def test_commits_share_a_batch_with_tasks(rows, task):
     commits = Commits.of(rows, 1, 2, 3)
     batch = sent(wire.to_draft_batch("r", [commits, task]))
-    assert commits.sessions == rows
+    assert commit_rows(commits) == rows
     assert list(map(wire.from_commits, batch.commits)) == [commits]
     assert list(map(wire.from_draft_task, batch.tasks)) == [task]
 

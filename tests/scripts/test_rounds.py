@@ -40,6 +40,7 @@ from paceline.types.params import SamplingParams, SpeculationMode, SpeculationPa
 from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, HeadInfo, Side, VerifierInfo
 
+from tests.packed_drafts import commit_rows, path_after
 from tests.scripts import check
 from tests.unit.router.router_workers import VLLM_CAPABILITIES
 
@@ -121,7 +122,7 @@ class Router:
                     if draft_request.tree_interval_us:
                         lines[-1] += f"; a tree every {draft_request.tree_interval_us / 1e6:g} s"
             for address, steps in actions.commits.items():
-                commits = (commit for step in steps for commit in step.sessions)
+                commits = (commit for step in steps for commit in commit_rows(step))
                 lines += [
                     f"tell {address}: {one.session_id} has {_text(one.tokens)} at {one.position}" for one in commits
                 ]
@@ -270,7 +271,7 @@ class Router:
         if task.proposal.tokens or session is None or update is None or {GRAMMAR, HEAD} & set(words):
             return _verdict(task, words)
         for paths in update.tree.proposers:
-            path = paths.after(session.tokens[update.tree.position :]).prefix(paths.max_draft_tokens)
+            path = path_after(paths, session.tokens[update.tree.position :]).prefix(paths.max_draft_tokens)
             if path.tokens:
                 return replace(
                     _verdict(replace(task, proposal=path), words),
@@ -308,7 +309,7 @@ def _resources(host: str) -> ComputeResources:
 
 
 def _tree(update: TreeUpdate) -> str:
-    first_paths = " and ".join(_text(paths.after(()).tokens) for paths in update.tree.proposers)
+    first_paths = " and ".join(_text(path_after(paths, ()).tokens) for paths in update.tree.proposers)
     return f"{update.session_id} tree {update.id} at {update.tree.position} with {first_paths or 'no drafts'}"
 
 

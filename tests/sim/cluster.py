@@ -20,6 +20,7 @@ from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import Member, Release, Side
 from paceline.verifier.streams import Heartbeats
 
+from tests.packed_drafts import path_after
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
 from tests.sim.network import Connection
 from tests.sim.scenario import Outcome, Scenario
@@ -185,7 +186,7 @@ class Cluster(VirtualRouter):
     def _check_tree(self, update: TreeUpdate) -> None:
         assert self.outcomes[update.session_id].spec.speculation.mode is SpeculationMode.AUTO, update
         for paths in update.tree.proposers:
-            longest_round = min(paths.max_draft_tokens, len(paths.after(()).tokens))
+            longest_round = min(paths.max_draft_tokens, len(path_after(paths, ()).tokens))
             assert longest_round <= self._guardrail_k, f"{update} exceeds a guardrail's K of {self._guardrail_k}"
             self.world.occurred.update(tree_under_guardrail=self._guardrail_k < MAX_DRAFT_TOKENS)
 

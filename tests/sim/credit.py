@@ -8,6 +8,7 @@ from paceline.types.draft_tree import DraftTree, Trees
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.native.verifier import NativeVerifier
 
+from tests.packed_drafts import path_after
 from tests.sim.provenance import Verified
 from tests.sim.world import World
 
@@ -63,7 +64,7 @@ class CheckedVerifier(NativeVerifier):
             tree = self._trees[fence.session_id, verdict.tree_id]
             paths = tree.proposers[verdict.tree_proposer]
             committed = self.tokens(fence.session_id)[tree.position : fence.base_len]
-            proposal = paths.after(committed)
+            proposal = path_after(paths, committed)
             if verdict.accepted:
                 self._world.provenance.count_use(paths, committed)
         self._world.provenance.add_verdict(Verified(verdict, proposal, self.incarnation, paths))

@@ -9,6 +9,8 @@ from paceline.types.draft_tree import Paths, Trees
 from paceline.types.facts import RoundFact
 from paceline.types.messages import Proposal, Verdict
 
+from tests.packed_drafts import path_after
+
 
 class Verified(NamedTuple):
     verdict: Verdict
@@ -44,7 +46,7 @@ class Provenance:
         elif paths.drafter != "model":
             self._occurred.update(accepted_from_lookup_in_tree=1)
         else:
-            trunk = paths.after(()).tokens
+            trunk = path_after(paths, ()).tokens
             self._occurred.update(accepted_from_model_tree=1, accepted_from_branch=trunk[: len(committed)] != committed)
 
     def check_workers(self, fact: RoundFact) -> None:

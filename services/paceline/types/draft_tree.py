@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Sequence
-from itertools import accumulate, chain, groupby, pairwise
+from itertools import chain, groupby
 from typing import Any, NamedTuple
 
-from paceline.types.messages import EMPTY_PROPOSAL, NO_PROPOSER, Proposal, Proposer
+from paceline.types.messages import NO_PROPOSER, Proposal, Proposer
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 MAX_PATH_TOKENS = MAX_DRAFT_TOKENS
@@ -42,15 +42,6 @@ class Paths(NamedTuple):
         """The proposal must have confidences."""
         tokens, confidences = join_paths([array("I", proposal.tokens)], [pack_fractions(proposal.confidence)])
         return cls(proposal.drafter, proposal.proposer_model_id, max_draft_tokens, tokens, confidences)
-
-    def after(self, committed: Sequence[int]) -> Proposal:
-        """Return the rest of the first path that begins with ``committed``."""
-        start, end = find_path(self.tokens, committed)
-        if start == end:
-            return EMPTY_PROPOSAL
-        tokens = array("I", self.tokens[TOKEN_BYTES * start : TOKEN_BYTES * end])
-        confidence = [FRACTIONS[value] for value in self.confidences[start:end]]
-        return Proposal(tuple(tokens), self.drafter, self.proposer_model_id, tuple(confidence))
 
 
 def find_path(paths: bytes, committed: Sequence[int]) -> tuple[int, int]:
@@ -197,11 +188,6 @@ class Commits(NamedTuple):
             step_us,
             draft_round_trip_us,
         )
-
-    @property
-    def sessions(self) -> list[Commit]:
-        tokens = [self.tokens[start:end] for start, end in pairwise(accumulate(self.counts, initial=0))]
-        return list(map(Commit, self.session_ids, self.lease_epochs, self.positions, tokens))
 
 
 def count_sessions(message: Iterable[object]) -> int:

@@ -25,6 +25,7 @@ from paceline.speculation.step_budget import StepBudget
 from paceline.types.params import Grammar, GrammarKind, SamplingParams
 
 from tests.congruence.engine_tiny import configs, tiny_engine
+from tests.packed_drafts import path_after
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 from tests.unit.draft.tree_kit import Trees, continuations, paths_of, random_commit
 
@@ -72,7 +73,11 @@ class Bench(Trees):
         tree = self.latest[state.session_id]
         assert tree.position == len(state.tokens)
         for committed, drafts in continuations(tree):
-            assert tree.proposers[0].after(committed).tokens == drafts == self.on_request(state, len(drafts), committed)
+            assert (
+                path_after(tree.proposers[0], committed).tokens
+                == drafts
+                == self.on_request(state, len(drafts), committed)
+            )
             self.num_checked_branches += bool(committed)
         self.engine.check_integrity()
         return paths_of(tree)
@@ -480,7 +485,7 @@ def test_confidences_follow_how_the_drafts_fare(is_right):
     state = bench.open()
     confidences = []
     for _ in range(60):
-        path = bench.grow(1)["s"].proposers[0].after(())
+        path = path_after(bench.grow(1)["s"].proposers[0], ())
         confidences.append(path.confidence[0])
         state.tokens.append(path.tokens[0] if is_right else (path.tokens[0] + 1) % NUM_ORDINARY)
     assert sum(confidences[-10:]) / 10 == pytest.approx(float(is_right), abs=0.2)

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.types.draft_tree import MAX_PATH_TOKENS, DraftTree, Paths, find_path, join_paths
 
+from tests.packed_drafts import path_after
+
 TEXT = [7, 8, 9]
 # Next to each other or to a separator, their bytes form a separator at an unaligned offset.
 AWKWARD = st.sampled_from([0, 0xFF, 0xFFFF, 0xFFFFFF, 0xFF000000, 0xFFFF0000, 0xFFFFFF00])
@@ -47,7 +49,7 @@ def holding(tree):
 def test_the_first_path_that_begins_with_the_committed_tokens_continues_them(paths, other):
     prefixes = [[token for token, _ in path[:depth]] for path in paths for depth in range(len(path) + 1)]
     for committed in (other, *prefixes, *(prefix + other for prefix in prefixes)):
-        found = pack(paths).after(committed)
+        found = path_after(pack(paths), committed)
         assert (found.tokens, found.confidence) == rest_of(paths, committed)
         start, end = find_path(pack(paths).tokens, committed)
         assert tuple(array("I", pack(paths).tokens)[start:end]) == found.tokens

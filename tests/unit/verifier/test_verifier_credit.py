@@ -11,6 +11,7 @@ from paceline.types.draft_tree import Trees
 from paceline.types.messages import MAX_CREDIT, ResyncReason, StepReport, Trace, round_trace
 from paceline.verifier.streams import VerdictStreams
 
+from tests.packed_drafts import path_after
 from tests.unit.verifier.verifier_kit import (
     ScriptedEngine,
     make_verifier,
@@ -194,7 +195,9 @@ class RandomTrees:
         assert verdict.tree_id >= self._last_used[name]
         self._last_used[name] = verdict.tree_id
         after, proposer = self._sent[verdict.tree_id]
-        path = proposer.after([token for earlier in self._received[name] for token in earlier.tokens][after:]).tokens
+        path = path_after(
+            proposer, [token for earlier in self._received[name] for token in earlier.tokens][after:]
+        ).tokens
         accepted = verdict.tokens[: verdict.accepted]
         assert path[: len(accepted)] == accepted
         assert verdict.verify_len <= min(len(path), proposer.max_draft_tokens)

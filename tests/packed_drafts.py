@@ -1,0 +1,25 @@
+"""Reads the packed paths and columns that the services only pass on."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from itertools import accumulate, pairwise
+
+from paceline.types.draft_tree import FRACTIONS, TOKEN_BYTES, Commit, Commits, Paths, find_path
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+
+
+def path_after(paths: Paths, committed: Sequence[int]) -> Proposal:
+    """Return the rest of the first path that begins with ``committed``."""
+    start, end = find_path(paths.tokens, committed)
+    if start == end:
+        return EMPTY_PROPOSAL
+    tokens = array("I", paths.tokens[TOKEN_BYTES * start : TOKEN_BYTES * end])
+    confidence = [FRACTIONS[value] for value in paths.confidences[start:end]]
+    return Proposal(tuple(tokens), paths.drafter, paths.proposer_model_id, tuple(confidence))
+
+
+def commit_rows(commits: Commits) -> list[Commit]:
+    tokens = [commits.tokens[start:end] for start, end in pairwise(accumulate(commits.counts, initial=0))]
+    return list(map(Commit, commits.session_ids, commits.lease_epochs, commits.positions, tokens))
