@@ -149,6 +149,11 @@ def test_speed_is_judged_by_conversation(weights, default, release, met):
     assert bars.judge_speed(at_rates(plain=(1, 2, 4), default=default, release=release), weights) == met
 
 
+@pytest.mark.parametrize(("default", "met"), [((1, 2.1, 3), True), ((0.9, 1.9, 8), False)])
+def test_the_median_conversation_must_be_no_slower_than_in_the_last_release(default, met):
+    assert bars.judge_speed(at_rates(default=default, previous=(1, 2, 4)), "q4_k_m") == met
+
+
 @pytest.mark.parametrize(("estimate", "met"), [("2.2", True), ("2.4", False), ("1.6", False), ("no", False)])
 def test_the_estimate_must_be_near_the_median(estimate, met):
     default = sample(2, f"for an estimated {estimate} times the speed of plain decoding")
@@ -180,9 +185,14 @@ def test_a_round_may_take_as_long_as_the_prefill_of_its_rows(prefill_s, met):
 @pytest.mark.parametrize(
     ("available", "options", "cases"),
     [
-        ("avx2 scalar", "", "q4_k_m q4_k_m_speedup bf16 bf16_speedup"),
+        ("avx2 scalar", "", "q4_k_m q4_k_m_speedup q4_k_m_previous bf16 bf16_speedup bf16_previous"),
         ("neon", "--measures=plain", "q4_k_m_speedup bf16_speedup"),
-        ("avx512 avx2", "--formats=bf16", "bf16 bf16_speedup bf16_avx2 bf16_avx2_speedup"),
+        (
+            "avx512 avx2",
+            "--formats=bf16",
+            "bf16 bf16_speedup bf16_previous bf16_avx2 bf16_avx2_speedup bf16_avx2_previous",
+        ),
+        ("neon", "--measures=previous", "q4_k_m_previous bf16_previous"),
         ("avx512 avx2", "--formats=Q4_K_M --measures=accepted --model=org/Other", "other_q4_k_m"),
     ],
 )

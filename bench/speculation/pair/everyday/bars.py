@@ -15,6 +15,7 @@ K = 4
 PLAIN_BARS = {BF16: 1.9, Q4_K_M: 1.35}
 SLOWEST_BAR = 1.0
 RELEASE_BAR = 1.3
+PREVIOUS_BAR = 1.0
 ESTIMATE_ERROR_BAR = 0.15
 SHIPPED_DRAFT_BAR = 1.2
 GIVEN_DRAFT_BAR = 1.1
@@ -31,6 +32,9 @@ def judge_speed(samples: Samples, weights: str) -> bool:
     if "release" in samples:
         ratios = figures.compare(samples, "default", "release")
         met &= stats.at_least("speed as a multiple of the release's", stats.median(ratios), RELEASE_BAR)
+    if "previous" in samples:
+        ratios = figures.compare(samples, "default", "previous")
+        met &= stats.at_least("speed relative to the last release", stats.median(ratios), PREVIOUS_BAR)
     if "untuned" in samples:
         figures.compare(samples, "untuned", "plain")
         figures.compare(samples, "default", "untuned")
@@ -66,7 +70,7 @@ def judge_tokens(samples: Samples) -> bool:
     """Compare this checkout's sides with plain decoding. Another release may round differently."""
     if "plain" not in samples:
         return True
-    groups = [group for name, group in samples.items() if name not in ("plain", "release")]
+    groups = [group for name, group in samples.items() if name not in ("plain", "release", "previous")]
     pairs = [pair for group in groups for pair in zip(samples["plain"], group, strict=True)]
     comparable = [(plain, other) for plain, other in pairs if plain.day == other.day]
     if len(comparable) < len(pairs):

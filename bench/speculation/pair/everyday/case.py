@@ -13,11 +13,12 @@ from bench.everyday.collector import Collector, Samples
 from bench.everyday.options import TARGET, default_server
 from bench.everyday.paceline_server import PacelineServer
 from bench.everyday.sides import Side
-from bench.lib.checkout import RELEASE_0_3, release_checkout
+from bench.lib.checkout import RELEASE, RELEASE_0_3, release_checkout
 from bench.speculation.pair.client import PLAIN, fixed
 from bench.speculation.pair.everyday import bars, rounds
 
-MEASURES = ("plain", "release", "untuned", "accepted", "rounds")
+MEASURES = ("plain", "release", "previous", "untuned", "accepted", "rounds")
+_RELEASES = {"release": RELEASE_0_3, "previous": RELEASE}  # the commit that each of these measures compares with
 
 
 async def measure(
@@ -43,12 +44,13 @@ async def measure(
 
 
 def _timed_sides(arguments: Namespace, server: PacelineServer, measures: AbstractSet[str]) -> list[Side]:
-    """The default side's server is in the middle, so that it is never more than one turn from the others."""
+    """The default side's server is in the middle, so that it is close in time to all the others."""
     length = arguments.max_tokens
     sides = []
-    if "release" in measures:
-        checkout = arguments.against or release_checkout(RELEASE_0_3)
-        sides.append(Side("release", PacelineServer(server.model, kernels=server.kernels, checkout=checkout), length))
+    for name, commit in _RELEASES.items():
+        if name in measures:
+            checkout = arguments.against or release_checkout(commit)
+            sides.append(Side(name, PacelineServer(server.model, kernels=server.kernels, checkout=checkout), length))
     if measures & {"plain", "untuned"}:
         sides.append(Side("plain", server, length, {"speculation": PLAIN}))
     if sides:

@@ -7,6 +7,7 @@ their 95 % interval in brackets. A case is a format with a kernel variant. The m
   plain      defaults against plain decoding: at least 1.9 in bf16 and 1.35 in Q4_K_M, and 1 on every conversation;
              the estimate that `paceline up` prints is within 15 % of the median
   release    defaults against those of release 0.3.0, or of --against: at least 1.3
+  previous   defaults against those of the last release, or of --against: at least 1
   untuned    the untuned draft against plain decoding and the defaults: no bar
   accepted   accepted length at K = 4 against the untuned draft's, once per format: at least 1.2, or 1.1 with
              --draft-model, or 0.99 with another --model
@@ -14,8 +15,8 @@ their 95 % interval in brackets. A case is a format with a kernel variant. The m
 
 No token may differ from plain decoding. A full run takes hours on two cores. Every finished request is saved, so the
 same command resumes a killed run, and further measures or conversations add only the requests that are missing.
---report stores each case as pair_everyday_CASE, and the plain measure by itself as pair_everyday_CASE_speedup. A run
-with --measures plain replaces only the latter.
+--report stores each case as pair_everyday_CASE. The measures plain and previous are stored by themselves, as
+pair_everyday_CASE_speedup and pair_everyday_CASE_previous, and a run with only those replaces no other report.
 
 --auto measures greedy decoding by kind of text, and has its own --help.
 """
@@ -39,6 +40,7 @@ from bench.speculation.pair.everyday.case import MEASURES, measure
 
 BEST = "best"
 AVX2 = "avx2"
+SEPARATE_REPORTS = {"plain": "speedup", "previous": "previous"}  # the suffix of each such measure's report
 
 
 def parser() -> ArgumentParser:
@@ -69,10 +71,12 @@ def plan_cases(arguments: Namespace, variants: Sequence[str]) -> dict[str, Case]
     for kernels in variants:
         for weights in arguments.formats:
             name = case_name(arguments, weights, kernels)
-            if measures - {"plain"}:
+            if measures - SEPARATE_REPORTS.keys():
                 cases[name] = partial(measure, arguments, weights, kernels, measures)
-            if "plain" in measures:  # it comes second, to reuse the samples that were taken in turn with other sides
-                cases[f"{name}_speedup"] = partial(measure, arguments, weights, kernels, {"plain"})
+            # These come later, to reuse the samples that were taken in turn with other sides.
+            for separate, suffix in SEPARATE_REPORTS.items():
+                if separate in measures:
+                    cases[f"{name}_{suffix}"] = partial(measure, arguments, weights, kernels, {separate})
         measures = measures - {"accepted"}  # it does not depend on speed
     return cases
 
