@@ -347,8 +347,8 @@ pace_replayed:
   "*, 64 at a time, this / baseline, *": 1.05
 
 pace_serve:
-  "HTTP, 16 at a time, *": 1.4
-  "HTTP, 64 at a time, *": 0.75
+  "HTTP, 16 at a time, *": 1.24
+  "HTTP, 64 at a time, *": 0.6
 
 pair_auto_chinese:
   "median speedup": 1.19
@@ -405,6 +405,9 @@ pair_everyday_q4_k_m: &q4_k_m
   "speedup of the slowest *": 0.78
   "speed as a multiple of the release's": 1.06
   "accepted length *": 1.07
+
+pair_everyday_q4_k_m_previous:
+  "speed relative to the last release": 0.84
 
 pair_everyday_q4_k_m_speedup: *q4_k_m
 pair_everyday_q4_k_m_avx2: *q4_k_m
