@@ -404,12 +404,11 @@ pair_everyday_q4_k_m: &q4_k_m
   "median speedup": 1.07
   "speedup of the slowest *": 0.78
   "speed as a multiple of the release's": 1.06
+  "speed relative to the last release": 0.84
   "accepted length *": 1.07
 
-pair_everyday_q4_k_m_previous:
-  "speed relative to the last release": 0.84
-
 pair_everyday_q4_k_m_speedup: *q4_k_m
+pair_everyday_q4_k_m_previous: *q4_k_m
 pair_everyday_q4_k_m_avx2: *q4_k_m
 pair_everyday_q4_k_m_avx2_speedup: *q4_k_m
 
