@@ -73,11 +73,8 @@ class Bench(Trees):
         tree = self.latest[state.session_id]
         assert tree.position == len(state.tokens)
         for committed, drafts in continuations(tree):
-            assert (
-                path_after(tree.proposers[0], committed).tokens
-                == drafts
-                == self.on_request(state, len(drafts), committed)
-            )
+            path = path_after(tree.proposers[0], committed)
+            assert path.tokens == drafts == self.on_request(state, len(drafts), committed)
             self.num_checked_branches += bool(committed)
         self.engine.check_integrity()
         return paths_of(tree)

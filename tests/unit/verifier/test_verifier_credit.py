@@ -195,9 +195,8 @@ class RandomTrees:
         assert verdict.tree_id >= self._last_used[name]
         self._last_used[name] = verdict.tree_id
         after, proposer = self._sent[verdict.tree_id]
-        path = path_after(
-            proposer, [token for earlier in self._received[name] for token in earlier.tokens][after:]
-        ).tokens
+        output = [token for earlier in self._received[name] for token in earlier.tokens]
+        path = path_after(proposer, output[after:]).tokens
         accepted = verdict.tokens[: verdict.accepted]
         assert path[: len(accepted)] == accepted
         assert verdict.verify_len <= min(len(path), proposer.max_draft_tokens)
