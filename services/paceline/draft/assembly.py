@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paceline.config.draft import DraftConfig
+from paceline.draft.lanes import serves_standing_requests
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.hidden.mtp import config as mtp
-from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
+from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
 from paceline.drafters.selection import (
@@ -145,8 +146,7 @@ def redis_state_of(offered: list[OfferedDrafter]) -> Callable[[], CacheTier] | N
 def _describe_drafter(config: DraftConfig, name: str, offered: OfferedDrafter) -> pb.DrafterDescription:
     drafter = offered.drafter
     description = pb.DrafterDescription(name=name, model=offered.model, needs_features=drafter.needs_features)
-    if isinstance(drafter, AheadDrafter):
-        description.grows_trees = drafter.drafts_ahead and config.max_ahead_outcomes > 0
+    description.grows_trees = serves_standing_requests(drafter, config.max_ahead_outcomes)
     if isinstance(drafter, FeatureDrafter):
         description.projector = drafter.projector
         description.feature_width = drafter.feature_width

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import TypeGuard
 
-from paceline.draft.intake import WAIT_S, QueuedFeatures, feature_deadline
+from paceline.draft.intake import QueuedFeatures, feature_deadline
 from paceline.draft.sessions import PendingTask
+from paceline.drafters.ahead.proposal_paths import ProposalPaths
 from paceline.drafters.interface import (
     FEATURE_BYTES,
     NO_PREFILL,
@@ -59,6 +61,7 @@ class DrafterBatch:
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
     ahead: AheadWork | None = None
     deferring: DeferringDrafter | None = None  # ``drafter``, if it defers prefills
+    proposal_paths: ProposalPaths | None = None  # see Lane
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +85,8 @@ class Lane:
     """
 
     drafter: Drafter
-    wait_s: float = WAIT_S
+    wait_s: float
+    max_ahead_outcomes: int
     queue: dict[str, PendingTask] = field(default_factory=dict)
     changes: dict[str, DraftSession | None] = field(default_factory=dict)
     open_ids: set[str] = field(default_factory=set)
@@ -91,15 +95,19 @@ class Lane:
     feature_drafter: FeatureDrafter | None = None  # ``drafter``, if it uses features
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
     deferring: DeferringDrafter | None = None  # ``drafter``, if it defers prefills
-    ahead_drafter: AheadDrafter | None = None  # ``drafter``, if it drafts ahead
+    proposal_paths: ProposalPaths | None = None  # drafts ahead for a drafter that cannot do so itself
+    ahead_drafter: AheadDrafter | None = None  # that or ``drafter``, if standing requests are served
     ahead_requests: dict[str, AheadRequest] = field(default_factory=dict)  # each stands until the session's next task
     has_new_ahead_request: bool = False
     has_new_commits: bool = False
     has_expired_requests: bool = False  # whose branches the drafter has yet to free
 
     def __post_init__(self) -> None:
-        if isinstance(self.drafter, AheadDrafter) and self.drafter.drafts_ahead:
-            self.ahead_drafter = self.drafter
+        if serves_standing_requests(self.drafter, self.max_ahead_outcomes):
+            if _grows_own_trees(self.drafter):
+                self.ahead_drafter = self.drafter
+            else:
+                self.ahead_drafter = self.proposal_paths = ProposalPaths(self.drafter)
         if isinstance(self.drafter, FeatureDrafter):
             self.feature_drafter = self.drafter
         if isinstance(self.drafter, PrefillingDrafter):
@@ -212,6 +220,15 @@ class Lane:
         return closed, opened
 
 
+def serves_standing_requests(drafter: Drafter, max_ahead_outcomes: int) -> bool:
+    """``max_ahead_outcomes`` limits a draft model's trees, so 0 does not stop a drafter without one."""
+    return max_ahead_outcomes > 0 if _grows_own_trees(drafter) else not drafter.needs_features
+
+
+def _grows_own_trees(drafter: Drafter) -> TypeGuard[AheadDrafter]:
+    return isinstance(drafter, AheadDrafter) and drafter.drafts_ahead
+
+
 # The functions below run in the drafter's thread. A failure on one session costs only that session its drafts.
 
 
@@ -260,7 +277,11 @@ def _apply_updates(batch: DrafterBatch) -> dict[str, Exception]:
     failed: dict[str, Exception] = {}
     for session_id in batch.closed:
         batch.drafter.close(session_id)
+        if batch.proposal_paths is not None:
+            batch.proposal_paths.close(session_id)
     for session in batch.opened:
+        if batch.proposal_paths is not None:
+            batch.proposal_paths.open(session)
         try:
             batch.drafter.open(session)
         except Exception as error:  # noqa: BLE001  # fails this session only

@@ -42,7 +42,7 @@ class DraftWorker:
         max_queue: further tasks get empty proposals.
         max_draft_tokens: upper bound on K.
         session_ttl_s: a session idle for this long is released.
-        max_ahead_outcomes: upper bound on the branches of a session's tree.
+        max_ahead_outcomes: upper bound on the branches of a draft model's tree.
         feature_wait_s: the longest a task waits for features in flight.
         compile_grammar: starts compiling a new session's grammar. The session gets no drafts until that is done.
 
@@ -65,6 +65,7 @@ class DraftWorker:
         compile_grammar: Callable[[DraftSession], CompiledGrammar | None] = lambda _: None,
     ) -> None:
         self._feature_wait_s = feature_wait_s
+        self._max_ahead_outcomes = max_ahead_outcomes
         self._lanes: dict[str, Lane] = {}
         self._extra_names: dict[str, tuple[str, str]] = {}  # extra name -> (lane name, model id)
         for drafter in drafters:
@@ -75,7 +76,6 @@ class DraftWorker:
         self.max_sessions = max_sessions
         self.max_queue = max_queue
         self.max_draft_tokens = max_draft_tokens
-        self._max_ahead_outcomes = max_ahead_outcomes
         self._compile_grammar = compile_grammar
         self._ttl_s = session_ttl_s
         self._sessions: dict[str, LeasedSession] = {}
@@ -86,7 +86,7 @@ class DraftWorker:
         extra_names = drafter.extra_names if isinstance(drafter, SharedDrafter) else {}
         if not {drafter.name, *extra_names}.isdisjoint(self.names):
             raise InvalidRequest("drafters", expected="unique names", got=[*self._lanes, drafter.name])
-        self._lanes[drafter.name] = Lane(drafter, self._feature_wait_s)
+        self._lanes[drafter.name] = Lane(drafter, self._feature_wait_s, self._max_ahead_outcomes)
         self._extra_names |= {name: (drafter.name, model_id) for name, model_id in extra_names.items()}
 
     def remove(self, drafter: str) -> None:
@@ -269,6 +269,7 @@ class DraftWorker:
             lane.prefiller,
             ahead,
             lane.deferring,
+            lane.proposal_paths,
         )
         return lane.running
 
@@ -365,7 +366,7 @@ class DraftWorker:
     def _request_ahead(self, pending: PendingTask, lane: Lane, now: float) -> None:
         """Rejection mode is excluded: whether a round finds a path would depend on the noise that drafts it."""
         leased = pending.leased
-        if lane.ahead_drafter is None or not self._max_ahead_outcomes:
+        if lane.ahead_drafter is None:
             return
         if leased.can_draft and pending.max_tokens > 0 and not leased.session.sampling.rejects:
             interval_s = pending.task.tree_interval_us / US_PER_S

@@ -70,7 +70,7 @@ class ChoiceDrafter:
         self.drafts_ahead = self._ahead is not None
         self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
         self._sessions: dict[str, _Session] = {}
-        self._lookup_paths = LookupPaths(self._look_up)
+        self._lookup_paths = LookupPaths(self._search_paths)
         self.model_id = (model or lookups[0]).model_id
         self.needs_features = model is not None and model.needs_features
         self.extra_names = {} if model is None else {model.name: model.model_id}
@@ -134,11 +134,19 @@ class ChoiceDrafter:
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
     ) -> AheadResult:
         assert self._ahead is not None
+        disabled = (self.model_id, 0)
+        without_model = [request for request in requests if disabled in request.limits.proposer_limits]
+        if without_model:
+            requests = tuple(request for request in requests if disabled not in request.limits.proposer_limits)
         result = self._ahead.draft_ahead(requests, clock, interrupted)
         trees = TreeRows.of(result.trees)
-        if not trees.rows:
-            return result
-        return result._replace(trees=replace(trees, rows=self._lookup_paths.add_to(trees.rows)))
+        rows = self._lookup_paths.add_to(trees.rows) if trees.rows else []
+        if without_model:
+            rows += self._lookup_paths.new_trees(without_model)
+        return result._replace(trees=replace(trees, rows=rows)) if rows else result
+
+    def _search_paths(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return [guess.proposal for guess in self._look_up(requests).values()]
 
     def _look_up(self, requests: Sequence[DraftRequest]) -> dict[str, Guess]:
         """Begin a round for the sessions that use lookups, and return their best guesses."""

@@ -18,7 +18,7 @@ from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: 
 from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.cache_salt import cache_scope
-from paceline.types.draft_tree import DraftTree, Paths
+from paceline.types.draft_tree import DraftTree, Paths, pack_fractions
 from paceline.types.messages import NO_PROPOSER, PrefixDigest, Proposal, Proposer, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
@@ -96,6 +96,11 @@ class AheadRequest:
     max_branches: int
     schedule: TreeSchedule  # may be replaced while the drafter runs in another thread
     expires_s: float = math.inf  # unless it is renewed
+
+    def row_costs(self) -> bytes:
+        """Return its prices as a tree carries them."""
+        prices = self.limits.prices
+        return pack_fractions(map(prices.cost, prices.rows_s))
 
 
 # A request, and then a row of ``Trees`` from ``positions`` on. A named tuple is much slower to build.
@@ -206,7 +211,8 @@ class LookupDrafter(Drafter, Protocol):
 class AheadDrafter(Protocol):
     """A drafter that keeps extending a tree of drafts for each session while the verifier decodes on.
 
-    ``propose``, ``open`` and ``close`` cancel such work for their sessions.
+    ``propose``, ``open`` and ``close`` cancel such work for their sessions. For any other drafter that needs no
+    features, the worker serves standing requests through ``propose``.
     """
 
     @property

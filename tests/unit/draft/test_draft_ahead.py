@@ -6,7 +6,7 @@ import pytest
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.worker import AHEAD_TTL_S, DraftWorker
 from paceline.drafters.choice import ChoiceDrafter
-from paceline.drafters.model import IDLE_S, ModelDrafter
+from paceline.drafters.model import IDLE_S, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.tree_timing import TreeSchedule
@@ -253,7 +253,6 @@ def test_a_tree_of_the_old_lease_is_not_sent_under_the_new_one():
     "options",
     [
         pytest.param({"max_ahead_outcomes": 0}, id="disabled"),
-        pytest.param({"default": "ngram"}, id="lookup"),
         pytest.param({"sampling": SamplingParams(verification_mode=VerificationMode.REJECTION)}, id="rejection mode"),
     ],
 )
@@ -287,6 +286,24 @@ def test_trees_catch_up_with_a_text_that_is_far_ahead():
     tree = worker.run_all()[-1].tree
     assert tree.position == 53
     assert paths_of(tree)
+
+
+@pytest.mark.parametrize("was_followed", [False, True])
+def test_a_model_that_has_fallen_behind_catches_up_in_bounded_steps(was_followed):
+    worker = Worker()
+    sampling = replace(GREEDY, max_tokens=1000)
+    worker.core.open(opening("s", PROMPT, sampling=sampling, lease_epoch=2, defer_prefill=True), 0.0)
+    if was_followed:
+        worker.submit(epoch=2)
+        worker.run_all()
+        worker.submit(epoch=2, round_id=2, k=0, interval_us=0)
+    worker.submit([*range(50)] * 8, epoch=2, round_id=3)
+    num_rows = worker.engine.rows
+    (update,) = worker.run()
+    assert worker.engine.rows - num_rows <= STEP_TOKENS
+    assert not paths_of(update.tree)
+    assert paths_of(worker.run_all()[-1].tree)
+    assert max(plan.rows for plan in worker.engine.plans) <= STEP_TOKENS
 
 
 def test_a_broken_engine_fails_the_run_and_trees_resume_once_it_recovers():

@@ -451,7 +451,7 @@ def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
     states = [bench.open(str(index), range(60)) for index in range(12)]
     *others, copier = states
     for state in states:
-        bench.request(state, proposer_limits=(("small", 0),))
+        state.tokens.append(OPTIONS.vocab_size)  # which the model cannot read, so that only lookups take time
     bench.step()
     for state in states:
         state.tokens += bench.text(20)
@@ -470,7 +470,7 @@ def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
 
 def test_another_drafters_trees_become_the_same_rows():
     bench, _ = copying("ngram")
-    bench.request(bench.open("without paths"), proposer_limits=(("small", 0),))
+    bench.open("without paths", [OPTIONS.vocab_size])
     trees = bench.step().trees
     assert [len(tree.proposers) for _, tree in trees] == [2, 0]
     assert TreeRows.of(list(trees)) == replace(trees, taken_s=None)

@@ -14,7 +14,6 @@ from paceline.engine.interface import ForkingEngine
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.tree_timing import TreeTimer
-from paceline.types.draft_tree import pack_fractions
 
 NO_TREE = -1
 PAUSE_TOKENS = 6  # more than the rounds between two long lookups commit
@@ -58,8 +57,7 @@ class FollowedSession:
 
     def renew(self, request: AheadRequest) -> None:
         self.request = request
-        prices = request.limits.prices
-        self.row_costs = pack_fractions(map(prices.cost, prices.rows_s))
+        self.row_costs = request.row_costs()
         self.max_draft_tokens = max_tokens_of(request.limits, self._host.engine.info.model_id)
         self.may_plant = self.max_draft_tokens > 0
         if not self.may_plant:
