@@ -10,6 +10,10 @@ and bars judge the median. To tune one load, use `--cases replayed --alone --str
             1 and 0.9 of the computed speed of drafting inside the engine at its best K. With --floor, the CPU time
             per step at 64 HTTP streams is at most 2.5 times the floor's in the router, and 3.5 times in all services.
   guarded   the same over HTTP with keys, budgets, the audit log and parsers: at least 0.9 of the speed without.
+  off       shorter chats over HTTP with the recorded drafts, and with drafts that are never right. At 1, 16, 64 and 256
+            streams, the default settings reach at least 0.97 of the speed with speculation off.
+  shared    four verifiers with 25 ms steps and 8 streams each share one draft worker with 3 ms steps. A stream has at
+            least 0.9 of the speed that it has when one verifier has the draft worker to itself.
   serve     a fake pair under `paceline serve`. At least 1.7 and 1.4 tokens per step time at 16 and 64 HTTP streams.
   calls     Python calls per request and round in each service's core, in virtual time.
   plain     unstreamed gRPC requests, with speculation off and in auto mode on nearly random text. Share of the
@@ -35,14 +39,20 @@ from bench.lib import report
 from bench.lib.arguments import SampleSize, base_parser, parse
 from bench.lib.checkout import add_against_option, paceline_up
 from bench.lib.machine import ROOT
-from bench.serving.pace import calls, fake, overhead, replayed, serve
+from bench.serving.pace import calls, fake, off, overhead, replayed, serve, shared
 from bench.serving.pace.clients import CHAT_APIS
 from bench.serving.pace.clusters import metering_engines
 from bench.speculation.pair.cases import exit_status, positive
 
 REPLAY_CASES = {"replayed": replayed.measure, "guarded": replayed.guarded}  # they share one cluster
 FAKE_CASES = {"plain": fake.plain, "faults": fake.faults}  # so do these
-OTHER_CASES = {"serve": serve.measure, "calls": calls.measure, "overhead": overhead.measure}
+OTHER_CASES = {
+    "off": off.measure,
+    "shared": shared.measure,
+    "serve": serve.measure,
+    "calls": calls.measure,
+    "overhead": overhead.measure,
+}
 CASES = (*REPLAY_CASES, *FAKE_CASES, *OTHER_CASES)
 MOVED_TO_COMPARE = {"router": "router", "real": "requests"}
 
@@ -55,6 +65,15 @@ def parser() -> ArgumentParser:
     add("--repeats", type=positive, default=SampleSize(3, quick=1), help="samples per load (default: %(default)s)")
     add("--alone", action="store_true", help="run no baseline")
     add("--streams", type=positive, nargs="+", default=[1, 16, 64], help="concurrent requests (default: %(default)s)")
+    add(
+        "--off-streams",
+        type=positive,
+        nargs="+",
+        default=[1, 16, 64, 256],
+        help="those of the case `off` (default: %(default)s)",
+    )
+    add("--shared-streams", type=positive, default=8, help="those of each verifier in `shared` (default: %(default)s)")
+    add("--drafts", choices=off.DRAFTS, nargs="+", default=list(off.DRAFTS), help="of the case `off` (default: both)")
     add("--apis", choices=CHAT_APIS, nargs="+", default=list(CHAT_APIS), help="of the case `replayed` (default: both)")
     add(
         "--floor",

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -80,7 +80,7 @@ def _with_router(workers: Pids, host_pid: int, replica_pid: int) -> Pids:
     return {**workers, "router": (replica_pid,), "Ray": tuple(ray)}
 
 
-def listening_pids(workers: Addresses) -> Pids:
+def listening_pids(workers: Addresses, more_verifiers: Sequence[str] = ()) -> Pids:
     """Find the workers among the descendants of this process."""
     by_port = {
         connection.laddr.port: child.pid
@@ -88,7 +88,11 @@ def listening_pids(workers: Addresses) -> Pids:
         for connection in child.net_connections("tcp")
         if connection.status == psutil.CONN_LISTEN
     }
-    return {name: (by_port[int(address.rpartition(":")[2])],) for name, address in workers._asdict().items()}
+
+    def pids(*addresses: str) -> tuple[int, ...]:
+        return tuple(by_port[int(address.rpartition(":")[2])] for address in addresses)
+
+    return {"verifier": pids(workers.verifier, *more_verifiers), "draft": pids(workers.draft)}
 
 
 def router_settings(cluster: RunningCluster) -> dict[str, Any]:
@@ -97,10 +101,15 @@ def router_settings(cluster: RunningCluster) -> dict[str, Any]:
 
 @asynccontextmanager
 async def router_for(
-    workers: Addresses, pids: Pids, settings: Mapping[str, Any], checkout: Path = ROOT
+    workers: Addresses,
+    pids: Pids,
+    settings: Mapping[str, Any],
+    checkout: Path = ROOT,
+    more_verifiers: Sequence[str] = (),
 ) -> AsyncIterator[Endpoint]:
     """Start a Ray Serve router on free ports, in front of running workers."""
-    addresses = {"verifiers": [workers.verifier], "drafts": [workers.draft], "http_port": 0, "grpc_port": 0}
+    verifiers = [workers.verifier, *more_verifiers]
+    addresses = {"verifiers": verifiers, "drafts": [workers.draft], "http_port": 0, "grpc_port": 0}
     with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
         config = Path(folder, "router.yaml")
         await asyncio.to_thread(config.write_text, yaml.safe_dump({**settings, **addresses}))

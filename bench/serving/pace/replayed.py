@@ -9,7 +9,7 @@ from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from itertools import product
+from itertools import cycle, product
 from pathlib import Path
 
 from bench.lib import stats
@@ -33,7 +33,7 @@ from bench.serving.pace.samples import (
 from bench.speculation.pair import workload
 from bench.speculation.replay.engine import Curve, expected_output
 from bench.speculation.replay.processes import Addresses
-from bench.speculation.replay.recording import Position, Recording, load_recording, recording_file
+from bench.speculation.replay.recording import NUM_RANKS, Position, Recording, load_recording, recording_file
 
 DRAFT_STEP_S = 0.0015
 PROMPTS_PER_KIND = 1
@@ -80,9 +80,12 @@ def long_answers(recording: Recording, count: int) -> Recording:
 
 
 @contextmanager
-def recorded_answers(arguments: Namespace) -> Iterator[Path]:
+def recorded_answers(arguments: Namespace, *, useless_drafts: bool = False) -> Iterator[Path]:
+    """Useless drafts are as confident as the recorded ones, but never right."""
     prompts = workload.load(workload.HELD_OUT, PROMPTS_PER_KIND)
     recording = load_recording(recording_file(arguments.model, arguments.draft_model, prompts))
+    if useless_drafts:
+        recording = [[position._replace(rank=NUM_RANKS) for position in output] for output in recording]
     with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
         path = Path(folder, "answers.json")
         path.write_text(json.dumps(long_answers(recording, NUM_ANSWERS)))
@@ -97,24 +100,33 @@ class ReplayCluster:
         self.num_tokens = len(self.recording[0])
         self._repeats = arguments.repeats
 
-    async def compare(self, label: str, settings: Mapping[str, Setting], streams: int) -> dict[str, list[Sample]]:
-        """Raises RuntimeError if an answer is not the recorded one."""
+    async def compare(
+        self, label: str, settings: Mapping[str, Setting], streams: int, max_tokens: int | None = None
+    ) -> dict[str, list[Sample]]:
+        """A setting may send its load several times over. Raises RuntimeError if an answer is not the recorded one."""
+        num_tokens = min(self.num_tokens, max_tokens or self.num_tokens)
         seeds = [stream % NUM_ANSWERS for stream in range(streams)]
         for setting in settings.values():
-            await setting([greedy_chat(seed, min(WARM_UP_TOKENS, self.num_tokens)) for seed in seeds])
-        load = [greedy_chat(seed, self.num_tokens) for seed in seeds]
+            await setting([greedy_chat(seed, min(WARM_UP_TOKENS, num_tokens)) for seed in seeds])
+        load = [greedy_chat(seed, num_tokens) for seed in seeds]
         samples = await measure_in_turn(label, settings, [load] * self._repeats)
-        expected = [bytes(expected_output(self.recording, seed, self.num_tokens)).decode() for seed in seeds]
+        expected = [bytes(expected_output(self.recording, seed, num_tokens)).decode() for seed in seeds]
         for name, taken in samples.items():
-            if any([answer.text for answer in sample.answers] != expected for sample in taken):
+            answers = (answer for sample in taken for answer in sample.answers)
+            if any(answer.text != text for answer, text in zip(answers, cycle(expected))):
                 raise RuntimeError(f"{label}, {name}: an answer differs from the recording")
         return samples
 
 
 @asynccontextmanager
-async def replay_cluster(checkout: Path, arguments: Namespace) -> AsyncIterator[ReplayCluster]:
+async def replay_cluster(
+    checkout: Path, arguments: Namespace, *, useless_drafts: bool = False
+) -> AsyncIterator[ReplayCluster]:
     curves = _flat(STEP_S), _flat(DRAFT_STEP_S)
-    with recorded_answers(arguments) as path, replay_workers_of(checkout, path, curves) as workers:
+    with (
+        recorded_answers(arguments, useless_drafts=useless_drafts) as path,
+        replay_workers_of(checkout, path, curves) as workers,
+    ):
         async with router_for(workers, listening_pids(workers), {}, checkout) as endpoint:
             yield ReplayCluster(path, workers, endpoint, arguments)
 

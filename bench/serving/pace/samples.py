@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import aiohttp
-from paceline.engine.fake.meter import read_work
+from paceline.engine.fake.meter import EngineWork, read_work
 
 from bench.lib import stats
 from bench.lib.usage import usages
@@ -25,8 +25,9 @@ Load = Sequence[Request]  # sent at once
 class Sample:
     seconds: float
     answers: Sequence[Answer]
-    counts: Counter[str]  # the router's counters, the verifier's steps, and each engine's rows
+    counts: Counter[str]  # the router's counters, the verifiers' steps, and each engine's rows
     cpu_s: Mapping[str, float]  # by process; the workers' engines have entries of their own
+    num_verifiers: int = 1
 
     @property
     def num_tokens(self) -> int:
@@ -58,14 +59,20 @@ async def take_sample(connect: Connect, endpoint: Endpoint, load: Load) -> Sampl
         seconds, client_s = time.perf_counter() - started, time.process_time() - client_started_s
         cpu_s = {name: total - earlier_cpu_s[name] for name, total in _read_cpu_s(endpoint).items()}
         counts = await _read_counts(endpoint) - earlier_counts
-    return Sample(seconds, [parse() for parse in responses], counts, cpu_s | {"client": client_s})
+    answers = [parse() for parse in responses]
+    return Sample(seconds, answers, counts, cpu_s | {"client": client_s}, len(endpoint.pids["verifier"]))
+
+
+def _total_work(pids: Sequence[int]) -> EngineWork:
+    steps, rows, cpu_s = zip(*(read_work(meter_folder(), pid) for pid in pids), strict=True)
+    return EngineWork(sum(steps), sum(rows), sum(cpu_s))
 
 
 async def _read_counts(endpoint: Endpoint) -> Counter[str]:
     url = f"{endpoint.http_url}/internal/status"
     async with aiohttp.request("GET", url, headers=endpoint.headers, raise_for_status=True) as response:
         counts: Counter[str] = Counter((await response.json())["stats"]["rounds"])
-    work = {name: read_work(meter_folder(), *endpoint.pids[name]) for name in WORKERS}
+    work = {name: _total_work(endpoint.pids[name]) for name in WORKERS}
     counts.update(steps=work["verifier"].steps, verifier_rows=work["verifier"].rows, draft_rows=work["draft"].rows)
     return counts
 
@@ -73,7 +80,7 @@ async def _read_counts(endpoint: Endpoint) -> Counter[str]:
 def _read_cpu_s(endpoint: Endpoint) -> dict[str, float]:
     cpu_s = {name: usage.spent.cpu_ms / 1e3 for name, usage in usages(endpoint.pids).items()}
     for name in WORKERS:
-        engine_s = read_work(meter_folder(), *endpoint.pids[name]).cpu_s
+        engine_s = _total_work(endpoint.pids[name]).cpu_s
         cpu_s[name] -= engine_s
         cpu_s[f"{name}'s engine"] = engine_s
     return cpu_s
@@ -97,7 +104,7 @@ def _describe(name: str, samples: Sequence[Sample]) -> None:
     counts = sum((sample.counts for sample in samples), Counter[str]())
     rates = " ".join(f"{tokens_per_s(sample):.0f}" for sample in samples)
     first_token = stats.spread([first_token_ms(sample) for sample in samples])
-    step_ms = 1e3 * sum(sample.seconds for sample in samples) / counts["steps"]
+    step_ms = 1e3 * sum(sample.num_verifiers * sample.seconds for sample in samples) / counts["steps"]
     print(f"  {name}: tokens/s {rates}; first token, ms {first_token}; ms per step {step_ms:.1f}")
     rounds = counts["rounds"]
     ahead = counts["ahead_hits"] + counts["ahead_misses"] + counts["ahead_absent"]

@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -50,10 +50,14 @@ def replay_processes(recording: Path) -> Iterator[tuple[Addresses, Addresses]]:
 @contextmanager
 def replay_workers(recording: Path, target_curve: Curve, draft_curve: Curve) -> Iterator[Addresses]:
     with (
-        _process(partial(_run_worker, recording, target_curve, is_draft=False)) as verifier,
+        verifier_process(recording, target_curve) as verifier,
         _process(partial(_run_worker, recording, draft_curve, is_draft=True)) as draft,
     ):
         yield Addresses(verifier, draft)
+
+
+def verifier_process(recording: Path, curve: Curve) -> AbstractContextManager[str]:
+    return _process(partial(_run_worker, recording, curve, is_draft=False))
 
 
 @contextmanager
