@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from paceline.drafters.ahead.chain_drafting import ChainDrafting, ChainHost
 from paceline.drafters.ahead.drafting import AheadDrafting
 from paceline.drafters.ahead.followed_session import TreeHost
 from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
@@ -65,6 +66,7 @@ class ModelDrafter:
 
     name = "model"
     needs_features = False
+    drafts_ahead = True
 
     def __init__(
         self,
@@ -86,8 +88,8 @@ class ModelDrafter:
         self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._states: dict[str, ModelSession] = {}
-        self._ahead = self._new_ahead_drafting(engine) if isinstance(engine, ForkingEngine) else None
-        self._cache = DraftKvCache(engine, reclaim=self._ahead.drop_trees if self._ahead else lambda: False)
+        self._ahead = self._new_ahead_drafting()
+        self._cache = DraftKvCache(engine, reclaim=self._ahead.drop_trees)
         self._lengths = LengthPolicy()
         self._prefill_queue: dict[str, ModelSession] = {}
         self._prefill_budget_s = math.inf
@@ -100,7 +102,7 @@ class ModelDrafter:
         return self._info.model_id
 
     def open(self, session: DraftSession) -> None:
-        self._forget_ahead(session.session_id)
+        self._ahead.forget(session.session_id)
         state = ModelSession(session, self._lengths.new_session(session))
         self._states[session.session_id] = state
         self._prefill_policy.open(session)
@@ -109,7 +111,7 @@ class ModelDrafter:
             self._prefill_queue[session.session_id] = state
 
     def close(self, session_id: str) -> None:
-        self._forget_ahead(session_id)
+        self._ahead.forget(session_id)
         if (state := self._states.pop(session_id, None)) is not None:
             session = state.session
             self._cache.extend_text(self._window.cut(session.prompt_len, len(session.tokens)).view(session))
@@ -141,7 +143,7 @@ class ModelDrafter:
                     runs.append(run)
                     num_pending += len(run.sequence.pending)
             if runs:
-                self._abandon_ahead_pass()
+                self._ahead.abandon_pass()
                 with self._discarding_failures(runs):
                     engine_step(self._engine, runs, rows)
         finally:
@@ -160,9 +162,9 @@ class ModelDrafter:
 
         If the engine itself fails, the batch's KV cache is discarded and the exception propagates.
         """
-        self._abandon_ahead_pass()
+        self._ahead.abandon_pass()
         for request in requests:
-            self._forget_ahead(request.session_id)
+            self._ahead.forget(request.session_id)
         budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
         self._prefill_budget_s = PREFILL_DEADLINE_SHARE * budget_s
         batch = {request.session_id for request in requests}
@@ -189,18 +191,13 @@ class ModelDrafter:
         return [proposals.get(request.session_id, empty) for request in requests]
 
     @property
-    def drafts_ahead(self) -> bool:
-        return self._ahead is not None
-
-    @property
     def ahead_pending(self) -> bool:
-        return self._ahead is not None and self._ahead.pending
+        return self._ahead.pending
 
     def draft_ahead(
         self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
     ) -> AheadResult:
         """If the engine itself fails, the sessions' KV cache is discarded and the exception propagates."""
-        assert self._ahead is not None
         if requests:
             self._prefill_budget_s = PREFILL_INTERVAL_SHARE * requests[0].schedule.interval_s
         try:
@@ -211,10 +208,12 @@ class ModelDrafter:
                 self._cache.discard(request.limits.session_id)
             raise
 
-    def _new_ahead_drafting(self, engine: ForkingEngine) -> AheadDrafting:
+    def _new_ahead_drafting(self) -> AheadDrafting | ChainDrafting:
+        if not isinstance(self._engine, ForkingEngine):
+            return self._new_chain_drafting()
         host = TreeHost(
             drafter=self.name,
-            engine=engine,
+            engine=self._engine,
             step_tokens=self._step_tokens,
             window=self._window,
             processors=self._processors,
@@ -225,22 +224,32 @@ class ModelDrafter:
         )
         return AheadDrafting(host, self._chain_stepper, self._stepper, self._step_budget)
 
-    def _prepare_tree(self, state: ModelSession, text_len: int) -> ModelDraft | None:
+    def _new_chain_drafting(self) -> ChainDrafting:
+        host = ChainHost(
+            drafter=self.name,
+            engine=self._engine,
+            step_tokens=self._step_tokens,
+            states=self._states,
+            start=self._start_chain,
+            is_prefilling=self.is_prefilling,
+            fail=self._fail,
+        )
+        return ChainDrafting(host, self._stepper, self._step_budget)
+
+    def _start_chain(self, request: DraftRequest) -> ModelDraft | None:
+        state = self._states[request.session_id]
+        state.length.begin(request)
+        run = self._prepare_tree(state, request.base_len, request.max_tokens)
+        return None if run is None else self._start(request, run)
+
+    def _prepare_tree(self, state: ModelSession, text_len: int, max_tokens: int = 0) -> ModelDraft | None:
         since_s = state.session.last_active_s - IDLE_S
         active = {session_id for session_id, other in self._states.items() if other.session.last_active_s >= since_s}
-        run = self._prepare(state, text_len, 0, protected=active)
+        run = self._prepare(state, text_len, max_tokens, protected=active)
         if run is not None and len(run.sequence.pending) > min(MAX_CATCH_UP_TOKENS, self._step_tokens):
             self._prefill_queue[state.session.session_id] = state
             return None
         return run
-
-    def _abandon_ahead_pass(self) -> None:
-        if self._ahead is not None:
-            self._ahead.abandon_pass()
-
-    def _forget_ahead(self, session_id: str) -> None:
-        if self._ahead is not None:
-            self._ahead.forget(session_id)
 
     @contextmanager
     def _discarding_failures(self, runs: Sequence[ModelDraft]) -> Iterator[None]:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paceline.drafters.ahead.delivery import is_due, take_due
 from paceline.drafters.ahead.followed_session import NO_TREE, FollowedSession, TreeHost
 from paceline.drafters.ahead.forest import CPU_CUTOFFS, DEVICE_CUTOFFS, Forest
 from paceline.drafters.ahead.pacing import Pacing
@@ -99,7 +100,7 @@ class AheadDrafting:
         now = clock()
         rows = []
         if not self.pending or self._is_due(now):
-            due = self._take_due(now)
+            due = take_due(self._sessions.values(), now, self._pacing.shortest_pass_s, is_growing=self.pending)
             if self.pending and self._chain_stepper is not None:
                 self._running = self._start_pass(clock)
             rows = self._pack([session for session in due if session.has_changed])
@@ -278,16 +279,7 @@ class AheadDrafting:
         return chains, {index: FloatingPointError("the logits are not finite") for index in failed.tolist()}
 
     def _is_due(self, now: float) -> bool:
-        """Whether a tree would be late after another pass."""
-        end_s = now + self._pacing.shortest_pass_s
-        return any(True for session in self._sessions.values() if session.has_changed and session.timer.due_s < end_s)
-
-    def _take_due(self, now: float) -> list[FollowedSession]:
-        """Trees for other verifiers stay, unless they are due soon enough to share the message or are finished."""
-        sessions = list(self._sessions.values())
-        timers = {session.timer for session in sessions if session.has_changed or self.pending}
-        due = {timer for timer in timers if timer.advance(now, self._pacing.shortest_pass_s)}
-        return [session for session in sessions if session.timer in due] if self.pending else sessions
+        return is_due(self._sessions.values(), now, self._pacing.shortest_pass_s)
 
     def _pack(self, sessions: Sequence[FollowedSession]) -> list[TreeRow]:
         proposer = Proposer(self._host.drafter, self._host.engine.info.model_id)

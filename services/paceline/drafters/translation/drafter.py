@@ -1,13 +1,14 @@
 """The model drafter for a draft model with another tokenizer.
 
 Sessions, requests and proposals hold target tokens, so nothing outside this package knows of the translation. Each
-token is chosen on the host, so this drafter neither loops on a device nor drafts ahead.
+token is chosen on the host, so this drafter does not loop on a device, and drafts ahead without branches.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
+from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model import ModelDrafter
@@ -41,7 +42,7 @@ class TranslatingDrafter(ModelDrafter):
         window_tokens: int = 0,
     ) -> None:
         super().__init__(engine, step_tokens=step_tokens)
-        self._loop = self._ahead = None
+        self._loop = None
         self._translator = translator
         target = translator.target
         self._processors = DraftProcessors(vocab_size=len(target.pieces), eos=target.eos, grammars=grammars)
@@ -56,6 +57,9 @@ class TranslatingDrafter(ModelDrafter):
     def close(self, session_id: str) -> None:
         super().close(session_id)
         self._contexts.pop(session_id, None)
+
+    def _new_ahead_drafting(self) -> ChainDrafting:
+        return self._new_chain_drafting()
 
     def _prepare(
         self, state: ModelSession, base_len: int, max_tokens: int, *, protected: Collection[str]

@@ -31,7 +31,7 @@ def translator():
     return Translator(tokenizer_files("gpt2", corpus=CODE), TARGET_FILES)
 
 
-def opened(drafter, tokens, sampling=GREEDY, **fields):
+def opened(drafter, /, tokens, sampling=GREEDY, **fields):
     state = replace(session(tokens=list(tokens), sampling=sampling), **fields)
     drafter.open(state)
     return state
