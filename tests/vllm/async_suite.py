@@ -13,9 +13,10 @@ from tests.vllm.kit import K
 CREDIT = 64
 
 
-def send_tree(harness, session, *paths, is_growing=False, max_draft_tokens=K):
+def send_tree(harness, session, *paths, is_growing=False, max_draft_tokens=K, confidence=1.0):
     """The paths continue the tokens so far. A growing tree is a draft model's, and any other a lookup's."""
-    packed = join_paths([array("I", path) for path in paths], [pack_fractions([1.0] * len(path)) for path in paths])
+    confidences = [pack_fractions([confidence] * len(path)) for path in paths]
+    packed = join_paths([array("I", path) for path in paths], confidences)
     position = len(session.opening.tokens) + len(session.tokens)
     tree = DraftTree(position, (Paths("model", "small", max_draft_tokens, *packed),), draft_step_us=int(is_growing))
     update = TreeUpdate(session.opening.session_id, 1, position, tree)

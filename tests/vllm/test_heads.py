@@ -8,7 +8,7 @@ from paceline.types.params import Grammar, GrammarKind
 from paceline.verifier.assembly import load
 
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
-from tests.vllm.async_suite import offer
+from tests.vllm.async_suite import offer, send_tree
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
 from tests.vllm.kit import K, verifier_config
 
@@ -98,6 +98,14 @@ def test_late_remote_drafts_take_the_heads_place_also_under_preemption(harness, 
     accepted = run(harness, head, limits, remote_share=0.25)
     assert min(accepted[HEAD], accepted[REMOTE]) > 3
     assert harness.reports[-1].preemptions > harness.reports[0].preemptions
+
+
+def test_a_doubtful_path_does_not_displace_the_head(harness, head):
+    session = harness.open(random_prompt(13), params(max_tokens=12))
+    harness.submit(session, credit=CREDIT, max_head_drafts=K)
+    send_tree(harness, session, session.true_drafts(11), confidence=0.1)
+    run(harness, head, [(session, K)])
+    assert {verdict.drafter for verdict in session.verdicts[1:-1]} == {HEAD}
 
 
 def test_a_stop_string_ends_an_accepted_run_and_a_grammar_gets_no_head_drafts(harness, head):

@@ -11,6 +11,7 @@ from itertools import repeat
 from struct import Struct
 from typing import NamedTuple
 
+from paceline.speculation.head import HeadAcceptance
 from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate, find_path
 from paceline.types.messages import NO_PROPOSER, Proposer
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -63,9 +64,10 @@ def rows_by_lease(trees: Trees) -> dict[tuple[str, int], list[TreeRow]]:
 class DraftBuffer:
     """``chain`` may run in an engine's thread while the tree is replaced in another, so it reads the tree once."""
 
-    __slots__ = ("_exhausted", "_max_drafts", "_rows", "_vocab_size")
+    __slots__ = ("_exhausted", "_max_drafts", "_rows", "_vocab_size", "head")
 
     def __init__(self, *, max_drafts: int, vocab_size: int) -> None:
+        self.head: HeadAcceptance | None = None  # set while a head drafts the rounds that have no chain
         self._max_drafts = min(max_drafts, MAX_PATH_TOKENS)
         self._vocab_size = vocab_size
         self._rows: Sequence[TreeRow] = (NO_CHAIN.row,)
@@ -84,10 +86,14 @@ class DraftBuffer:
         row = self._rows[0]
         return row.draft_step_us > 0 and 0 <= text_len - row.position < MAX_PATH_TOKENS
 
+    def loses_to_head(self, confidences: bytes) -> bool:
+        head = self.head
+        return head is not None and head.beats([FRACTIONS[value] for value in confidences])
+
     def chain(self, text: Sequence[int], sampled: Sequence[int] = (), limit: int = MAX_PATH_TOKENS) -> Chain:
         """Return up to ``limit`` drafts for the round after ``text`` and the ``sampled`` tokens, which it lacks.
 
-        The chain has the highest expected gain by the rule of ``Prices.best_prefix``.
+        The chain has the highest expected gain by the rule of ``Prices.best_prefix``, among those that beat any head.
         """
         rows = self._rows
         if rows is self._exhausted:
@@ -115,7 +121,7 @@ class DraftBuffer:
                 if gain >= path_gain:
                     length = depth + 1
                     path_gain = gain
-            if length and path_gain > best_gain:
+            if length and path_gain > best_gain and not self.loses_to_head(confidences[:length]):
                 drafts = _UNPACK[length](row.tokens, TOKEN_BYTES * start)
                 if max(drafts) < self._vocab_size:
                     best = Chain(drafts, confidences[:length], row, index)

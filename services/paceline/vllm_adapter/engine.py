@@ -259,8 +259,9 @@ class VllmEngine:
                 chain = trees[name] = item.buffer.chain(item.tokens) if item.buffer else NO_CHAIN
                 if chain.drafts:
                     max_drafts = min(chain.row.max_draft_tokens, self.max_draft_tokens)
-                    drafts[name] = PlacedDraft(chain.row.position, chain.row.tokens[:MAX_TREE_BYTES], max_drafts)
                     offer = self._offer_ahead(entry, item, chain, max_drafts)
+                    if offer.num_tokens or not item.max_head_drafts:  # any rest of a path would displace the head
+                        drafts[name] = PlacedDraft(chain.row.position, chain.row.tokens[:MAX_TREE_BYTES], max_drafts)
             elif item.drafts:
                 tokens = array("I", takewhile(range(self.info.vocab_size).__contains__, item.drafts))
                 drafts[name] = PlacedDraft(len(item.tokens), SEPARATOR + tokens, len(tokens))
@@ -288,11 +289,13 @@ class VllmEngine:
         if in_flight is not None:
             num_used += len(in_flight.after(item.tokens, self.info.vocab_size)[1]) or in_flight.num_head_drafts
         num_used = min(num_used, entry.request.num_output_placeholders)
-        confidence = [FRACTIONS[value] for value in row.confidences[1 + len(item.tokens) - row.position :]]
-        if len(confidence) <= num_used:
+        packed = row.confidences[1 + len(item.tokens) - row.position :]
+        rest = packed[num_used : num_used + max_drafts]
+        if not rest or (item.buffer and item.buffer.loses_to_head(rest)):
             return _NO_OFFER
+        confidence = [FRACTIONS[value] for value in packed]
         first = math.prod(confidence[: num_used + 1])
-        return DraftOffer(min(len(confidence) - num_used, max_drafts), (first, *confidence[num_used + 1 :]))
+        return DraftOffer(len(rest), (first, *confidence[num_used + 1 :]))
 
     def _make_masks(self, schedule: SchedulerOutput, rounds: dict[_Entry, Round]) -> dict[str, list[RowMask]]:
         masks = {}

@@ -71,9 +71,10 @@ class ScriptedRoundEngine:
         return RoundResult(index, len(rows), len(drafts), sampled, scores=scores, features=features)
 
 
-def make_verifier(**options):
+def make_verifier(head=None, **options):
     engine = ScriptedRoundEngine(**options)
-    return DelegatingVerifier(engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words), engine
+    info = replace(engine.info, head=head)
+    return DelegatingVerifier(info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words), engine
 
 
 def step(verifier, engine, now=0.0, meanwhile=lambda: None):

@@ -9,6 +9,7 @@ from paceline.types import wire
 from paceline.types.draft_tree import Trees, pack_fractions
 from paceline.types.messages import GRAMMAR, ResyncReason
 from paceline.types.params import VerificationMode
+from paceline.types.workers import HeadInfo
 from paceline.vllm_adapter.outputs import RequestOutput
 
 from tests.unit.verifier import test_delegating_verifier as delegating
@@ -278,6 +279,29 @@ def test_a_round_engine_gets_nothing_of_a_path_that_the_grammar_forbids(forced):
     session.send(paths((OUTPUT[0], EOS, EOS), max_k=1))
     [item] = session.verifier.plan(0).rounds
     assert item.drafts == forced
+
+
+@pytest.mark.parametrize(
+    ("max_head_drafts", "num_accepted", "confidence", "is_used"),
+    [(3, 0, 0.6, True), (3, 3, 0.6, False), (3, 3, 0.95, True), (3, 0, 0.2, False), (0, 3, 0.2, True)],
+)
+def test_a_chain_must_beat_what_the_head_has_gained(max_head_drafts, num_accepted, confidence, is_used):
+    verifier, engine = delegating.make_verifier(head=HeadInfo("head", "weights"))
+    verifier.open(SOURCE, 0)
+    verifier.submit("r1", replace(task(SOURCE), credit=64, max_head_drafts=3), 0)
+    delegating.step(verifier, engine)
+    length = 1
+    for _ in range(5):
+        plan = verifier.plan(0)
+        output = RequestOutput(OUTPUT[length : length + num_accepted + 1], 1, 3, num_head_drafts=3)
+        [result] = verifier.complete(plan, BatchResult([output.take(0, plan.rounds[0], {})], 0.01), 0).results
+        length += num_accepted + 1
+    limit = replace(task(SOURCE), fence=result.fence, is_update=True, credit=64, max_head_drafts=max_head_drafts)
+    verifier.submit("r1", limit, 0)
+    drafts = paths(OUTPUT[length : length + 3], confidence=confidence)
+    verifier.receive_trees("r1", Trees.of([tree(SOURCE, drafts, after=length)]), 0)
+    [item] = verifier.plan(0).rounds
+    assert bool(item.drafts) == bool(item.buffer.chain(item.tokens).drafts) == is_used
 
 
 async def test_the_service_uses_a_tree_beside_a_malformed_one():

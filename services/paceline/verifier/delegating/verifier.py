@@ -9,9 +9,10 @@ from itertools import count
 
 from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.engine.round_engine import NO_SCORES, BatchResult, Round, RoundBatch, RoundResult, StepFeatures
+from paceline.speculation.head import HeadAcceptance, shared_acceptance
 from paceline.speculation.padding import select_widths
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, StepReport, Verdict
+from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
@@ -49,6 +50,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         self._num_unscheduled = 0  # rounds that the last step did not run
         self._stalled_since_s: float | None = None  # the last step ran nothing, and no round has arrived since
         self._num_idle_preemptions = 0
+        self._head_acceptance = shared_acceptance()
         self._feature_caches = {name: FeatureCache(size, info.kv_tokens) for name, size in info.features.items()}
         self._features: dict[VerifierSession, dict[str, SessionFeatures]] = {}  # by projector fingerprint
 
@@ -148,6 +150,14 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         assert self._pending.keys() == {session for session in ready if session.round is not None}, state
         assert all(session.is_open for session in (*self._request_ids, *self._features)), state
 
+    def _choose_drafts(self, session: VerifierSession, pending: PendingRound) -> VerifyResult | None:
+        buffer = session.buffer
+        if self.info.head is None or not pending.credit.max_head_drafts:
+            buffer.head = None
+        elif buffer.head is None:
+            buffer.head = HeadAcceptance(self._head_acceptance)
+        return super()._choose_drafts(session, pending)
+
     def _make_engine_round(self, request_id: int, session: VerifierSession, pending: PendingRound) -> Round:
         credit = pending.credit
         round_id = pending.fence.round_id
@@ -198,6 +208,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             return None
         if item.from_head:
             pending.use_head_drafts(item.tokens[:-1], item.num_drafts)
+            if session.buffer.head is not None:
+                session.buffer.head.observe(len(item.tokens) - 1)
         elif item.chain is not None:
             pending.use_chain(item.chain)
         details = NO_DETAILS if item.scores is NO_SCORES else SliceResult((), item.scores)
