@@ -112,7 +112,7 @@ class DraftConfig(WorkerConfig):
     """Maximum number of draft tokens per round (K)."""
     max_ahead_outcomes: int = Field(16, ge=0, le=64)
     """Maximum number of branches in a request's tree when a draft model drafts ahead. The actual number adapts to
-    its step time. 0 disables drafting ahead."""
+    its step time. With 0, only drafters without a draft model draft ahead."""
     ngram_min: int = Field(2, ge=1)
     """Shortest suffix the ngram drafter matches."""
     ngram_max: int = Field(5, ge=1)

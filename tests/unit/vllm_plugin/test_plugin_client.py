@@ -25,6 +25,7 @@ from tests.unit.draft.tree_kit import continuations
 from tests.unit.vllm_plugin.plugin_kit import PROMPT, TARGET, K, reserve, serving, stepping
 from tests.waiting import PATIENCE_S, until, until_blocking
 
+MODEL = common.ModelDescription(tokenizer_fingerprint=TARGET.tokenizer_fingerprint)
 SHORT_DEADLINE_MS = 30
 
 
@@ -332,7 +333,10 @@ async def until_drafted_ahead(steps):
 
 
 async def test_steps_take_their_drafts_from_trees_across_renewals_and_leases(port, caplog):
-    async with serving(port, AheadOnlyDrafter()) as (worker, _), stepping(port, draft_ahead="always") as steps:
+    async with (
+        serving(port, AheadOnlyDrafter(), model=MODEL) as (worker, _),
+        stepping(port, draft_ahead="always") as steps,
+    ):
         steps.add()
         for _ in range(3):
             await until_drafted_ahead(steps)
@@ -348,7 +352,7 @@ async def test_a_rejection_finds_its_drafts_while_the_draft_model_is_stuck(port)
     engine = GatedEngine()
     engine.gate.set()
     drafter = AheadOnlyDrafter(engine)
-    async with serving(port, drafter), stepping(port, draft_ahead="always") as steps:
+    async with serving(port, drafter, model=MODEL), stepping(port, draft_ahead="always") as steps:
         steps.add()
 
         async def has_branch():
@@ -366,7 +370,7 @@ async def test_a_rejection_finds_its_drafts_while_the_draft_model_is_stuck(port)
 
 async def test_a_frozen_worker_is_noticed_although_steps_do_not_wait_for_trees(port, caplog):
     options = {"draft_ahead": "always", "deadline_ms": SHORT_DEADLINE_MS}
-    async with serving(port, AheadOnlyDrafter()), stepping(port, **options) as steps:
+    async with serving(port, AheadOnlyDrafter(), model=MODEL), stepping(port, **options) as steps:
         steps.add()
         await until_drafted_ahead(steps)
 
@@ -382,10 +386,18 @@ async def test_a_frozen_worker_is_noticed_although_steps_do_not_wait_for_trees(p
         await until_drafted_ahead(steps)
 
 
+async def test_a_drafter_without_a_model_is_waited_for(port):
+    runs = []
+    async with serving(port, CountingDrafter(), observe=runs.append), stepping(port, draft_ahead="always") as steps:
+        steps.add()
+        await steps.until_drafted()
+    assert not any(run.ahead for run in runs)
+
+
 async def test_without_drafting_ahead_every_step_waits_for_its_drafts(port):
     runs = []
     drafter = ModelDrafter(RecordingEngine())
-    async with serving(port, drafter, observe=runs.append), stepping(port, draft_ahead="never") as steps:
+    async with serving(port, drafter, model=MODEL, observe=runs.append), stepping(port, draft_ahead="never") as steps:
         steps.add()
         await until(steps.step)
         for token in range(5):

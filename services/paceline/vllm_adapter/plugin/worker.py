@@ -268,7 +268,7 @@ class Worker:
         self._info, self._router_id = info, router_id
         self._drafter = self._select_drafter(info)
         pair = self._target.resources, info.resources
-        # A lookup takes no time, so waiting for it costs less than using its drafts one step late.
+        # Only models have a tokenizer. Waiting for a lookup costs less than using its drafts one step late.
         models = [drafter for drafter in info.drafters if drafter.tokenizer_fingerprint]
         capable = any(drafter.drafts_ahead for drafter in models if drafter.name == self._drafter)
         self._drafts_ahead = capable and may_draft_ahead(self._options.draft_ahead, *pair, pair)
