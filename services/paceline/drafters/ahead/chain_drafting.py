@@ -192,7 +192,7 @@ class ChainDrafting:
 
     def _choose(self) -> dict[_Chain, ModelDraft]:
         """Return the likeliest chains that fit into one step."""
-        chosen = {}
+        chosen: dict[_Chain, ModelDraft] = {}
         num_rows = 0
         for chain in sorted(self._chains.values(), key=attrgetter("survival"), reverse=True):
             if chain.draft is None or chain.survival < MIN_SURVIVAL:

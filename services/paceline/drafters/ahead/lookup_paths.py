@@ -47,7 +47,7 @@ class _Session:
             self.copying_until = text_len + OPENING_TOKENS
         if self.paths is None:
             return True
-        depth = sum(takewhile(bool, map(eq, self.tokens, self.text[self.position : text_len])))
+        depth: int = sum(takewhile(bool, map(eq, self.tokens, self.text[self.position : text_len])))
         if self.num_copied + depth >= MIN_COPIED_TOKENS:
             self.copying_until = text_len + EDIT_TOKENS
         if self.position + depth < text_len or depth == len(self.tokens) or self.limits is not request.limits:
