@@ -69,11 +69,10 @@ def configs() -> dict[str, Any]:
     }
 
 
-def tiny_model(config: Any, dtype: torch.dtype) -> Any:
+def tiny_model(config: Any, dtype: torch.dtype, auto: Any = transformers.AutoModelForCausalLM) -> Any:
     """Build a model with seeded random weights."""
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        auto: Any = transformers.AutoModelForCausalLM
         return auto.from_config(copy.deepcopy(config), dtype=dtype).eval()
 
 

@@ -11,6 +11,20 @@ MODE = CUDAGraphMode.FULL_AND_PIECEWISE
 
 def h100_dispatcher(vllm_config, batch_sizes=None):
     """Call it while an engine with this configuration runs in this process. Only Blackwell has other defaults."""
+    config = _on_h100(vllm_config, batch_sizes)
+    lengths = config.get_decode_cudagraph_query_lens(config.uniform_decode_query_len)
+    return _as_if_captured(CudaGraphManager(config, torch.device("cpu"), CUDAGraphMode.NONE, lengths))
+
+
+def head_dispatchers(speculator, batch_sizes):
+    """Return those that a running head would make for its own steps."""
+    speculator = copy.copy(speculator)
+    speculator.vllm_config = _on_h100(speculator.vllm_config, batch_sizes)
+    speculator.init_cudagraph_manager(CUDAGraphMode.NONE)
+    return [_as_if_captured(value) for value in vars(speculator).values() if isinstance(value, CudaGraphManager)]
+
+
+def _on_h100(vllm_config, batch_sizes):
     config = copy.copy(vllm_config)
     config.model_config = copy.copy(config.model_config)
     config.model_config.enforce_eager = False
@@ -18,8 +32,11 @@ def h100_dispatcher(vllm_config, batch_sizes=None):
         cudagraph_mode=MODE, decode_cudagraph_capture_request_sizes=batch_sizes
     )
     config._set_cudagraph_sizes()
-    lengths = config.get_decode_cudagraph_query_lens(config.uniform_decode_query_len)
-    manager = CudaGraphManager(config, torch.device("cpu"), CUDAGraphMode.NONE, lengths)  # which needs no memory pool
+    return config
+
+
+def _as_if_captured(manager):
+    """It was made without a mode, because any other needs a memory pool."""
     manager.cudagraph_mode = MODE
     manager._init_candidates()
     manager._graphs_captured = True

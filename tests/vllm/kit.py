@@ -26,9 +26,9 @@ TINY = {
 }
 
 
-def save_tiny(folder, config=None):
+def save_tiny(folder, config=None, auto=transformers.AutoModelForCausalLM):
     """Save a random float32 model, by default a Llama, with a byte-level tokenizer. Returns transformers' model."""
-    model = tiny_model(config or transformers.LlamaConfig(**TINY), torch.float32)
+    model = tiny_model(config or transformers.LlamaConfig(**TINY), torch.float32, auto)
     model.save_pretrained(folder)
     for name, content in fake_tokenizer_files().items():
         (folder / name).write_bytes(content)

@@ -6,9 +6,11 @@ import pytest
 from paceline.types.messages import GRAMMAR, HEAD
 from paceline.types.params import Grammar, GrammarKind
 from paceline.verifier.assembly import load
+from paceline.vllm_adapter.widths import captured_batch_sizes
 
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
 from tests.vllm.async_suite import offer, send_tree
+from tests.vllm.graphs import gets_full_graph, head_dispatchers
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
 from tests.vllm.kit import K, verifier_config
 
@@ -122,3 +124,16 @@ def test_a_stop_string_ends_an_accepted_run_and_a_grammar_gets_no_head_drafts(ha
     run(harness, head, [(stopped, K), (guided, K), (free, K)])
     assert (stopped.text, stopped.tokens, stopped.verdicts[-1].drafter) == (chr(tokens[0]), tokens[:2], HEAD)
     assert {verdict.drafter for verdict in guided.verdicts if verdict.verify_len} == {GRAMMAR}
+
+
+def test_the_heads_own_steps_get_full_graphs_under_the_width_schedule(target):
+    """The schedule ends with a width of 0, which must not leave a head's step without rows."""
+    core = target[1].engine.core
+    schedule = core.vllm_config.speculative_config.num_speculative_tokens_per_batch_size
+    (speculator,) = core.model_executor.collective_rpc(lambda worker: worker.model_runner.speculator)
+    dispatchers = head_dispatchers(speculator, captured_batch_sizes(schedule))
+    assert dispatchers
+    for dispatcher in dispatchers:
+        assert min(dispatcher.decode_max_reqs) >= 1
+        for num_requests in schedule[0][:2]:
+            assert gets_full_graph(dispatcher, [dispatcher.decode_query_len] * num_requests)

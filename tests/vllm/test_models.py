@@ -8,6 +8,7 @@ from itertools import count
 import psutil
 import pytest
 import transformers
+from paceline.engine import round_probe
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import Round, RoundBatch
@@ -58,6 +59,12 @@ MAMBA2 = transformers.GraniteMoeHybridConfig(
     mamba_n_heads=4,
     mamba_d_state=16,
     mamba_chunk_size=16,
+)
+# vLLM's modules for Qwen3.5 and Gemma need torchvision.
+MULTIMODAL = transformers.Idefics3Config(
+    text_config=transformers.LlamaConfig(**TINY),
+    vision_config={"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 1},
+    pad_token_id=None,
 )
 
 # A script has one entry per step after the prefill: a string of correct (+) and wrong (x) drafts, or HOLD.
@@ -159,6 +166,14 @@ def test_a_model_family_gives_transformers_tokens(tmp_path, config):
         run_ragged_batch(engine, model)
 
 
+def test_a_multimodal_checkpoint_serves_text_without_its_processor(tmp_path):
+    """vLLM gets no tokenizer, so it would fail if it built the image processor."""
+    model = save_tiny(tmp_path, MULTIMODAL, transformers.AutoModelForImageTextToText)
+    with closing(loading.start(verifier_config(tmp_path), LocalModel(tmp_path, "tiny"))) as engine:
+        assert engine.core.vllm_config.model_config.is_multimodal_model
+        run_ragged_batch(engine, model)
+
+
 def test_two_tensor_parallel_ranks_give_transformers_tokens(tmp_path):
     others = set(psutil.Process().children())
     with serve(tmp_path, MIXTURE_OF_EXPERTS, "--tensor-parallel-size=2") as (engine, model):
@@ -187,6 +202,11 @@ class TestHybrids:
         engine, model = hybrid
         engine.widths.max_padded_rows = max_padded_rows
         run_ragged_batch(engine, model)
+
+    def test_the_start_up_probe_finds_the_state_after_accepted_drafts(self, hybrid):
+        engine, _ = hybrid
+        engine.widths.max_padded_rows = 0
+        round_probe.check_state_after_drafts(engine)
 
     def test_a_shorter_round_may_end_in_an_earlier_block(self, hybrid):
         """With prefix caching the state lives in the last row's block. With a constant K, that never moves back."""

@@ -28,6 +28,7 @@ TIMED_BATCH_SIZES = (4, 16, 64)
 TIMED_STEPS = 3  # the fastest counts, since the first may compile a kernel
 AHEAD_STEPS = 4
 MAX_LOGPROB_ERROR = 0.1  # both runs have the same shapes, so they hardly differ in rounding
+MAX_ROUNDING_RATIO = 4.0  # of a step's logprob error to the largest in the step before
 
 _request_ids = count(-1, -1)  # a verifier's ids are not negative
 
@@ -91,6 +92,35 @@ def probe(engine: RoundEngine) -> bool:
         f"the engine accepted {len(verified.tokens) - 1} of {num_drafts} correct drafts in the start-up probe, "
         "so speculation would only slow it down"
     )
+
+
+def check_state_after_drafts(engine: RoundEngine) -> None:
+    """Raise EngineFailed unless a step without drafts continues from the last of K accepted drafts.
+
+    A recurrent layer has a state for each draft token. A narrower step that takes the wrong one changes the text.
+    """
+    num_drafts = min(engine.max_draft_tokens, engine.info.context_length - PROMPT_TOKENS - 3)
+    if not any(_keeps_state(engine, num_drafts, seed) for seed in range(NUM_SEEDS)):
+        raise EngineFailed(
+            f"in the start-up probe, the step after {num_drafts} accepted drafts had other logprobs than in plain "
+            "decoding, so speculation would change the text; serve this model with the native engine or plain vLLM"
+        )
+
+
+def _keeps_state(engine: RoundEngine, num_drafts: int, seed: int) -> bool:
+    """The two runs have different shapes, so the verified rows show how much of an error is rounding."""
+    params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 3, logprobs=MAX_LOGPROBS)
+    plain = _Session(params, _prompt(engine, seed))
+    expected = [_run_round(engine, plain).scores.samples[0] for _ in range(num_drafts + 3)]
+    _close(engine, [plain])
+    drafted = _Session(params, _prompt(engine, seed))
+    rounds = [_run_round(engine, drafted, drafts) for drafts in ((), plain.tokens[PROMPT_TOKENS + 1 : -2], ())]
+    _close(engine, [drafted])
+    if drafted.tokens != plain.tokens:
+        return False
+    samples = [sample for result in rounds for sample in result.scores.samples]
+    *rounding, error = (abs(ours.logprob - theirs.logprob) for ours, theirs in zip(samples, expected, strict=True))
+    return error <= max(MAX_LOGPROB_ERROR, MAX_ROUNDING_RATIO * max(rounding))
 
 
 def runs_ahead_correctly(engine: RoundEngine) -> bool:

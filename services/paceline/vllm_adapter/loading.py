@@ -51,6 +51,8 @@ def load(
                 progress("serving without cache tiers: a head's pages depend on the next token, which their keys omit")
         progress("probing vLLM with known drafts")
         batch_invariant = _probe_every_shape(engine)
+        if _is_recurrent(engine.core.vllm_config):
+            round_probe.check_state_after_drafts(engine)
         if engine.needs_exact_lengths or not round_probe.runs_ahead_correctly(engine):
             engine.needs_exact_lengths = True
             progress("with this attention backend, no step is launched while drafts are being verified")
@@ -124,7 +126,11 @@ def _min_width(vllm_config: VllmConfig) -> int:
 
     Mamba2 layers would otherwise treat it as a prefill, which ignores how many drafts the previous round accepted.
     """
-    return int(vllm_config.model_config.is_hybrid or vllm_config.model_config.is_attention_free)
+    return int(_is_recurrent(vllm_config))
+
+
+def _is_recurrent(vllm_config: VllmConfig) -> bool:
+    return bool(vllm_config.model_config.is_hybrid or vllm_config.model_config.is_attention_free)
 
 
 def _probe_every_shape(engine: VllmEngine) -> bool:

@@ -201,6 +201,24 @@ def test_the_probe_notices_when_a_row_depends_on_the_others(rounding, invariant)
     assert not engine.computed
 
 
+class StaleStateEngine(ScriptedRoundEngine):
+    """Its logprobs are wrong in a step without drafts that follows one with drafts."""
+
+    had_drafts = False
+
+    def step(self, batch):
+        has_drafts = any(item.drafts for item in batch.rounds)
+        self.rounding = float(self.had_drafts and not has_drafts)
+        self.had_drafts = has_drafts
+        return super().step(batch)
+
+
+def test_the_probe_tells_a_stale_recurrent_state_from_rounding():
+    round_probe.check_state_after_drafts(ScriptedRoundEngine(rounding=0.2))
+    with pytest.raises(EngineFailed, match="the step after 4 accepted drafts"):
+        round_probe.check_state_after_drafts(StaleStateEngine())
+
+
 def test_costs_are_measured_for_the_batch_sizes_that_fit():
     engine = ScriptedRoundEngine(slots=8)
     assert round_probe.measure_costs(engine, budget_s=float("inf")) == ((1, 0.01), (5, 0.01), (20, 0.01))
