@@ -19,6 +19,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 from vllm.config import CUDAGraphMode
 
+from bench.vllm_engine.gpu.draft_paths import time_steps
 from tests.unit.draft.draft_kit import session
 from tests.unit.draft.tree_kit import Trees, continuations, paths_of
 from tests.unit.drafters.translation.kit import propose, random_text, tokenizer_files
@@ -103,6 +104,11 @@ class TestDefaultSizes:
             run_rounds(drafter, states, 1, model)
         assert engine.num_used_kv_tokens == 0
         assert 20_000 <= engine.info.kv_tokens < 21_000
+
+    def test_make_gpu_times_both_paths_and_frees_their_pages(self, engine):
+        requests, *seconds = time_steps(engine, engine.draft_loop(), requests=2, context_tokens=150, repeats=1)
+        assert (requests, engine.num_used_kv_tokens) == (2, 0)
+        assert min(seconds) > 0
 
     def test_prefixes_are_shared_only_within_a_tenant(self, engine):
         drafter = ModelDrafter(engine)

@@ -3,6 +3,7 @@
 Paceline runs once for each kind of drafter, then `vllm serve` without speculation and with its counterpart of each.
 The servers cannot share the GPU's memory, so their timings are not interleaved. All are timed through /v1/completions,
 with greedy and top-p requests. The `ngram` cluster has all the GPU's memory, and is also timed without drafts.
+The draft model's steps are timed alone too, as a waiting round runs them and as drafting ahead does.
 
 Correctness, which --check requires: with each drafter, plain vLLM finds every greedy and seeded token to be its own
 sample up to rounding, drafts are accepted, a grammar is obeyed, and no process crashes. Requests that overfill the KV
@@ -32,7 +33,7 @@ from paceline_client import AsyncClient, Speculation
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from bench.vllm_engine import servers
-from bench.vllm_engine.gpu import checks
+from bench.vllm_engine.gpu import checks, draft_paths
 from bench.vllm_engine.gpu.preflight import require_gpu
 from bench.vllm_engine.gpu.setups import KINDS, LOOKUP, MODEL, NUM_DRAFT_TOKENS, Setup, make_setups, vllm_args
 from bench.vllm_engine.gpu.timing import NO_DRAFTS, PLAIN, Rates, Workload, compare
@@ -62,6 +63,8 @@ class Comparison:
     async def _run_paceline(self, setup: Setup) -> bool:
         arguments, workload, drafter = self._arguments, self._workload, setup.drafter
         name = f"Paceline with {drafter}"
+        if drafter == MODEL:
+            await asyncio.to_thread(draft_paths.measure, setup.spec, workload.sizes, arguments.repeats)
         print(f"starting {name}", flush=True)
         spec = replace(setup.spec, log_dir=self._logs / drafter)
         async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
