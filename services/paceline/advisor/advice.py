@@ -9,7 +9,7 @@ FORMAT_VERSION = 1
 
 Method = Literal["ngram", "model", "self", "dspark", "dflash", "eagle3"]
 CHECKPOINT_METHODS = ("dspark", "dflash", "eagle3")
-Action = Literal["speculate", "use a published head", "train a drafter", "do not speculate"]
+Action = Literal["speculate", "use a published head", "use a draft pool", "train a drafter", "do not speculate"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +18,7 @@ class Target:
     model_id: str
     weights: str = ""  # quantisation: int8, int4, w8a8 or empty
     engine: Literal["native", "vllm"] = "native"  # vllm if the prediction is for a GPU
+    tensor_parallel_size: int = 1
 
 
 @dataclass(frozen=True, slots=True)

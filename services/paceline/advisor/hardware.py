@@ -14,11 +14,12 @@ from paceline.advisor.workload import traffic_weights
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
+from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.cards import Card
 from paceline.local.gpu.step_time import GpuModel
 from paceline.runtime.cores import usable_cores
 from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes
+from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.types.errors import InvalidRequest
 
 
@@ -74,32 +75,39 @@ class ReportedGpu(Hardware):
 
 
 class EstimatedGpu(Hardware):
-    def __init__(self, card: Card, files: ModelFiles) -> None:
-        self._target_size = files.target_footprint("")
-        if not 0 < self._target_size.weights < card.memory_bytes:
-            expected = f"a model whose 16-bit weights fit one {card.name}"
-            hint = "for several GPUs or a quantised model, use --gpu-report"
-            raise InvalidRequest("--gpu", expected=expected, got=f"{self._target_size.weights:,} bytes", hint=hint)
-        self.costs = CostSource(f"estimated for the {card.name}; not measured", is_estimate=True)
-        self.memory_bytes = card.memory_bytes
-        self.target_on_gpu = GpuModel(self._target_size, card)
+    def __init__(self, card: Card, files: ModelFiles, ranks: int) -> None:
+        size = files.target_footprint("")
+        cards = f"{ranks} × {card.name}" if ranks > 1 else f"one {card.name}"
+        self.memory_bytes = ranks * card.memory_bytes
+        if not 0 < size.weights < self.memory_bytes:
+            expected = f"a model whose 16-bit weights fit {cards}"
+            hint = "raise --tensor-parallel-size, or for a quantised model, use --gpu-report"
+            raise InvalidRequest("--gpu", expected=expected, got=f"{size.weights:,} bytes", hint=hint)
+        if files.target is not None and not Checkpoint.read(files.target).divides_among(ranks):
+            expected = "a divisor of the model's number of attention heads"
+            raise InvalidRequest("--tensor-parallel-size", expected=expected, got=ranks)
+        self.costs = CostSource(f"estimated for {cards}; not measured", is_estimate=True)
+        self.target_on_gpu = self._target = GpuModel(size, card, ranks)
         self._card = card
         self._files = files
 
     def target_times(self, exchanges: Sequence[Exchange]) -> StepTimes:
-        return estimate_step_times(self._card, self._target_size, _mean_context(exchanges))
+        return gpu_step_times(self._target, _mean_context(exchanges))
 
     def draft_times(self, candidate: DrafterOption, exchanges: Sequence[Exchange]) -> StepTimes:
         size = self._files.draft_footprint(candidate, on_gpu=True)
         if candidate.method not in CHECKPOINT_METHODS:
-            # vLLM cannot run these two, so they get no CUDA graphs.
-            eager = candidate.method == "self" or resolver.parse(candidate.model).layers is not None
-            return estimate_step_times(self._card, size, _mean_context(exchanges), eager=eager)
+            return estimate_step_times(self._card, size, _mean_context(exchanges), eager=not runs_on_vllm(candidate))
         if candidate.method != "eagle3":
             return estimate_step_times(self._card, size, _mean_context(exchanges), rows_per_session=MAX_DRAFT_TOKENS)
         step = estimate_step_times(self._card, size, _mean_context(exchanges))  # EAGLE-3 takes one for each token
         points = tuple((rows, MAX_DRAFT_TOKENS * seconds) for rows, seconds in step.points)
         return replace(step, points=points, prefill_weight=1 / MAX_DRAFT_TOKENS)
+
+
+def runs_on_vllm(candidate: DrafterOption) -> bool:
+    """Other draft models get no CUDA graphs."""
+    return candidate.method == "model" and resolver.parse(candidate.model).layers is None
 
 
 def _mean_context(exchanges: Sequence[Exchange]) -> float:

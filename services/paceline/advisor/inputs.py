@@ -34,7 +34,9 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
     report = None if options.gpu_report is None else read_gpu_report(options.gpu_report)
     on_gpu = options.gpu is not None or report is not None
     model_id = resolver.parse(options.model).model_id
-    target = Target(options.model, model_id, options.weights or "", "vllm" if on_gpu else "native")
+    target = Target(
+        options.model, model_id, options.weights or "", "vllm" if on_gpu else "native", options.tensor_parallel_size
+    )
     given = given_candidates(options.draft_models, options.checkpoints)
     prompts, counts = _sample_prompts(options, progress)
     exchanges = _read_audit_log(options, model_id, progress)
@@ -44,7 +46,7 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
         if report is not None:
             hardware = ReportedGpu(report, target, files)
         elif options.gpu is not None:
-            hardware = EstimatedGpu(CARDS[options.gpu], files)
+            hardware = EstimatedGpu(CARDS[options.gpu], files, options.tensor_parallel_size)
         suggests = not given if options.suggest is None else options.suggest
         suggested = suggested_candidates(target, files, shipped=NO_MODEL not in options.checkpoints) if suggests else []
         if report is not None and suggests:
@@ -70,6 +72,7 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
         hourly_price=options.hourly_price,
         device=options.device,
         threads=options.threads,
+        verifiers=options.verifiers,
     )
 
 

@@ -40,6 +40,8 @@ class Options:
     streams: tuple[int, ...]
     hourly_price: float | None
     gpu: str | None
+    tensor_parallel_size: int
+    verifiers: int
     gpu_report: Path | None
     device: str
     threads: int | None
@@ -51,11 +53,13 @@ class Options:
     def __post_init__(self) -> None:
         on_gpu = self.gpu is not None or self.gpu_report is not None
         sets_sampling = self.max_tokens is not None or self.temperature is not None
+        has_fleet = self.tensor_parallel_size > 1 or self.verifiers > 1
         conflicts = {
             "give either PROMPTS or --audit": (self.prompts is None) == (self.audit is None),
             "--tenant and --since require --audit": self.audit is None and bool(self.tenant or self.since),
             "--max-tokens and --temperature do not apply to audited answers": self.audit is not None and sets_sampling,
             "give either --gpu or --gpu-report": self.gpu is not None and self.gpu_report is not None,
+            "--tensor-parallel-size and --verifiers require --gpu": has_fleet and self.gpu is None,
             "--weights applies to CPUs only, so not with --gpu or --gpu-report": on_gpu and self.weights is not None,
             "--device needs --gpu or --gpu-report, because steps are timed only on a CPU": (
                 self.device != "cpu" and not on_gpu
@@ -108,6 +112,15 @@ class Options:
     help="Price of the machine per hour.  [default: costs are in machine-hours]",
 )
 @click.option("--gpu", type=click.Choice(list(CARDS)), help="Estimate the step times on this kind of GPU.")
+@click.option(
+    "--tensor-parallel-size", type=click.IntRange(1, 8), default=1, help="With --gpu: the GPUs of each verifier."
+)
+@click.option(
+    "--verifiers",
+    type=click.IntRange(1, 8),
+    default=1,
+    help="With --gpu: the verifiers that could share a draft GPU. Each has --streams requests.",
+)
 @click.option("--gpu-report", type=_PATH, metavar="FILE", help="Read step times from the report of `make gpu`.")
 @click.option("--device", default="cpu", help="Device that generates and scores the answers: cpu, cuda or cuda:N.")
 @click.option("--threads", type=click.IntRange(1, 512), help="Number of CPU threads.  [default: all cores]")

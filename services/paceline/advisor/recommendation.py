@@ -1,4 +1,4 @@
-"""Chooses between serving the best candidate, a published head, training a drafter and not speculating."""
+"""Chooses between the best candidate, a published head, a draft pool, training a drafter and not speculating."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from paceline.advisor.advice import (
 from paceline.advisor.candidates import NGRAM
 from paceline.advisor.emit import Emitted, emit, up_command
 from paceline.advisor.emit.settings import as_comments
-from paceline.advisor.published_heads import HeadEstimate
+from paceline.advisor.emit.up import pool_command
+from paceline.advisor.gpu_alternatives import HeadEstimate, PoolEstimate
 
 MIN_GAIN = 1.05  # less is within the error of the prediction, and does not justify another service
 GOOD_GAIN = 1.5  # from here on, training is not proposed
@@ -39,6 +40,8 @@ def recommend(
     constraints: Constraints,
     training: TrainingPlan,
     head: HeadEstimate | None = None,
+    *,
+    pool: PoolEstimate | None = None,
 ) -> Recommendation:
     fitting = _fitting(predictions, constraints)
     if not fitting:
@@ -48,19 +51,24 @@ def recommend(
     serving = _serve(target, candidate, load)
     has_checkpoint = any(item.candidate.method in CHECKPOINT_METHODS for item in predictions)
     gain = max(1.0, load.gain.value)
-    if head is not None and not has_checkpoint and head.gain >= MIN_ASSUMED_ADVANTAGE * gain:
+    best = f"The best candidate, {candidate.name}, runs at {load.gain.value:.2f} times the speed of plain decoding"
+    pool_gain = pool.gain_per_gpu if pool else 0.0
+    if head is not None and not has_checkpoint and head.gain >= max(MIN_ASSUMED_ADVANTAGE * gain, pool_gain):
         reason = (
-            f"The best candidate, {candidate.name}, runs at {load.gain.value:.2f} times the speed of plain decoding. "
-            f"Inside vLLM, {head.head.model} would reach about {head.gain:.1f}, at an assumed acceptance rate; "
+            f"{best}. Inside vLLM, {head.head.model} would reach about {head.gain:.1f}, at an assumed acceptance rate; "
             "check it with `paceline eval`."
         )
-        command = f"{up_command(target, NGRAM)} -- {shlex.join(head.engine_args)}"
+        command = up_command(target, NGRAM, head.engine_args)
         return replace(serving, action="use a published head", reason=reason, commands=(command,))
+    if pool is not None and pool_gain >= MIN_GAIN * gain:
+        reason = f"{best} on the target's GPUs, whereas {pool}."
+        command = pool_command(target, pool.candidate, pool.verifiers, pool.kv_tokens)
+        return replace(serving, action="use a draft pool", reason=reason, commands=(command,))
     if has_checkpoint or gain >= GOOD_GAIN or training.assumed_gain < MIN_ASSUMED_ADVANTAGE * gain:
         return serving
     reason = (
-        f"The best candidate, {candidate.name}, runs at {load.gain.value:.2f} times the speed of plain decoding, but "
-        f"verifying draft tokens is cheap here: a trained drafter could reach about {training.assumed_gain:.1f}. "
+        f"{best}, but verifying draft tokens is cheap here: "
+        f"a trained drafter could reach about {training.assumed_gain:.1f}. "
         "Replace PROMPTS below with as many of your prompts as you have."
     )
     return replace(

@@ -16,11 +16,11 @@ from paceline.advisor.advice import (
     TrainingPlan,
 )
 from paceline.advisor.candidates import ModelFiles
-from paceline.advisor.hardware import Hardware
+from paceline.advisor.gpu_alternatives import GpuAlternatives, HeadEstimate, PoolEstimate
+from paceline.advisor.hardware import Hardware, runs_on_vllm
 from paceline.advisor.measurement.runner import ModelRunner
 from paceline.advisor.prediction import ESTIMATED_COST_ERROR, MEASURED_COST_ERROR, Predictor, summarise_kinds
 from paceline.advisor.progress import RunProgress
-from paceline.advisor.published_heads import best_head
 from paceline.advisor.recommendation import Constraints, recommend
 from paceline.advisor.simulation.adaptive import Deployment
 from paceline.advisor.store import ResultStore
@@ -54,6 +54,7 @@ class Job:
     hourly_price: float | None = None
     device: str = "cpu"
     threads: int | None = None
+    verifiers: int = 1  # that could share a draft GPU
 
 
 def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
@@ -88,8 +89,7 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     streams, memory_bytes = job.loads[0], job.hardware.memory_bytes
     cache = DatasetPlan(SampleShape(DEEPSPEC_LAYERS, target_size.features_per_token // 2), TRAINING_TOKENS)
     training = TrainingPlan(predictor.trained_drafter_gain(streams), cache.tokens, cache.total_bytes)
-    on_card = job.hardware.target_on_gpu
-    head = best_head(job.target.model, on_card, exchanges, streams) if on_card else None
+    head, pool = _gpu_alternatives(job, exchanges, predictions, progress.note)
     _note_caveats(job, deployment, predictor.plain(), predictions, progress.note)
     return Advice(
         target=job.target,
@@ -100,11 +100,30 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
         plain=predictor.plain(),
         candidates=tuple(predictions),
         skipped=tuple(skipped),
-        recommendation=recommend(job.target, predictions, Constraints(streams, memory_bytes), training, head),
+        recommendation=recommend(
+            job.target, predictions, Constraints(streams, memory_bytes), training, head, pool=pool
+        ),
         notes=tuple(progress.notes),
         seconds=dict(progress.seconds),
         memory_bytes=memory_bytes,
     )
+
+
+def _gpu_alternatives(
+    job: Job, exchanges: Sequence[Exchange], predictions: Sequence[CandidatePrediction], note: Callable[[str], None]
+) -> tuple[HeadEstimate | None, PoolEstimate | None]:
+    if job.hardware.target_on_gpu is None:
+        return None, None
+    alternatives = GpuAlternatives(job.hardware.target_on_gpu, exchanges, job.loads[0])
+    # The estimate does not cover translation, which synchronises with the host at every token.
+    models = [item for item in predictions if runs_on_vllm(item.candidate) and not item.candidate.is_translated]
+    drafts = [(item, job.files.draft_footprint(item.candidate, on_gpu=True)) for item in models]
+    pool = alternatives.best_pool(drafts, job.verifiers)
+    if drafts:
+        note(f"draft pool: {pool or 'one draft GPU has no room for the requests of all --verifiers'}")
+    elif job.verifiers > 1:
+        note("draft pool: not estimated, since no candidate is a whole draft model with the target's tokenizer")
+    return alternatives.best_head(job.target.model), pool
 
 
 def _answered(job: Job, runner: ModelRunner, progress: RunProgress) -> Sequence[Exchange]:

@@ -16,8 +16,8 @@ from paceline.advisor.advice import (
     Target,
     TrainingPlan,
 )
+from paceline.advisor.gpu_alternatives import GpuAlternatives
 from paceline.advisor.prediction import estimate_gain
-from paceline.advisor.published_heads import best_head
 from paceline.advisor.recommendation import Constraints, recommend, settings_for
 from paceline.advisor.report.content import recommendation_facts
 from paceline.advisor.workload import stratified_sample
@@ -30,7 +30,7 @@ from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 from paceline.types.params import SamplingParams
 
-from bench.vllm_engine.steps.models import QWEN3_8B
+from bench.vllm_engine.steps.models import LLAMA_1B, LLAMA_70B, QWEN3_8B
 from tests.unit.advisor.sample_advice import sample_advice
 
 TARGET = Target("org/big model", "big model")
@@ -47,19 +47,62 @@ def prediction(candidate, gains, by_k=(1.1, 1.3, 1.2), memory_bytes=1):
     return CandidatePrediction(candidate, {}, tuple(loads))
 
 
-def choose(*predictions, streams=1, memory_bytes=None, trained=1.0, head=None):
-    return recommend(TARGET, predictions, Constraints(streams, memory_bytes), TrainingPlan(trained, 10, 1000), head)
+def choose(*predictions, streams=1, memory_bytes=None, trained=1.0, head=None, pool=None):
+    return recommend(
+        TARGET, predictions, Constraints(streams, memory_bytes), TrainingPlan(trained, 10, 1000), head, pool=pool
+    )
 
 
 def head_on_h100(streams=1, prompt_tokens=200, model="Qwen/Qwen3-8B"):
     exchanges = [Exchange("", (0,) * prompt_tokens, SamplingParams(), (0,) * 400)]
-    return best_head(model, GpuModel(QWEN3_8B, CARDS["h100-sxm"]), exchanges, streams)
+    return GpuAlternatives(GpuModel(QWEN3_8B, CARDS["h100-sxm"]), exchanges, streams).best_head(model)
 
 
 def test_a_published_head_gains_less_with_load_and_long_prompts():
     assert head_on_h100().head.kind == "dspark"
     assert head_on_h100().gain > head_on_h100(streams=64).gain > head_on_h100(streams=64, prompt_tokens=8000).gain
     assert head_on_h100(model="org/unknown") is None
+
+
+def pool_for_70b(verifiers, streams=1, prompt_tokens=200):
+    exchanges = [Exchange("", (0,) * prompt_tokens, SamplingParams(), (0,) * 400)]
+    alternatives = GpuAlternatives(GpuModel(LLAMA_70B, CARDS["h100-sxm"], 4), exchanges, streams)
+    return alternatives.best_pool([(CandidatePrediction(SMALL, {1: 1.8}, ()), LLAMA_1B)], verifiers)
+
+
+def test_sharing_a_draft_gpu_slows_each_request_and_spreads_its_cost():
+    assert pool_for_70b(1).gain > pool_for_70b(2).gain > pool_for_70b(2, streams=32).gain
+    assert pool_for_70b(1).gain_per_gpu < pool_for_70b(2).gain_per_gpu
+
+
+def test_a_pool_needs_room_for_the_requests_of_all_verifiers():
+    assert pool_for_70b(8, streams=64) is None
+    assert pool_for_70b(8, streams=16, prompt_tokens=30_000) is None
+
+
+def test_a_pool_must_repay_its_gpu_and_beat_a_head():
+    pool = pool_for_70b(1)
+    weak = prediction(NGRAM, {1: 1.1})
+    assert choose(prediction(SMALL, {1: pool.gain / 1.2}), pool=pool).action == "speculate"
+    for share, action in ((0.9, "use a draft pool"), (1.1, "use a published head")):
+        head = head_on_h100()._replace(gain=share * pool.gain_per_gpu)
+        assert choose(weak, pool=pool, head=head).action == action
+
+
+@pytest.mark.parametrize(
+    ("system", "setting"),
+    [
+        ("paceline", "--tensor-parallel-size=4"),
+        ("helm", "--tensor-parallel-size=4"),
+        ("vllm", "--tensor-parallel-size 4"),
+        ("sglang", "--tp-size 4"),
+        ("tgi", "--num-shard 4"),
+    ],
+)
+def test_settings_keep_the_tensor_parallel_size(system, setting):
+    target = Target("org/big", "big", engine="vllm", tensor_parallel_size=4)
+    advice = replace(sample_advice(), target=target, recommendation=choose(prediction(NGRAM, {1: 1.6})))
+    assert setting in settings_for(system, advice).text
 
 
 def test_a_published_head_must_clearly_beat_what_was_scored():

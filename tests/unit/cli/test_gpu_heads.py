@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 import torch
+from paceline.advisor.advice import DrafterOption, Target
+from paceline.advisor.emit.up import pool_command
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
 from paceline.local.catalogue import published_drafters, published_heads
@@ -49,6 +51,26 @@ def test_settings_that_a_head_would_void_keep_the_draft_model(machine, line):
     machine.has_cached(DSPARK, num_hidden_layers=5)
     machine.has(80).plan("8B", line)
     assert (head_model(machine.engine.vllm.args), machine.draft_engine.model) == ("", machine.draft)
+
+
+@pytest.mark.parametrize(
+    ("size", "verifiers", "has_head", "choice"),
+    [("32B", 1, True, "pool"), ("32B", 8, True, "head"), ("32B", 4, False, "pool"), ("1.7B", 4, False, "neither")],
+)
+def test_a_spare_gpu_drafts_only_for_as_many_verifiers_as_it_serves_best(machine, size, verifiers, has_head, choice):
+    if has_head:
+        machine.has_cached("RedHatAI/Qwen3-32B-speculator.eagle3", num_hidden_layers=1)
+    planner = machine.has(*[80] * 17).plan(size, f"--verifiers {verifiers} -- --tensor-parallel-size=2")
+    assert planner.has_automatic_head == (choice == "head")
+    assert (machine.draft_engine is not None) == (choice == "pool")
+
+
+def test_the_advised_pool_gets_a_gpu_of_its_own(machine):
+    target = Target("MODEL", "", engine="vllm", tensor_parallel_size=2)
+    command = pool_command(target, DrafterOption("", "model", "DRAFT"), verifiers=2, kv_tokens=100_000)
+    machine.has(*[80] * 5).plan("32B", command.partition("MODEL")[2])
+    assert machine.visible == {"verifier-0": "0,1", "verifier-1": "2,3", "draft-0": "4"}
+    assert machine.draft_engine.kv_tokens == 100_000
 
 
 def test_a_heads_weights_and_kv_cache_are_planned(machine):

@@ -15,7 +15,7 @@ from paceline.config.draft import DraftConfig
 def vllm(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     notes: list[Note] = []
     model = _target(target, "--quantization", notes)
-    options = _given({"--revision": model.revision})
+    options = _given({"--revision": model.revision, "--tensor-parallel-size": _ranks(target)})
     if candidate:
         config: dict[str, object] = {"method": candidate.method, "num_speculative_tokens": k}
         if candidate.method == "self":
@@ -36,7 +36,7 @@ def vllm(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
 def sglang(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     notes: list[Note] = []
     model = _target(target, "--quantization", notes)
-    options = _given({"--model-path": model.location, "--revision": model.revision})
+    options = _given({"--model-path": model.location, "--revision": model.revision, "--tp-size": _ranks(target)})
     if candidate:
         # SGLang verifies a tree unless its breadth is 1, and its count of draft tokens includes the last known token.
         speculative: dict[str, object]
@@ -68,6 +68,7 @@ def tgi(target: Target, candidate: DrafterOption | None, k: int) -> Settings:
     if candidate and candidate.method != "ngram":
         raise Inexpressible(f"TGI lacks the method `{candidate.method}`; it speculates with n-grams or Medusa heads.")
     options = {"--model-id": model.location, "--revision": model.revision, "--speculate": k if candidate else None}
+    options["--num-shard"] = _ranks(target)
     return Settings(as_shell(["text-generation-launcher"], _given(options)), notes)
 
 
@@ -78,6 +79,10 @@ def _target(target: Target, quantise_flag: str, notes: list[Note]) -> Model:
             f"Use a quantised checkpoint or {quantise_flag}."
         )
     return safetensors(target.model, notes)
+
+
+def _ranks(target: Target) -> int | None:
+    return target.tensor_parallel_size if target.tensor_parallel_size > 1 else None
 
 
 def _given(options: Mapping[str, object]) -> dict[str, object]:

@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from typing import Any
 
 from paceline.advisor.advice import CHECKPOINT_METHODS, DrafterOption, Target
 from paceline.advisor.emit.names import absolute, portable
 from paceline.advisor.emit.settings import Command, Inexpressible, Settings, as_yaml
+from paceline.engine.kv_cache.capacity import MAX_TOKENS
 from paceline.local.spec import NO_MODEL, SELF, SHIPPED
 from paceline.types.capabilities import VLLM
 
 
-def up_command(target: Target, candidate: DrafterOption | None) -> str:
+def up_command(target: Target, candidate: DrafterOption | None, engine_args: Sequence[str] = ()) -> str:
     """Return the shell command that serves the target with a candidate, or without speculation for None."""
+    words = _models(target, candidate)
+    if target.engine == VLLM and candidate and candidate.method != "ngram":
+        section = "hidden" if candidate.method in CHECKPOINT_METHODS else "engine"
+        words += ["--set", f"draft.{section}.device=cuda"]
+    return _with_engine_args(words, target, engine_args)
+
+
+def pool_command(target: Target, candidate: DrafterOption, verifiers: int, kv_tokens: int) -> str:
+    """The draft model gets the GPU after the verifiers', and a KV cache of at least ``kv_tokens``."""
+    words = [*_models(target, candidate), "--verifiers", str(verifiers)]
+    words += ["--set", f"draft.engine.device=cuda:{verifiers * target.tensor_parallel_size}"]
+    if kv_tokens > MAX_TOKENS:
+        words += ["--set", f"draft.engine.kv_tokens={kv_tokens}"]
+    return _with_engine_args(words, target)
+
+
+def _models(target: Target, candidate: DrafterOption | None) -> list[str]:
     words = ["paceline", "up", "--model", target.model]
     if target.engine == VLLM:
         words += ["--engine", VLLM]
@@ -29,10 +48,17 @@ def up_command(target: Target, candidate: DrafterOption | None) -> str:
         words += ["--drafter-checkpoint", candidate.model]
     elif target.model in SHIPPED:
         words += ["--drafter-checkpoint", NO_MODEL]
-    if target.engine == VLLM and candidate and candidate.method != "ngram":
-        section = "hidden" if candidate.method in CHECKPOINT_METHODS else "engine"
-        words += ["--set", f"draft.{section}.device=cuda"]
-    return shlex.join(words)
+    return words
+
+
+def _with_engine_args(words: Sequence[str], target: Target, engine_args: Sequence[str] = ()) -> str:
+    args = [*_parallelism(target), *engine_args]
+    return shlex.join([*words, "--", *args] if args else words)
+
+
+def _parallelism(target: Target) -> list[str]:
+    size = target.tensor_parallel_size
+    return [f"--tensor-parallel-size={size}"] if size > 1 else []
 
 
 def write(target: Target, candidate: DrafterOption | None) -> Settings:
@@ -61,4 +87,5 @@ def engine_options(target: Target, candidate: DrafterOption | None) -> dict[str,
         raise Inexpressible(f"The vLLM engine has no --weights {target.weights}; use a quantised checkpoint.")
     if candidate and candidate.method == "self":
         raise Inexpressible("The vLLM engine cannot draft with a 4-bit copy of the target.")
-    return {"name": VLLM}
+    args = _parallelism(target)
+    return {"name": VLLM, "vllm": {"args": args}} if args else {"name": VLLM}

@@ -53,7 +53,7 @@ def recommendation_facts(advice: Advice) -> dict[str, str]:
     facts = {"Load": counted(chosen.streams, "concurrent request")}
     if chosen.action == "train a drafter":
         facts["Until then"] = f"speculate with {chosen.candidate.name}" if chosen.candidate else "plain decoding"
-    if chosen.action == "use a published head":
+    if chosen.action in {"use a published head", "use a draft pool"}:
         facts["Without it"] = f"speculate with {chosen.candidate.name}" if chosen.candidate else "plain decoding"
         return facts
     if chosen.gain:

@@ -30,13 +30,14 @@ _NO_ROOM = "it would leave too little GPU memory for the context"
 
 class Candidate(NamedTuple):
     drafter: catalogue.PublishedDrafter | catalogue.CatalogueDraft
-    speedup: float  # of one request's decoding, at an assumed acceptance rate
+    speedup: float  # of decoding one request on each verifier, at an assumed acceptance rate
 
 
 class GpuDrafts:
     def __init__(self, plain: ClusterSpec, target: LocalModel, gpus: Sequence[Gpu]) -> None:
         """``plain`` has no draft model, and is known to fit."""
         self._engine = Configurations(plain).verifier.engine
+        self._verifiers = plain.verifiers
         self._located = target
         self._gpus = gpus
         self._models = {self._engine.model: Checkpoint.read(target)}
@@ -56,7 +57,9 @@ class GpuDrafts:
         found = [Candidate(head, head_drafting(self._target, head.kind).speedup()) for head in published]
         for entry in catalogue.siblings(engine.model) if draft_models else ():
             option = DraftOption(entry.model, entry.kind, entry.shape.footprint(engine.dtype, ""))
-            drafting = model_drafting(self._target, option, engine.vllm.num_speculative_tokens, self._spare_card)
+            drafting = model_drafting(
+                self._target, option, engine.vllm.num_speculative_tokens, self._spare_card, self._verifiers
+            )
             found.append(Candidate(entry, drafting.speedup()))
         return sorted((one for one in found if one.speedup >= MIN_GAIN), key=lambda one: -one.speedup)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from paceline.engine.loader.footprint import Footprint
@@ -13,6 +14,7 @@ from paceline.vllm_adapter.widths import MAX_GRAPH_ROWS
 
 TYPICAL_CONTEXT_TOKENS = 1000
 _WAITING_TRIPS_S = 0.0025  # assumed for the four messages of a round that waits for a draft worker
+_POOL_DOUBLING_S = 0.0011  # fitted to `python -m bench pools`, which prints the error
 _LAYER_WEIGHTS_PER_SQUARED_WIDTH = 12
 _VALUE_BYTES = 2
 
@@ -44,6 +46,8 @@ class Drafting:
     max_tokens: int
     drafts_at_once: bool = False
     trips_s: float = 0.0
+    verifiers: int = 1  # whose requests share the drafter's steps
+    doubling_s: float = 0.0  # added to a round whenever the drafter's requests double
 
     def speedup(
         self, acceptance: float | None = None, requests: int = 1, context_tokens: float = TYPICAL_CONTEXT_TOKENS
@@ -58,13 +62,14 @@ class Drafting:
         return best * self.target.step_s(requests, requests * context_tokens)
 
     def round_s(self, num_tokens: int, requests: int, context_tokens: float) -> float:
-        """``context_tokens`` are those of one request."""
-        all_tokens = requests * context_tokens
+        """``requests`` are those of one verifier, and ``context_tokens`` those of one request."""
+        all_requests = self.verifiers * requests
         if self.drafts_at_once:
-            draft_s = self.drafter.step_s(requests * self.max_tokens, all_tokens)
+            draft_s = self.drafter.step_s(all_requests * self.max_tokens, all_requests * context_tokens)
         else:
-            draft_s = num_tokens * self.drafter.step_s(requests, all_tokens)
-        return draft_s + self.target.step_s(requests * (1 + num_tokens), all_tokens) + self.trips_s
+            draft_s = num_tokens * self.drafter.step_s(all_requests, all_requests * context_tokens)
+        verify_s = self.target.step_s(requests * (1 + num_tokens), requests * context_tokens)
+        return draft_s + verify_s + self.trips_s + self.doubling_s * math.log2(all_requests)
 
 
 def head_drafting(target: GpuModel, method: str) -> Drafting:
@@ -73,10 +78,20 @@ def head_drafting(target: GpuModel, method: str) -> Drafting:
     return Drafting(target, head, kind.acceptance, kind.num_tokens, kind.drafts_at_once)
 
 
-def model_drafting(target: GpuModel, draft: DraftOption, max_tokens: int, own_card: Card | None) -> Drafting:
-    """A draft model with its own GPU drafts ahead, so no round waits for messages. It counts as in-engine drafting."""
-    drafter = GpuModel(draft.size, own_card or target.card)
-    return Drafting(target, drafter, draft.acceptance, max_tokens, trips_s=0.0 if own_card else _WAITING_TRIPS_S)
+def pool_drafting(target: GpuModel, drafter: GpuModel, acceptance: float, max_tokens: int, verifiers: int) -> Drafting:
+    """A draft worker with its own GPU drafts ahead, which for one request is about as fast as drafting in the engine.
+
+    With more requests, trees are narrower and later. That counts as a delay in each round.
+    """
+    return Drafting(target, drafter, acceptance, max_tokens, verifiers=verifiers, doubling_s=_POOL_DOUBLING_S)
+
+
+def model_drafting(
+    target: GpuModel, draft: DraftOption, max_tokens: int, own_card: Card | None, verifiers: int = 1
+) -> Drafting:
+    """Without its own GPU, a draft worker cannot draft ahead, so rounds also wait for messages."""
+    pool = pool_drafting(target, GpuModel(draft.size, own_card or target.card), draft.acceptance, max_tokens, verifiers)
+    return pool if own_card else replace(pool, trips_s=_WAITING_TRIPS_S)
 
 
 def _head_size(target: Footprint, kind: HeadKind) -> Footprint:
