@@ -286,7 +286,7 @@ arm:
 	$(MAKE) bench NAME=arm
 
 bench-ahead:
-	$(MAKE) bench NAME=delivery
+	$(MAKE) bench NAME=pools
 	$(MAKE) bench NAME=ahead
 	$(MAKE) bench NAME=load
 

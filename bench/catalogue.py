@@ -19,7 +19,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "Speculation": {
         "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
-        "delivery": Run("bench.speculation.delivery", "Separate draft workers against in-engine drafting, simulated"),
+        "pools": Run("bench.speculation.pools", "Speed and cost of GPU fleets that share a draft GPU, simulated"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
@@ -96,6 +96,7 @@ GROUPS: dict[str, dict[str, Run]] = {
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
 SUCCESSORS = {  # of the runs that were folded into others
+    "delivery": "pools",
     "from_nothing": "training --from-scratch",
     "metrics": "audit --only cost",
     "peers": "native_peers --plain --cases demo",

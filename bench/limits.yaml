@@ -155,14 +155,6 @@ cores:
   "Q4_K_M, prefill, 128-row step: calculated speedup on 16 cores": 15.6
   "Q4_K_M, prefill, 128-row step: calculated speedup on 64 cores": 60
 
-delivery:
-  "greedy, 8 ms steps, 1 at a time, speed relative to in-engine drafting": 1.18
-  "greedy, 8 ms steps, 16 at a time, speed relative to in-engine drafting": 0.95
-  "greedy, 8 ms steps, 64 at a time, speed relative to in-engine drafting": 0.91
-  "greedy, 25 ms steps, 1 at a time, speed relative to in-engine drafting": 1.3
-  "greedy, 25 ms steps, 16 at a time, speed relative to in-engine drafting": 1.15
-  "greedy, 25 ms steps, 64 at a time, speed relative to in-engine drafting": 1
-
 drift:
   "drafter off: *": 0.86
 

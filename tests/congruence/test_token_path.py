@@ -18,7 +18,7 @@ from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster
 from bench.serving.pace.call_counter import MODES, count_calls
-from tests.unit.bench.test_bench_delivery import TEXT
+from tests.unit.bench.test_bench_pools import TEXT
 
 PACKAGE = f"{Path(paceline.__file__).parent}/"
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"

@@ -26,6 +26,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "README.md": figures.readme,
     "docs/benchmarks.md": figures.benchmarks,
     "docs/pictures/speedup.svg": figures.speedup_plot,
+    "docs/pictures/pools.svg": figures.pools_plot,
     "docs/configuration.md": config_reference.common,
     "docs/advanced-settings.md": config_reference.advanced,
     "docs/cli.md": cli_reference.render,

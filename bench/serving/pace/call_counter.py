@@ -24,6 +24,8 @@ MODES: dict[str, tuple[SpeculationParams, AheadMode]] = {
     "K = 4": (SpeculationParams(mode=SpeculationMode.FIXED, max_draft_tokens=4), "never"),
     "drafting ahead": (SpeculationParams(), "always"),
 }
+# By default, release 0.4.0 charges its trees the time that they really take, which counting calls would inflate.
+_REPEATABLE = {"tree_time_factor": 0.0} if hasattr(Overheads, "tree_time_factor") else {}
 _PACKAGE = f"{Path(paceline.router.__file__).parents[1]}/"
 
 
@@ -44,7 +46,7 @@ def count_calls(recording: Recording, speculation: SpeculationParams, ahead: Ahe
         ahead,
         target_curve=((1, 0.008), (4096, 0.008)),
         draft_curve=((1, 0.0015), (4096, 0.0015)),
-        overheads=Overheads(message_s=0.0005, tree_time_factor=0),
+        overheads=Overheads(message_s=0.0005, **_REPEATABLE),
     )
     calls: Counter[str] = Counter()
     owners = [""]

@@ -33,7 +33,14 @@ from bench.serving.pace.samples import (
 from bench.speculation.pair import workload
 from bench.speculation.replay.engine import Curve, expected_output
 from bench.speculation.replay.processes import Addresses
-from bench.speculation.replay.recording import NUM_RANKS, Position, Recording, load_recording, recording_file
+from bench.speculation.replay.recording import (
+    NUM_RANKS,
+    Position,
+    Recording,
+    load_recording,
+    long_answers,
+    recording_file,
+)
 
 DRAFT_STEP_S = 0.0015
 PROMPTS_PER_KIND = 1
@@ -70,13 +77,6 @@ def best_in_engine(recording: Recording) -> tuple[float, int]:
 
 def _flat(step_s: float) -> Curve:
     return (1, step_s), (4096, step_s)
-
-
-def long_answers(recording: Recording, count: int) -> Recording:
-    """Join the recorded outputs. Each answer starts at another point, so that streams do not move in lockstep."""
-    text = [position for output in recording for position in output]
-    starts = (index * len(text) // count for index in range(count))
-    return [text[start:] + text[:start] for start in starts]
 
 
 @contextmanager

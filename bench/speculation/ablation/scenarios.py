@@ -15,7 +15,7 @@ from bench.speculation.ablation import cases
 from bench.speculation.ablation.traffic import Kind
 from bench.vllm_engine.steps.models import LLAMA_1B, LLAMA_70B, QWEN3_8B, QWEN3_600M
 
-_NETWORK = Overheads(message_s=0.0002, tree_time_factor=0)
+_NETWORK = Overheads(message_s=0.0002)
 _H100 = CARDS["h100-sxm"]
 _MIXED: tuple[Kind, ...] = ("easy", "hard")
 
@@ -51,7 +51,7 @@ class Scenario:
 _CPU = Machine(
     cases.CPU.target,
     cases.CPU.draft,
-    replace(SHARED_CORES, tree_time_factor=0),
+    SHARED_CORES,
     FREE_SERVICES,
     shares_device=True,
     is_cpu=True,

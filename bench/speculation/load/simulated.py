@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from argparse import Namespace
 
+from paceline.simulation.services import MEASURED_SERVICES, ServiceTimes
 from paceline.types.params import SpeculationMode, SpeculationParams
 
 from bench.lib import stats
@@ -18,6 +18,7 @@ from bench.speculation.replay.virtual import VirtualLoad
 
 LOADS = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 KS = (0, 1, 2, 3, 4, 5, 6, 7, 9)
+_TREES_ONLY = ServiceTimes(tree_step_s=MEASURED_SERVICES.tree_step_s, tree_row_s=MEASURED_SERVICES.tree_row_s)
 
 
 async def measure(arguments: Namespace) -> tuple[LoadCurves, list[bool]]:
@@ -35,11 +36,8 @@ async def measure(arguments: Namespace) -> tuple[LoadCurves, list[bool]]:
     for num_streams in LOADS[::4] if arguments.quick else LOADS:
         warm_up = max(num_recorded, num_streams * mean_length)
         for name, speculation in settings.items():
-            gc.collect()
-            cluster = VirtualLoad(recording, speculation)
-            gc.freeze()  # as a worker does after loading
+            cluster = VirtualLoad(recording, speculation, services=_TREES_ONLY)
             result = cluster.run(num_streams, warm_up, 2 * warm_up)
-            gc.unfreeze()
             curves.add(num_streams, name, result.tokens_per_s)
             num_differing += result.num_differing
             errors += [] if result.calibration_error is None else [result.calibration_error]

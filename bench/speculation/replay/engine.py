@@ -18,7 +18,7 @@ Curve = tuple[tuple[int, float], ...]  # (rows, seconds)
 TARGET_CURVE: Curve = ((1, 0.025), (128, 0.02875), (1024, 0.1))
 DRAFT_CURVE: Curve = ((1, 0.003), (128, 0.00345), (1024, 0.012))
 NETWORK_S = 0.001  # added to every round trip between the router and a worker
-_KV_TOKENS = 1 << 17
+KV_TOKENS = 1 << 17
 _LETTERS = ascii_lowercase.encode()
 
 
@@ -36,21 +36,33 @@ def _token(position: int, rank: int) -> int:
     return _LETTERS[(7 * position + rank) % len(_LETTERS)]
 
 
-def target_engine(recording: Recording, curve: Curve = TARGET_CURVE) -> ReplayTarget:
-    return ReplayTarget(_with_letters(recording).exchanges, StepTimes(curve), _KV_TOKENS)
+def target_engine(
+    recording: Recording, curve: Curve | StepTimes = TARGET_CURVE, kv_tokens: int = KV_TOKENS
+) -> ReplayTarget:
+    return ReplayTarget(_exchanges(recording), _step_times(curve), kv_tokens)
 
 
-def draft_engine(recording: Recording, clock: StepClock, curve: Curve = DRAFT_CURVE) -> ReplayDraftModel:
-    return ReplayDraftModel(_with_letters(recording), StepTimes(curve), _KV_TOKENS, clock)
+def draft_engine(
+    recording: Recording, clock: StepClock, curve: Curve | StepTimes = DRAFT_CURVE, kv_tokens: int = KV_TOKENS
+) -> ReplayDraftModel:
+    return ReplayDraftModel(with_letters(recording), _step_times(curve), kv_tokens, clock)
 
 
-def _with_letters(recording: Recording) -> tokens.Recording:
-    exchanges, predictions = [], []
+def with_letters(recording: Recording) -> tokens.Recording:
+    predictions = [[_prediction(at, position) for at, position in enumerate(positions)] for positions in recording]
+    return tokens.Recording(_exchanges(recording), predictions, is_autoregressive=True)
+
+
+def _step_times(curve: Curve | StepTimes) -> StepTimes:
+    return curve if isinstance(curve, StepTimes) else StepTimes(curve)
+
+
+def _exchanges(recording: Recording) -> list[tokens.Exchange]:
+    exchanges = []
     for index, positions in enumerate(recording):
         output = tuple(expected_output(recording, index, len(positions)))
         exchanges.append(tokens.Exchange("", prompt_of(index), SamplingParams(0, seed=index), output))
-        predictions.append([_prediction(at, position) for at, position in enumerate(positions)])
-    return tokens.Recording(exchanges, predictions, is_autoregressive=True)
+    return exchanges
 
 
 def _prediction(at: int, position: Position) -> tokens.Prediction:

@@ -47,6 +47,13 @@ def load_recording(path: Path) -> Recording:
     return [[Position(*position) for position in output] for output in json.loads(path.read_text())]
 
 
+def long_answers(recording: Recording, count: int) -> Recording:
+    """Join the recorded outputs. Each answer starts at another point, so that streams do not move in lockstep."""
+    text = [position for output in recording for position in output]
+    starts = (index * len(text) // count for index in range(count))
+    return [text[start:] + text[:start] for start in starts]
+
+
 def recording_file(model: str, draft_model: str, prompts: Sequence[Prompt], *, is_sampled: bool = False) -> Path:
     """Return the file of a recording, which is made on first use in a process that then frees the models.
 

@@ -9,13 +9,15 @@ from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
-from paceline.simulation.step_times import Overheads
+from paceline.simulation.services import FREE_SERVICES, ServiceTimes
+from paceline.simulation.step_times import Overheads, StepTimes
 from paceline.speculation.processors import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event
 
 from bench.speculation.replay.engine import (
     DRAFT_CURVE,
+    KV_TOKENS,
     NETWORK_S,
     TARGET_CURVE,
     Curve,
@@ -47,9 +49,12 @@ class VirtualLoad:
         speculation: SpeculationParams,
         draft_ahead: AheadMode = "auto",
         *,
-        target_curve: Curve = TARGET_CURVE,
-        draft_curve: Curve = DRAFT_CURVE,
+        target_curve: Curve | StepTimes = TARGET_CURVE,
+        draft_curve: Curve | StepTimes = DRAFT_CURVE,
         overheads: Overheads = _NETWORK,
+        services: ServiceTimes = FREE_SERVICES,
+        num_verifiers: int = 1,
+        kv_tokens: int = KV_TOKENS,
     ) -> None:
         self._recording = recording
         self._speculation = speculation
@@ -57,14 +62,17 @@ class VirtualLoad:
         self._expected: dict[str, list[int]] = {}
         self._num_tokens = self._num_differing = 0
         clock = StepClock()
+        verifiers = [replay_verifier(target_engine(recording, target_curve, kv_tokens)) for _ in range(num_verifiers)]
         self._cluster = VirtualCluster(
-            replay_verifier(target_engine(recording, target_curve)),
-            replay_draft_worker(draft_engine(recording, clock, draft_curve)),
+            verifiers[0],
+            replay_draft_worker(draft_engine(recording, clock, draft_curve, kv_tokens)),
             clock,
             overheads,
             self._on_event,
             shares_device=False,
             draft_ahead=draft_ahead,
+            services=services,
+            more_verifiers=verifiers[1:],
         )
 
     def run(self, num_streams: int, warm_up_tokens: int, measured_tokens: int) -> LoadResult:

@@ -1,7 +1,6 @@
 """The real router, verifier and draft worker cores in virtual time, so that their scheduling is not modelled twice.
 
-Steps, ``Overheads`` and ``ServiceTimes`` take simulated time. Drafting ahead can instead be charged what it really
-takes between the engine's steps, forks included. Such runs vary slightly.
+Steps, ``Overheads`` and ``ServiceTimes`` take simulated time. Nothing else does, so runs are repeatable.
 """
 
 from __future__ import annotations
@@ -78,10 +77,7 @@ class VirtualCluster(VirtualRouter):
         for number, other in enumerate(more_verifiers, 1):
             self._add_verifier(f"{VERIFIER}-{number}", other, shares_device=False)
         device = self._verifiers[VERIFIER].host.device if shares_device else Device(self._events)
-        factor = overheads.tree_time_factor
-        self._draft = DraftNode(
-            draft, self._host(device), self._send_drafts, clock=draft_clock, tree_time_factor=factor
-        )
+        self._draft = DraftNode(draft, self._host(device), self._send_drafts, clock=draft_clock)
         info = wire.from_draft_description(draft.description)
         self.rounds.draft_worker_up(
             DRAFT, replace(info, resources=_SHARED_DEVICE) if shares_device else info, ROUTER, 0.0

@@ -33,12 +33,11 @@ class StepClock:
     """Runs ahead of the event queue while a drafter's batch, which executes at once, adds up its steps."""
 
     now: float = 0.0
-    replay_cpu_s: float = 0.0  # that simulating the steps really took
     num_steps: int = 0  # this and the next: of a draft model
     num_rows: int = 0
 
     def advance(self, seconds: float, cpu_s: float = 0.0) -> None:
-        self.replay_cpu_s += cpu_s
+        del cpu_s
         self.now += seconds
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -80,7 +79,6 @@ class DraftNode:
 
     Args:
         clock: the drafter advances it by the duration of its steps.
-        tree_time_factor: see ``Overheads``.
     """
 
     def __init__(
@@ -90,13 +88,11 @@ class DraftNode:
         send: Callable[[Sequence[DraftResult | Trees]], None],
         *,
         clock: StepClock,
-        tree_time_factor: float,
     ) -> None:
         self.core = draft.core
         self._host = host
         self._send = send
         self._clock = clock
-        self._tree_time_factor = tree_time_factor
         self._loop = DraftWorkerLoop(host.events, draft.core, self._start_batch, self._send_drafts)
 
     def receive(self, tasks: Sequence[DraftTask | Commits]) -> None:
@@ -114,17 +110,16 @@ class DraftNode:
         now = steps.now = self._host.events.now
         earlier_steps = steps.num_steps
         earlier_rows = steps.num_rows
-        started = time.thread_time() - steps.replay_cpu_s
 
         def tree_s() -> float:
             if not batch.ahead:
                 return 0.0
-            counted_s = times.tree_step_s * (steps.num_steps - earlier_steps)
-            counted_s += times.tree_row_s * (steps.num_rows - earlier_rows)
-            return counted_s + self._tree_time_factor * (time.thread_time() - steps.replay_cpu_s - started)
+            num_steps = steps.num_steps - earlier_steps
+            num_rows = steps.num_rows - earlier_rows
+            return num_steps * times.tree_step_s + num_rows * times.tree_row_s
 
         outcome = self.core.run(stepwise, lambda: steps.now + tree_s())
-        host_s = tree_s() if times.tree_step_s else 0.0
+        host_s = tree_s()
         finish = partial(self._finish_batch, batch, outcome)
         on_device = partial(self._host.interpreter.run, host_s, finish) if host_s else finish
         self._host.device.run(outcome.ended_s - now - host_s, on_device)

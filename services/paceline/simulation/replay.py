@@ -132,7 +132,7 @@ class ReplayDraftModel(ReplayEngine):
 
     def _count_step(self, num_rows: int, duration_s: float, cpu_s: float) -> None:
         super()._count_step(num_rows, duration_s, cpu_s)
-        self._clock.advance(duration_s, cpu_s)
+        self._clock.advance(duration_s)
         self._clock.num_rows += num_rows
 
 

@@ -50,7 +50,6 @@ class Overheads:
     delivery_token_s: float = 0.0
     features_session_s: float = 0.0  # to read, send and unpack the context features of each session after the first
     contention: float = 1.0  # factor on the total time of steps that run on one device at once
-    tree_time_factor: float = 1.0  # on the host time that drafting ahead takes here; 0 makes runs repeatable
 
     def message(self, num_sessions: int) -> float:
         return self.message_s + num_sessions * self.message_session_s

@@ -81,7 +81,7 @@ def test_one_draft_worker_drafts_ahead_for_several_verifiers():
 
     first, *others = (replay_verifier(target_engine(TEXT)) for _ in range(3))
     draft = replay_draft_worker(draft_engine(TEXT, clock))
-    overheads = Overheads(message_s=0.0005, tree_time_factor=0)
+    overheads = Overheads(message_s=0.0005)
     cluster = VirtualCluster(
         first, draft, clock, overheads, on_event, shares_device=False, draft_ahead="auto", more_verifiers=others
     )

@@ -8,9 +8,9 @@ from bench.serving.pace import floor
 from bench.serving.pace.__main__ import parse_options
 from bench.serving.pace.clients import Answer, parse_stream
 from bench.serving.pace.fake import engine_share
-from bench.serving.pace.replayed import best_in_engine, in_engine_s, long_answers
+from bench.serving.pace.replayed import best_in_engine, in_engine_s
 from bench.serving.pace.samples import Sample, judge, ratios, tokens_per_s
-from bench.speculation.replay.recording import Position
+from bench.speculation.replay.recording import Position, long_answers
 
 HIT, MISS = Position(0, [0.9]), Position(3, [0.4])
 

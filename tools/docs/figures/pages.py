@@ -7,6 +7,7 @@ from pathlib import Path
 
 import jinja2
 
+from tools.docs.figures.pools import pool_panels
 from tools.docs.figures.reports import Reports
 from tools.docs.markdown import page
 
@@ -25,6 +26,10 @@ def speedup_plot() -> str:
     return _render("speedup.svg.jinja") + "\n"
 
 
+def pools_plot() -> str:
+    return _render("pools.svg.jinja") + "\n"
+
+
 def readme() -> str:
     text = (_ROOT / "README.md").read_text(encoding="utf-8")
     return _GENERATED_PART.sub(lambda part: "\n\n".join([part["start"], _render(part["template"]), part["end"]]), text)
@@ -38,5 +43,5 @@ def _render(template: str) -> str:
         trim_blocks=True,
     )
     return environment.get_template(template).render(
-        report=reports.read, caption=reports.caption, processors=reports.processors
+        report=reports.read, caption=reports.caption, processors=reports.processors, pool_panels=pool_panels
     )

@@ -1,1 +1,0 @@
-"""How drafts reach the verifier, in virtual time."""

@@ -1,0 +1,1 @@
+"""GPU fleets with and without a draft pool, in virtual time."""
