@@ -413,6 +413,9 @@ pair_everyday_q4_k_m_avx2_speedup: *q4_k_m
 pair_everyday_smollm2_360m_instruct_bf16:
   "accepted length *": 0.98
 
+pools:
+  "mean error of the estimate": 0.061
+
 prefixes:
   "slow *": 1.21
   "memory *": 0.021

@@ -172,4 +172,4 @@ def _note_caveats(
                 f"the drafts of {item.candidate.name} are almost never accepted; it may be damaged or for another model"
             )
     for published in published_drafters(job.target.model):
-        note(f"not evaluated: {published.model} ({published.source}); convert it with `paceline drafter import`")
+        note(f"not evaluated: {published.model} ({published.source}); that needs `paceline drafter import`")
