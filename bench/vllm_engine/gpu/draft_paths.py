@@ -16,6 +16,7 @@ from paceline.engine.chains import ChainBatch, ChainStepper
 from paceline.engine.interface import RUNNERS_UP, DraftEngine, DraftLoop, DraftSequence, PagedEngine
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.types.errors import PacelineError
 from paceline.types.params import SamplingParams
 
 from bench.lib import stats
@@ -36,21 +37,28 @@ class StepSeconds(NamedTuple):
 def measure(spec: ClusterSpec, sizes: Sequence[int], repeats: int) -> None:
     """Load the draft model in a process of its own, whose end frees the GPU. Blocks."""
     with ProcessPoolExecutor(1, get_context("spawn")) as process:
-        timings = process.submit(_load_and_time, Configurations(spec).draft, sizes, repeats).result()
-    if not timings:
-        print("draft step: not timed, since the native engine on a CPU has neither path")
-    for seconds in timings:
-        print(
-            f"draft step, {seconds.requests} top-p requests of {TYPICAL_CONTEXT_TOKENS} tokens, ms: "
-            f"for a waiting round {1e3 * seconds.waiting:.2f}, drafting ahead {1e3 * seconds.ahead:.2f}, "
-            f"drafting ahead one step at a time {1e3 * seconds.ahead_stepwise:.2f}"
-        )
+        lines = process.submit(_load_and_time, Configurations(spec).draft, sizes, repeats).result()
+    print("\n".join(lines), flush=True)
 
 
-def _load_and_time(config: DraftConfig, sizes: Sequence[int], repeats: int) -> list[StepSeconds]:
-    engine, _ = load_draft_engine(config, print)
+def _load_and_time(config: DraftConfig, sizes: Sequence[int], repeats: int) -> list[str]:
+    try:
+        engine, _ = load_draft_engine(config, print)
+    except PacelineError as error:  # it cannot be pickled, and the cluster's start will raise it again
+        return [f"draft step: not timed: {error}"]
     loop = engine.draft_loop() if isinstance(engine, DraftEngine) else None
-    return [time_steps(engine, loop, size, TYPICAL_CONTEXT_TOKENS, repeats) for size in sizes] if loop else []
+    if loop is None:
+        return ["draft step: not timed, since the native engine on a CPU has neither path"]
+    context_tokens = min(TYPICAL_CONTEXT_TOKENS, engine.info.context_length - NUM_DRAFT_TOKENS)
+    return [_describe(time_steps(engine, loop, size, context_tokens, repeats), context_tokens) for size in sizes]
+
+
+def _describe(seconds: StepSeconds, context_tokens: int) -> str:
+    return (
+        f"draft step, {seconds.requests} top-p requests of {context_tokens} tokens, ms: "
+        f"for a waiting round {1e3 * seconds.waiting:.2f}, drafting ahead {1e3 * seconds.ahead:.2f}, "
+        f"drafting ahead one step at a time {1e3 * seconds.ahead_stepwise:.2f}"
+    )
 
 
 def time_steps(engine: PagedEngine, loop: DraftLoop, requests: int, context_tokens: int, repeats: int) -> StepSeconds:
