@@ -77,6 +77,7 @@ class Router:
         tree ID PATHS…                          a tree at the end of the text, as in 4,5,6 4,9
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
                  [on] [lost]                    the verifier decodes on; the verdict does not arrive
+                 [timed]                        its step is reported, and took 8 ms
         heartbeat NAME IDs…                     the sessions with a round on that verifier
         step NAME                               the verifier reports a step without results
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
@@ -262,7 +263,8 @@ class Router:
                 self.tasks[session_id] = address, VerifyTask(replace(fence, prefix_digest=PrefixDigest(text).value))
         if "lost" not in response:
             self.rounds.relay_commits([self.last[1]], StepReport())
-            self.rounds.on_verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
+            step = StepReport(1, 1, 1, 8000) if "timed" in response else StepReport()
+            self.rounds.on_verdicts(self.last[0], [self.last[1]], step, self.now)
 
     def _verify(self, task: VerifyTask, words: tuple[str, ...]) -> Verdict:
         """A round without drafts of its own takes them from the latest tree."""

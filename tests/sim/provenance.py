@@ -41,9 +41,7 @@ class Provenance:
 
     def count_use(self, paths: Paths, committed: tuple[int, ...]) -> None:
         """Count a round with accepted drafts. ``committed`` is the text between the tree's position and the round."""
-        if id(paths.tokens) not in self._grown:
-            self._occurred.update(accepted_from_reply=1)
-        elif paths.drafter != "model":
+        if paths.drafter != "model":
             self._occurred.update(accepted_from_lookup_in_tree=1)
         else:
             trunk = path_after(paths, ()).tokens
@@ -54,5 +52,5 @@ class Provenance:
             return
         verified = self._verified[id(fact.committed.verdict)]
         assert fact.pairing.verifier_incarnation == verified.verifier_incarnation, fact
-        if verified.paths and id(verified.paths.tokens) in self._grown:
+        if verified.paths:
             assert fact.pairing.draft_incarnation == self._grown[id(verified.paths.tokens)][1], fact

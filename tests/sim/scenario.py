@@ -130,7 +130,7 @@ class Outcome:
 
 
 # Drafts take longer than a step, so waiting for them rarely pays.
-_LATE_DRAFTS = Scenario(
+_SLOW_DRAFTS = Scenario(
     sessions=4,
     output=(40, 100),
     speculation=(SpeculationParams(), SpeculationParams(drafter="model")),
@@ -197,8 +197,8 @@ SCENARIOS: Sequence[Scenario] = (
         fault_window_s=0.4,
     ),
     Scenario(verifiers=3, sessions=10, startup_s=30, idle_s=60, drains=2, verifier_faults=2, draft_faults=1),
-    _LATE_DRAFTS,
-    replace(_LATE_DRAFTS, verifier_faults=2, draft_faults=2, drains=2, session_losses=2, step_failure_rate=0.01),
+    _SLOW_DRAFTS,
+    replace(_SLOW_DRAFTS, verifier_faults=2, draft_faults=2, drains=2, session_losses=2, step_failure_rate=0.01),
     replace(TREES, guardrail_changes=6),
     replace(TREES, kv_tokens=384, sessions=8, drains=2, step_failure_rate=0.01, slow_draft_rate=0.02),
     FAULTY_TREES,

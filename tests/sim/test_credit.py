@@ -71,7 +71,7 @@ def test_a_verifier_that_lost_a_round_is_told_to_release_its_session() -> None:
 def test_the_random_scenarios_exercise_the_whole_protocol() -> None:
     missing = {
         *("round_on_credit", "renewal", "recall", "spent_credit", "follow_up", "outdated_follow_up", "discarded_row"),
-        *("accepted_from_reply", "accepted_from_model_tree", "accepted_from_branch", "accepted_from_lookup_in_tree"),
+        *("accepted_from_model_tree", "accepted_from_branch", "accepted_from_lookup_in_tree"),
         *("tree_under_guardrail", "paused_session", "older_verifier", "older_router"),
     }
     for seed in range(4 * len(SCENARIOS)):

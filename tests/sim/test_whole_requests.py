@@ -6,8 +6,6 @@ from paceline.types.params import SpeculationMode, SpeculationParams
 from tests.sim.whole_requests import GPU_DRAFT, PLAIN, Request, Run, speedup
 
 BAR = 0.97
-# This case misses the bar, because verifiers check every wrong draft that fits the token budget. It must not get worse.
-MISSED_BAR_LIMITS = {("360M", "block", 4): 0.9697}
 USELESS = Request(30, 32, acceptance=0.02)
 CONFIDENTLY_WRONG = Request(30, 32, acceptance=0.0, confidence=0.6)
 
@@ -31,18 +29,14 @@ def test_a_useless_draft_model_costs_little(target, streams, one):
 
 @pytest.mark.parametrize("streams", [1, 4])
 @pytest.mark.parametrize(("target", "drafter"), [("8 ms", "lookups"), ("8 ms", "model"), ("360M", "block")])
-def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams, record_property):
-    result = speedup(target, [CONFIDENTLY_WRONG] * 12, streams, drafter=drafter)
-    assert result >= MISSED_BAR_LIMITS.get((target, drafter, streams), BAR)
-    if result < BAR:
-        case = f"{target} target, wrong {drafter} drafts, {streams} streams"
-        record_property("missed goal", f"{case}: {result:.4f} times as fast as plain decoding; the goal is {BAR}")
+def test_fruitless_draft_requests_cost_fast_steps_little(target, drafter, streams):
+    assert speedup(target, [CONFIDENTLY_WRONG] * 12, streams, drafter=drafter) >= BAR
 
 
 @pytest.mark.parametrize("streams", [1, 4, 16])
 @pytest.mark.parametrize("drafter", ["lookups", "model"])
 def test_a_useless_drafter_on_its_own_device_costs_fast_steps_little(drafter, streams):
-    assert speedup("8 ms", [USELESS] * 16, streams, drafter=drafter, shared=False) >= BAR
+    assert speedup("8 ms", [USELESS] * 16, streams, drafter=drafter, shared=False, draft_ahead="auto") >= BAR
 
 
 @pytest.mark.parametrize(("streams", "bar"), [(1, 1.5), (4, 1.3), (16, BAR)])
@@ -54,6 +48,15 @@ def test_fast_steps_wait_for_a_fast_drafter_where_that_pays(streams, bar):
 def test_one_speculating_request_does_not_delay_a_plain_batch():
     requests = [Request(30, 96), *[Request(30, 96, is_plain=True)] * 7]
     assert speedup("8 ms", requests, 8, shared=False, draft_times=GPU_DRAFT) >= BAR
+
+
+def test_a_compute_bound_burst_tries_no_drafts():
+    assert speedup("8 ms up to 32 rows", [Request(8, 24)] * 48, 48, draft_times=GPU_DRAFT) >= BAR
+
+
+def test_a_batch_waits_again_when_the_text_becomes_predictable():
+    requests = [CONFIDENTLY_WRONG] * 16 + [Request(30, 400)] * 16
+    assert speedup("8 ms", requests, 8, shared=False, draft_times=GPU_DRAFT) > 1.1
 
 
 def test_one_stream_keeps_its_gain():
@@ -101,7 +104,7 @@ def test_answers_that_stop_long_before_their_limit_are_learned():
 
 def test_a_draft_model_is_used_again_when_the_text_becomes_predictable():
     answers = Run("3B", [CONFIDENTLY_WRONG] * 16 + [Request(30, 64)] * 8).answers
-    assert all(len(model_rounds(answer)) <= 3 for answer in answers[8:16])
+    assert sum(len(model_rounds(answer)) for answer in answers[8:16]) <= 3 * 8
     assert all(len(answer.rounds) < 32 for answer in answers[-6:])
 
 

@@ -22,6 +22,7 @@ TARGETS = {
     "3B": StepTimes(((1, 0.33), (6, 0.33), (256, 0.33 + 250 * 0.035))),
     "360M": StepTimes(((1, 0.025), (6, 0.028), (256, 0.6))),
     "8 ms": StepTimes(((1, 0.008), (128, 0.0092), (1024, 0.032))),
+    "8 ms up to 32 rows": StepTimes(((1, 0.008), (32, 0.008), (1024, 0.256))),
 }
 DRAFT = StepTimes(((1, 0.01), (6, 0.011), (128, 0.128)))
 GPU_DRAFT = StepTimes(((1, 0.0015), (128, 0.0018), (1024, 0.005)))
@@ -93,6 +94,7 @@ class Run:
         closed_loop=False,
         shared=True,
         drafter="model",
+        draft_ahead="never",
         draft_times=DRAFT,
         window_tokens=CPU_WINDOW_TOKENS,
     ):
@@ -110,6 +112,7 @@ class Run:
             replace(SHARED_CORES, contention=CONTENTION) if shared else SPARE_CORES,
             self._on_event,
             shares_device=shared,
+            draft_ahead=draft_ahead,
         )
         self.answers = []
         running = self.cluster.rounds.sessions

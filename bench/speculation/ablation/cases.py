@@ -9,6 +9,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS
 from paceline.drafters.ngram import NgramDrafter
 from paceline.router.rounds.session import SessionSpec
+from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.recording import Exchange, Prediction, Recording
 from paceline.simulation.replay import ReplayDraftModel, ReplayTarget
@@ -103,7 +104,9 @@ def serving_time_s(text: Recording, load: Load, variant: Variant) -> float:
     model = variant.drafter(engine, step_tokens=STEP_TOKENS if is_cpu else DEVICE_STEP_TOKENS)
     draft = simulated_draft_worker(create_auto_drafter(model, NgramDrafter()) if variant.lookups else model)
     overheads = SHARED_CORES if is_cpu else SPARE_CORES
-    cluster = variant.cluster(verifier, draft, clock, overheads, lambda *_: None, shares_device=is_cpu)
+    cluster = VirtualCluster(
+        verifier, draft, clock, overheads, lambda *_: None, shares_device=is_cpu, modes=variant.modes
+    )
     speculation = SpeculationParams(SpeculationMode.FIXED, FIXED_K) if variant.fixed_k else SpeculationParams()
     running = cluster.rounds.sessions
     for index, exchange in enumerate(text.exchanges):

@@ -24,14 +24,13 @@ from paceline.simulation.workers import (
     simulated_draft_worker,
     simulated_verifier,
 )
-from paceline.speculation.controller import SpeculationController
+from paceline.speculation.controller import Mode
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import ComputeResources
 
 from bench.lib import stats
 from bench.speculation.ablation import traffic
 from bench.speculation.ablation.scenarios import Scenario
-from bench.speculation.ablation.variants import AlwaysWaitingCluster, ReplacedControllerCluster
 from bench.speculation.replay import recording as ranks
 
 BEST_MODE_BAR = 0.97
@@ -51,19 +50,6 @@ def fixed_policies(scenario: Scenario) -> list[Policy]:
     return [Policy.PLAIN, Policy.WAITING, *([] if scenario.machine.shares_device else [Policy.AHEAD])]
 
 
-class _NeverWaitingController(SpeculationController):
-    @property
-    def speculates(self) -> bool:
-        return False
-
-    def gains_ahead(self, batch_size: float, now: float) -> bool:
-        return True
-
-
-class _NeverWaitingCluster(ReplacedControllerCluster):
-    controller = _NeverWaitingController
-
-
 class _StallingClock(StepClock):
     """The drafter pauses at regular times, as under garbage collection or beside a busy neighbour."""
 
@@ -73,11 +59,11 @@ class _StallingClock(StepClock):
         self._stall_s = stall_s
         self._next_stall_s = interval_s
 
-    def advance(self, seconds: float, cpu_s: float = 0.0) -> None:
+    def advance(self, seconds: float) -> None:
         if self.now >= self._next_stall_s:
             seconds += self._stall_s
             self._next_stall_s = self.now + self._stall_s + self._interval_s
-        super().advance(seconds, cpu_s)
+        super().advance(seconds)
 
 
 def measure(scenarios: Mapping[str, Scenario], recorded: ranks.Recording, seeds: range, pool: Executor) -> bool:
@@ -113,14 +99,15 @@ def serving_time_s(scenario: Scenario, policy: Policy, recorded: ranks.Recording
     target = ReplayTarget(text.exchanges, machine.target, _KV_TOKENS)
     interval_steps, stall_steps = _STALLS[scenario.stalls]
     clock = _StallingClock(interval_steps * machine.target.seconds(1), stall_steps * machine.target.seconds(1))
-    cluster = {Policy.WAITING: AlwaysWaitingCluster, Policy.AHEAD: _NeverWaitingCluster}.get(policy, VirtualCluster)(
+    cluster = VirtualCluster(
         simulated_verifier(target, CPU_STEP_TOKENS if machine.is_cpu else GPU_STEP_TOKENS),
         _draft_worker(scenario, text, clock),
         clock,
         machine.overheads,
         lambda *_: None,
         shares_device=machine.shares_device,
-        draft_ahead="always" if policy is Policy.AHEAD else "never" if policy is Policy.WAITING else "auto",
+        draft_ahead="auto",
+        modes=tuple(Mode) if policy is Policy.CHOSEN else (Mode(policy),),
         services=machine.services,
     )
     speculation = SpeculationParams(SpeculationMode.OFF) if policy is Policy.PLAIN else SpeculationParams()

@@ -7,9 +7,7 @@ from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
-from paceline.router.rounds.actions import Open
-from paceline.simulation.cluster import VirtualCluster
-from paceline.speculation.controller import SpeculationController
+from paceline.speculation.controller import Mode
 from paceline.speculation.pricing import FREE
 from paceline.types.messages import Proposal
 
@@ -30,32 +28,10 @@ class EagerPrefillDrafter(ModelDrafter):
         return super().propose([replace(request, load=None) for request in requests])
 
 
-class AlwaysWaitingController(SpeculationController):
-    """Drafts are still priced, and a compute-bound batch still requests none."""
-
-    @property
-    def speculates(self) -> bool:
-        return True
-
-
-class ReplacedControllerCluster(VirtualCluster):
-    controller: type[SpeculationController]
-
-    def _open(self, call: Open) -> None:
-        session = self.rounds.sessions[call.opening.session_id]
-        if session.controller is not None:
-            session.controller = self.controller(session.controller.stats)
-        super()._open(call)
-
-
-class AlwaysWaitingCluster(ReplacedControllerCluster):
-    controller = AlwaysWaitingController
-
-
 @dataclass(frozen=True)
 class Variant:
     drafter: type[ModelDrafter] = ModelDrafter
-    cluster: type[VirtualCluster] = VirtualCluster
+    modes: tuple[Mode, ...] = tuple(Mode)
     fixed_k: bool = False
     lookups: bool = True
 
@@ -64,7 +40,7 @@ _DEFAULT = Variant()
 
 ABLATIONS = {  # with the part, and without it
     f"all deciders, against K = {FIXED_K}": (_DEFAULT, Variant(fixed_k=True)),
-    "controller, against always waiting": (_DEFAULT, Variant(cluster=AlwaysWaitingCluster)),
+    "controller, against always waiting": (_DEFAULT, Variant(modes=(Mode.WAITING,))),
     f"draft length, against {FIXED_K} tokens": (_DEFAULT, Variant(FixedLengthDrafter)),
     "prefill policy, against prefilling at once": (_DEFAULT, Variant(EagerPrefillDrafter)),
     "choice of proposer, against the model alone": (_DEFAULT, Variant(lookups=False)),

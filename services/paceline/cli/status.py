@@ -180,6 +180,13 @@ def unused_drafter_lines(counters: Any) -> list[str]:
     return []
 
 
+def mode_lines(counters: Any) -> list[str]:
+    match counters:
+        case {"stats": {"modes": [*modes]}}:
+            return ["mode of {drafter} on {verifier}: {explanation}".format_map(mode) for mode in modes]
+    return []
+
+
 def audit_lines(counters: Any) -> list[str]:
     match counters:
         case {"stats": {"audit_failure": failure, "oversight": counts}}:
@@ -283,7 +290,7 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
     counters = status["router"]
-    sections = chat_format_lines, audit_lines, guardrail_lines, _learning_section, route_and_budget_lines
+    sections = mode_lines, chat_format_lines, audit_lines, guardrail_lines, _learning_section, route_and_budget_lines
     for line in (line for section in sections for line in section(counters)):
         click.echo(printable(line, "\n"))
     for key in ("health", "router"):

@@ -160,8 +160,9 @@ class RouterConfig(ServiceConfig):
     max_draft_leaves: int = Field(8, ge=0, le=32)
     """Has no effect. It is accepted so that older configuration files still load."""
     draft_ahead: Literal["auto", "always", "never"] = "auto"
-    """Whether draft models keep drafting during verification. `auto` does so unless a draft worker competes with
-    the verifier for CPU cores or a GPU."""
+    """Whether draft models may keep drafting during verification. `auto` allows it unless a draft worker competes with
+    the verifier for CPU cores or a GPU. With `always`, rounds never wait for a model that can. Either way, drafting
+    ahead stops while plain decoding is faster."""
     heartbeat_timeout_ms: float = Field(5_000.0, gt=0)
     """A verifier that sends nothing, not even a heartbeat, for this long is suspect: its sessions move as soon as
     another verifier has capacity. Opening a session times out after twice this."""

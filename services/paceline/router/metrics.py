@@ -132,7 +132,7 @@ class RouterMetrics:
                     gaps.append((model_id, fact.since_s, len(verdict.tokens)))
                 else:
                     self._model(model_id).ttft.observe(fact.since_s)
-            for score in fact.late_scores:
+            if (score := fact.late_score) is not None:
                 series = partial(self._scalar, metrics.LATE_DRAFT_VERDICTS, model_id, score.drafter)
                 series("accepted").inc(score.num_matching)
                 series("rejected").inc(score.is_refuted)

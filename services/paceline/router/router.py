@@ -327,6 +327,7 @@ class Router:
             oversight=self._monitors.counters(),
             guardrails=self._monitors.guardrail_status(),
             calibration_errors=self._rounds.calibration_errors(),
+            modes=self._rounds.modes(),
         )
 
     def _steer(self, steering: Steering) -> None:

@@ -19,6 +19,7 @@ from paceline.simulation.router import VirtualRouter
 from paceline.simulation.services import FREE_SERVICES, Interpreter, ServiceTimes
 from paceline.simulation.step_times import Overheads
 from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
+from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
 from paceline.types import wire
 from paceline.types.draft_tree import Commits, Trees, count_sessions
@@ -54,6 +55,7 @@ class VirtualCluster(VirtualRouter):
         *,
         shares_device: bool,
         draft_ahead: AheadMode = "never",
+        modes: tuple[Mode, ...] = tuple(Mode),
         services: ServiceTimes = FREE_SERVICES,
         more_verifiers: Sequence[SimulatedVerifier] = (),
     ) -> None:
@@ -64,6 +66,7 @@ class VirtualCluster(VirtualRouter):
             max_lookup_tokens=RouterConfig.model_fields["max_lookup_tokens"].default,
             cohorts=1 if shares_device else 0,
             draft_ahead=draft_ahead,
+            modes=modes,
         )
         super().__init__(EventQueue(), policy)
         self._overheads = overheads

@@ -36,8 +36,7 @@ class StepClock:
     num_steps: int = 0  # this and the next: of a draft model
     num_rows: int = 0
 
-    def advance(self, seconds: float, cpu_s: float = 0.0) -> None:
-        del cpu_s
+    def advance(self, seconds: float) -> None:
         self.now += seconds
 
 

@@ -30,6 +30,10 @@ class HeadAcceptance:
         self._accepted.add(num_accepted)
         self._shared.add(num_accepted)
 
+    def saved_rounds(self, num_accepted: int) -> float:
+        """Return how many of the head's rounds are saved by a round that accepts this many remote drafts."""
+        return (1 + num_accepted) / (1 + self.mean) - 1
+
     def beats(self, confidence: Sequence[float]) -> bool:
         """Whether more of its drafts are expected to be accepted than of those with these confidences."""
         return self.mean >= FREE.best_prefix(confidence)[1]

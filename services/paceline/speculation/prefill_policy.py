@@ -77,10 +77,11 @@ class PrefillPolicy:
         self._num_accepted, self._num_scored = PRIOR_ACCEPTANCE * PRIOR_WEIGHT, PRIOR_WEIGHT
         self._outputs = OutputLengths()
         self._trial_credit_s = 0.0
+        self._plain_token_s = 0.0  # the latest; stands in for sessions that request no drafts
         self._sessions: dict[str, _Session] = {}
 
     def open(self, session: SessionText) -> None:
-        self._sessions[session.session_id] = _Session(session, len(session.tokens))
+        self._sessions[session.session_id] = _Session(session, len(session.tokens), (), self._plain_token_s)
 
     def close(self, session_id: str) -> None:
         if (state := self._sessions.pop(session_id, None)) is not None:
@@ -90,6 +91,7 @@ class PrefillPolicy:
     def begin_round(self, request: DraftRequest) -> None:
         state = self._sessions[request.session_id]
         state.plain_token_s = request.load.plain_token_s if request.load is not None else 0.0
+        self._plain_token_s = state.plain_token_s
         self._advance(state, request.base_len)
 
     def record_drafts(self, session_id: str, drafts: Sequence[int]) -> None:

@@ -28,10 +28,6 @@ class Prices:
     def row_cost(self, position: int) -> float:
         return self.cost(self.row_s(position))
 
-    def for_batch(self, batch_size: float) -> Prices:
-        """Return the prices for one request that stands for a whole batch, and so pays only its share of draft time."""
-        return Prices(self.token_s * batch_size, tuple(row_s * batch_size for row_s in self.rows_s))
-
     def best_prefix(self, confidences: Iterable[float]) -> tuple[int, float]:
         """How many draft tokens are worth verifying, and their expected net gain.
 

@@ -147,8 +147,8 @@ LATE_DRAFT_TOKENS = _counter(
 )
 LATE_DRAFT_VERDICTS = _counter(
     "paceline_late_draft_verdicts_total",
-    "Tokens of late drafts, by whether they matched the output, up to the first mismatch. Most poor drafts are never "
-    "verified, so they show only here.",
+    "A sample of the tokens that were drafted ahead, by whether they matched the output, up to the first mismatch. "
+    "Most poor drafts are never verified, so they show only here.",
     'sum by (drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[5m]))'
     " / sum by (drafter) (rate(paceline_late_draft_verdicts_total[5m]))",
     ("model", "drafter", "verdict"),

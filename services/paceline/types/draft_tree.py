@@ -59,6 +59,11 @@ def find_path(paths: bytes, committed: Sequence[int]) -> tuple[int, int]:
     return start // TOKEN_BYTES, (len(paths) if end < 0 else end) // TOKEN_BYTES
 
 
+def first_path(paths: bytes) -> Sequence[int]:
+    start, end = find_path(paths, ())
+    return array("I", paths[TOKEN_BYTES * start : TOKEN_BYTES * end])
+
+
 def join_paths(tokens: Iterable[array[int]], confidences: Iterable[bytes | bytearray]) -> tuple[bytes, bytes]:
     """Return the last two fields of ``Paths``."""
     return SEPARATOR.join([b"", *tokens]), b"\0".join([b"", *confidences])

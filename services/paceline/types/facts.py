@@ -74,7 +74,7 @@ class AheadOutcome(StrEnum):
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class LateDraftScore:
-    """Acceptance of a proposal that no round waited for, found by comparing it with the output."""
+    """Acceptance of a path that was drafted ahead, found by comparing it with the output."""
 
     drafter: str
     num_matching: int  # leading tokens
@@ -99,7 +99,7 @@ class RoundFact:
     pairing: Pairing = UNPAIRED
     ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
-    late_scores: tuple[LateDraftScore, ...] = ()  # since the previous round
+    late_score: LateDraftScore | None = None
 
 
 @dataclass(frozen=True, slots=True)

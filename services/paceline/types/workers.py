@@ -164,7 +164,9 @@ class DraftInfo:
         if named is None or named.fits(verifier):
             return named
         if name == AUTO and self.fallback_drafter:
-            return DrafterInfo(self.fallback_drafter, model_id="ngram")
+            # The fallback has no description of its own, but it can do what the worker's other lookups can.
+            drafts_ahead = any(drafter.drafts_ahead for drafter in self.drafters if not drafter.tokenizer_fingerprint)
+            return DrafterInfo(self.fallback_drafter, model_id="ngram", drafts_ahead=drafts_ahead)
         if name != AUTO and named.tokenizer_mismatch(verifier):
             return None
         return next(

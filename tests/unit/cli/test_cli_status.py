@@ -17,12 +17,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
-from paceline.cli.status import STATUS_PATH, audit_lines
+from paceline.cli.status import STATUS_PATH, audit_lines, mode_lines
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
 
 from tests.unit.cli.cli_scripted import Scripted
+from tests.unit.router.rounds.test_rounds import played
 from tests.waiting import PATIENCE_S
 
 CACHE = [
@@ -225,3 +226,10 @@ def test_learning_is_shown_as_text_in_the_summary_and_the_details(web: str, monk
     assert result.exit_code == 0
     assert "\nlearning: [/tmp]" in result.stdout
     assert result.stdout.count(r"[/tmp] \x1b[2J") == 2
+
+
+def test_status_explains_each_mode():
+    rounds = played("verifier v", "drafter d", "submit s mode=auto", "opened s").rounds
+    [line] = mode_lines({"stats": {"modes": [asdict(mode) for mode in rounds.modes()]}})
+    assert line == "mode of ngram on v: waiting for drafts with 1 request, to measure its speed"
+    assert not mode_lines({"stats": {}})  # an older router

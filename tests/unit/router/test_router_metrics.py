@@ -72,7 +72,7 @@ def test_tokens_are_counted_by_source_and_fate() -> None:
 def test_late_drafts_count_up_to_their_first_wrong_token() -> None:
     metrics = RouterMetrics(MetricRegistry(), "beside")
     scores = LateDraftScore("model", 3, is_refuted=False), LateDraftScore("model", 2, is_refuted=True)
-    metrics.rounds_ended([replace(make_round(1, [T]), late_scores=scores)])
+    metrics.rounds_ended([replace(make_round(1, [T]), late_score=score) for score in scores])
     found = parse(metrics.pages()["/metrics"]())
     late = {key[1:]: value for key, value in found.items() if key[0] == "paceline_late_draft_verdicts_total"}
     assert late == {("big", "model", "accepted"): 5, ("big", "model", "rejected"): 1}

@@ -1,184 +1,149 @@
-"""The speculation controller in simulated rounds. Times are in steps of plain decoding."""
+"""The choice of mode. A step of plain decoding takes one second by the step curve."""
 
-import random
-from dataclasses import dataclass, field
-from itertools import count
+from collections import Counter
+from itertools import permutations
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.speculation.controller import (
-    DECAY,
-    MAX_PRIOR,
-    STALL_INTERVAL,
-    STALL_LOSS,
-    DraftedRound,
-    DrafterStats,
-    PrefillState,
-    SpeculationController,
-    StepCosts,
-)
-from paceline.speculation.cost import CostCurve
-from paceline.speculation.pricing import FREE, Prices
-from paceline.types.messages import Proposal
+from paceline.speculation.controller import MAX_REST_STEPS, Measurement, Mode, ModeController
+from paceline.speculation.mode_choice import ModeChoice
+
+SHARED = (Mode.WAITING, Mode.PLAIN)
 
 
-def costs(row_s=0.1, batch_size=1):
-    return StepCosts(lambda rows: 1 + row_s * (rows - 1), batch_size)
+def step(tokens=1.0, seconds=1.0, curve_s=1.0, draft_prefill_s=0.0):
+    return Measurement(tokens, seconds, tokens * curve_s, draft_prefill_s)
 
 
-def geometric(rate, seed=1):
-    rng = random.Random(seed)
-    return lambda position: next(n for n in count() if rng.random() >= rate)
+def run(controller, num_steps, **steps):
+    """Return the tokens per second, and the number of steps in each mode."""
+    used = Counter()
+    taken = []
+    for _ in range(num_steps):
+        used[controller.mode] += 1
+        taken.append(steps.get(controller.mode, step()))
+        controller.observe(taken[-1])
+    return sum(one.tokens for one in taken) / sum(one.seconds + one.draft_prefill_s for one in taken), used
 
 
-@dataclass
-class Request:
-    step: StepCosts = field(default_factory=costs)
-    wait_s: float = 0.2
-    fixed_k: int | None = None
-    controller: SpeculationController = field(default_factory=lambda: SpeculationController(DrafterStats()))
-    seconds: float = 0.0
-    tokens: int = 0
-    asked: list = field(default_factory=list)
-    text: list = field(default_factory=list)  # every draft token is 0
-
-    def run(self, acceptable, tokens):
-        end = self.tokens + tokens
-        while self.tokens < end:
-            announced = self.controller.speculates
-            k = self.controller.next_round(8, self.controller.prices(self.step))
-            assert bool(k) == announced  # the verifier holds back hidden states by this announcement
-            k = k if self.fixed_k is None else self.fixed_k
-            accepted = min(k, acceptable(self.tokens))
-            self.seconds += self.step.per_request_s(k) + bool(k) * self.wait_s / self.step.batch_size
-            self.controller.with_confidences(Proposal((0,) * k), self.text)
-            self.text += [0] * accepted + [1]
-            if k:
-                self.controller.observe(DraftedRound(self.wait_s, k, accepted), self.step)
-            self.tokens += 1 + accepted
-            self.asked.append(k)
-        return self
-
-    @property
-    def rate(self):
-        return self.tokens / self.seconds
+@pytest.mark.parametrize("load", [1, 64])
+@pytest.mark.parametrize("speeds", list(permutations([0.5, 0.7, 0.9])))
+def test_it_finds_the_fastest_mode_when_the_services_limit_all_of_them(speeds, load):
+    steps = {mode: step(seconds=1 / speed) for mode, speed in zip(Mode, speeds, strict=True)}
+    controller = ModeController(tuple(Mode), load)
+    run(controller, 2000, **steps)
+    speed, _ = run(controller, 8000, **steps)
+    assert speed > 0.98 * max(speeds)
 
 
-def test_a_prefix_is_worth_its_expected_tokens_minus_its_row_cost():
-    prices = Prices(token_s=10, rows_s=(1, 3))
-    assert prices.best_prefix([0.8, 0.5, 0.5]) == (2, pytest.approx(0.8 - 0.1 + 0.4 - 0.3))
-    assert prices.best_prefix([0.05]) == (0, 0)
-    assert FREE.best_prefix([0.01] * 30)[0] == 30
+@pytest.mark.parametrize("modes", [(Mode.AHEAD, Mode.PLAIN), SHARED])
+def test_plain_decoding_never_interrupts_a_clear_gain(modes):
+    _, used = run(ModeController(modes), 3000, ahead=step(1.5), waiting=step(1.6, 1.5))
+    assert list(used) == [modes[0]]
 
 
-@pytest.mark.parametrize("batch_size", [1, 4, 16])
-@pytest.mark.parametrize("rate", [0.0, 0.3, 0.6, 0.8, 0.95])
-def test_it_comes_close_to_the_best_fixed_k(rate, batch_size):
-    step = costs(batch_size=batch_size)
-    best = max(Request(step, fixed_k=k).run(geometric(rate), 3000).rate for k in range(9))
-    assert Request(step).run(geometric(rate), 3000).rate > 0.94 * best
+def test_waiting_replaces_drafting_ahead_that_gains_less():
+    speed, _ = run(ModeController(tuple(Mode)), 10000, ahead=step(1.5), waiting=step(2.4, 1.2))
+    assert speed > 0.97 * 2
 
 
-@given(
-    pattern=st.lists(st.integers(0, 8), min_size=1, max_size=40),
-    wait_s=st.floats(0, 4),
-    row_s=st.floats(0, 0.3),
-    tokens=st.integers(1, 400),
-)
-def test_the_loss_is_bounded_on_any_text(pattern, wait_s, row_s, tokens):
-    request = Request(costs(row_s), wait_s).run(lambda position: pattern[position % len(pattern)], tokens)
-    one_round = wait_s + 8 * row_s
-    excused = max(0, one_round - STALL_LOSS) * (1 + sum(map(bool, request.asked)) // STALL_INTERVAL)
-    assert request.seconds - request.tokens <= (MAX_PRIOR + one_round) * (1 + DECAY * len(request.asked)) + excused
+def test_drafting_ahead_stops_if_it_slows_the_steps_by_more_than_it_gains():
+    speed, _ = run(ModeController((Mode.AHEAD, Mode.PLAIN)), 8000, ahead=step(1.1, 1.2, curve_s=1.2))
+    assert speed > 0.98
+
+
+def test_drafts_that_cost_nothing_stay_on():
+    _, used = run(ModeController((Mode.AHEAD, Mode.PLAIN)), 4000)
+    assert used[Mode.AHEAD] > 3800
+
+
+def test_a_slower_machine_is_not_blamed_on_the_drafts():
+    controller = ModeController(SHARED)
+    run(controller, 100, waiting=step(1, 1.5))
+    run(controller, 500, waiting=step(2, 1.5))
+    _, used = run(controller, 500, waiting=step(2, 4.5, curve_s=3))
+    assert list(used) == [Mode.WAITING]
+
+
+@given(pattern=st.lists(st.integers(0, 8), min_size=1, max_size=40), wait_s=st.floats(0, 4))
+def test_the_loss_is_bounded_on_any_text(pattern, wait_s):
+    controller = ModeController(SHARED)
+    lost_s = 0.0
+    for count in range(400):
+        taken = step(1 + pattern[count % len(pattern)], 1 + wait_s) if controller.mode is Mode.WAITING else step()
+        controller.observe(taken)
+        lost_s += taken.seconds - taken.tokens
+        assert lost_s <= 3 + 2 * wait_s + 0.03 * count
 
 
 def test_it_stops_on_unpredictable_text_and_resumes_when_drafts_pay():
-    request = Request().run(lambda position: 0, 1000)
-    assert request.rate > 0.975
-    assert all(request.run(lambda position: 8, 300).asked[-30:])
+    controller = ModeController(SHARED)
+    assert run(controller, 1000, waiting=step(1, 1.3))[0] > 0.985
+    assert run(controller, 400, waiting=step(3, 1.3))[1][Mode.WAITING] > 200
 
 
-def test_one_stalled_round_does_not_stop_a_request_even_of_a_poor_drafter():
-    stats = Request().run(lambda position: 0, 3000).controller.stats
-    controller = SpeculationController(stats)
-    controller.observe(DraftedRound(wait_s=1000, verified=0, accepted=0), costs())
-    assert controller.next_round(8, stats.prices(costs())) > 0
+def test_neither_an_unlucky_start_nor_one_stall_stops_useful_drafts():
+    controller = ModeController(SHARED)
+    for taken in [*[step(1, 1.5)] * 5, *[step(2, 1.5)] * 60, step(1, 10)]:
+        controller.observe(taken)
+        assert controller.mode is Mode.WAITING
 
 
-def test_a_request_that_stopped_in_a_large_batch_resumes_when_the_batch_has_halved():
-    controller = SpeculationController(DrafterStats())
-    while controller.speculates:
-        controller.observe(DraftedRound(wait_s=1, verified=0, accepted=0), costs(batch_size=16))
-    controller.update_load(9)
-    assert not controller.speculates
-    controller.update_load(8)
-    assert controller.speculates
+def test_a_trial_survives_the_round_in_which_the_drafter_catches_up():
+    controller = ModeController(SHARED)
+    run(controller, 20, waiting=step(1, 2))
+    controller.retry()
+    controller.observe(step(1, 3.5))
+    assert list(run(controller, 50, waiting=step(2, 1.5))[1]) == [Mode.WAITING]
 
 
-@pytest.mark.parametrize("prefill", [PrefillState.DONE, PrefillState.RUNNING])
-def test_a_probe_is_repeated_if_the_draft_model_was_catching_up(prefill):
-    controller = Request().run(lambda position: 0, 100).controller
-    while not controller.next_round(8, costs().plain):
-        pass
-    controller.observe(DraftedRound(wait_s=0.3, verified=0, accepted=0, prefill=prefill), costs())
-    assert controller.speculates == (prefill is PrefillState.RUNNING)
+def test_a_mode_is_tried_again_after_any_loss():
+    controller = ModeController(SHARED)
+    controller.observe(step(1, 1e6))
+    assert run(controller, MAX_REST_STEPS + 10, waiting=step(2))[1][Mode.WAITING] == 10
 
 
-def test_an_unlucky_start_does_not_stop_a_request():
-    assert all(Request(costs(0.25)).run(lambda position: 3 * (position > 3), 64).asked)
+def test_a_draft_models_prefills_count_only_once_they_could_be_repaid():
+    controller = ModeController(SHARED)
+    controller.observe(step(2, 1.5, draft_prefill_s=20))
+    assert list(run(controller, 100, waiting=step(2, 1.5))[1]) == [Mode.WAITING]
+    assert run(controller, 1000, waiting=step(2, 1.5, draft_prefill_s=1))[1][Mode.PLAIN] > 500
 
 
-def test_a_drafter_with_confidences_chooses_its_own_length():
-    controller = SpeculationController(DrafterStats())
-    assert controller.next_round(8, costs(0.3).plain) == 2
-    proposal = Proposal((5, 6), confidence=(0.9, 0.2))
-    assert controller.with_confidences(proposal, [1]) == proposal
-    assert controller.next_round(8, costs(0.3).plain) == 8
+def mode_at(choice, load, num_steps=0, **steps):
+    choice.update(load, is_compute_bound=False)
+    if num_steps:
+        run(choice.controller, num_steps, **steps)
+        choice.update(load, is_compute_bound=False)
+    return choice.mode
 
 
-def test_a_drafter_without_confidences_is_given_calibrated_ones():
-    request = Request(fixed_k=3).run(geometric(0.85), 6000)
-    newcomer = SpeculationController(request.controller.stats)
-    assert newcomer.with_confidences(Proposal((0, 0, 0)), []).confidence == pytest.approx((0.85,) * 3, abs=0.08)
+def test_each_load_keeps_its_own_mode():
+    choice = ModeChoice(SHARED)
+    assert mode_at(choice, 32, 5, waiting=step(1, 2)) is Mode.PLAIN
+    assert mode_at(choice, 2, 20, waiting=step(2)) is Mode.WAITING
+    assert [mode_at(choice, load) for load in (30, 100, 2)] == [Mode.PLAIN, Mode.PLAIN, Mode.WAITING]
 
 
-def test_an_unlucky_request_keeps_drafting_in_a_batch_that_gains():
-    stats = DrafterStats()
-    unlucky, others = SpeculationController(stats), SpeculationController(stats)
-    for _ in range(50):
-        unlucky.observe(DraftedRound(wait_s=0.5, verified=1, accepted=0), costs(0.01, batch_size=8))
-        for _ in range(7):
-            others.observe(DraftedRound(wait_s=0.5, verified=3, accepted=3), costs(0.01, batch_size=8))
-    assert unlucky.speculates
+def test_a_load_between_two_ranges_stays_in_one():
+    choice = ModeChoice(SHARED)
+    mode_at(choice, 16, 5, waiting=step(2))
+    mode_at(choice, 32, 5, waiting=step(1, 2))
+    assert {mode_at(choice, load) for load in (22, 23, 21, 24)} == {Mode.PLAIN}
 
 
-def test_a_token_of_predictable_text_is_worth_less_time():
-    stats = DrafterStats()
-    easy, hard = SpeculationController(stats), SpeculationController(stats)
-    for _ in range(50):
-        easy.observe(DraftedRound(wait_s=0.1, verified=6, accepted=6), costs(0.01))
-        hard.observe(DraftedRound(wait_s=0.1, verified=2, accepted=1), costs(0.01))
-    assert hard.prices(costs(0.01)).token_s > 3 * easy.prices(costs(0.01)).token_s
-
-
-@pytest.mark.parametrize(
-    ("seconds", "batch_size", "expected"),
-    [
-        (lambda rows: max(10, rows), 1, False),
-        (lambda rows: max(10, rows), 16, True),
-        (lambda rows: 10 + rows, 16, False),
-        (lambda rows: 0.0, 16, False),  # nothing was measured yet
-    ],
-)
-def test_a_batch_is_compute_bound_when_a_row_costs_a_whole_token(seconds, batch_size, expected):
-    assert StepCosts(seconds, batch_size).compute_bound == expected
-
-
-def test_the_draft_deadline_follows_the_step_time_unless_it_is_set():
-    derived, fixed = (Cohorts(draft_deadline_s=value, curve=CostCurve([(1, 0.2)])) for value in (None, 0.1))
-    assert derived.draft_deadline_s == pytest.approx(0.65)
-    for cohorts in (derived, fixed):
-        cohorts.observe_step(1, 1, 0.01)
-    assert (derived.draft_deadline_s, fixed.draft_deadline_s) == pytest.approx((0.08, 0.1), rel=0.01)
+def test_the_explanation_gives_the_reason():
+    choice = ModeChoice(SHARED)
+    assert choice.explain() == "waiting for drafts with 1 request, to measure its speed"
+    mode_at(choice, 1, 1, waiting=step(1, 2))
+    assert "on trial: so far that gives each 0.5 tokens/s" in choice.explain()
+    mode_at(choice, 9, 30, waiting=step(1, 2))
+    assert choice.explain() == (
+        "decoding plainly with about 8 requests, because that gives each 1.0 tokens/s, "
+        "against 0.5 when waiting for drafts"
+    )
+    mode_at(choice, 64, 1)
+    assert "until the next trial" in choice.explain()
+    choice.update(1, is_compute_bound=True)
+    assert choice.explain().startswith("decoding plainly with 1 request, because verifying a draft token")

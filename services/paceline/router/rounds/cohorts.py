@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from paceline.speculation.controller import StepCosts
 from paceline.speculation.cost import CostCurve
+from paceline.speculation.step_costs import StepCosts
 from paceline.types.moving_average import Ema
 
 MIN_SWITCH_GAIN = 0.1  # predicted relative gain required to change the number of cohorts
@@ -104,7 +104,6 @@ class Cohorts:
         self._prefills = _Cohort()
         self._on_credit = _Cohort()  # its members are always verifying
         self._holding: set[str] = set()  # the sessions that keep the verifier in lockstep
-        self._with_drafter: set[str] = set()
         self._recall_due = False
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
@@ -143,6 +142,15 @@ class Cohorts:
         return len(self._on_credit.verifying)
 
     @property
+    def num_decoding(self) -> int:
+        return len(self._cohort_of) - self._prefills.size
+
+    @property
+    def load(self) -> int:
+        """The sessions that decode or soon will, and at least 1."""
+        return max(1, self.num_decoding + self._num_prefilling)
+
+    @property
     def in_lockstep(self) -> bool:
         return bool(self._holding)
 
@@ -153,14 +161,6 @@ class Cohorts:
             self._holding.add(session_id)
         else:
             self._holding.discard(session_id)
-
-    def add_drafter(self, session_id: str) -> None:
-        self._with_drafter.add(session_id)
-
-    @property
-    def share_with_drafter(self) -> float:
-        """The share of the sessions that could gain from lockstep."""
-        return max(1, len(self._with_drafter)) / max(1, len(self))
 
     def end_credit(self) -> None:
         self.credit, self._recall_due, self._costs = 1, True, None
@@ -192,7 +192,6 @@ class Cohorts:
     def remove(self, session_id: str) -> None:
         cohort = self._cohort_of.pop(session_id, None)
         self._holding.discard(session_id)
-        self._with_drafter.discard(session_id)
         self._costs = None
         if cohort is not None:
             cohort.discard(session_id)

@@ -102,6 +102,16 @@ class LeaseState:
 
 
 @dataclass(frozen=True, slots=True)
+class ModeState:
+    """How a verifier's requests use one drafter."""
+
+    verifier: str  # address
+    drafter: str  # model id
+    mode: str  # ahead, waiting or plain
+    explanation: str
+
+
+@dataclass(frozen=True, slots=True)
 class TenantState:
     tenant: str
     weight: int
@@ -142,6 +152,7 @@ class RouterStats:
     oversight: OversightCounters = OversightCounters()
     guardrails: GuardrailStatus | None = None  # None without a rules file
     calibration_errors: tuple[tuple[str, float], ...] = ()  # by drafter, once enough of its tokens were verified
+    modes: tuple[ModeState, ...] = ()
 
     @property
     def messages(self) -> int:

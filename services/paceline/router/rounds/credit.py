@@ -12,6 +12,7 @@ from __future__ import annotations
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
+from paceline.speculation.controller import Mode
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
 
 
@@ -42,7 +43,7 @@ class CreditGrants:
             proposal=proposal,
             trace=session.trace,
             feed=session.draft.feed if session.draft is not None else None,
-            features_later=_defers_features(session, cohorts),
+            features_later=_defers_features(session),
             trimmable=session.is_auto,
             credit=credit,
             is_update=is_update,
@@ -57,10 +58,6 @@ def _credit(session: Session, cohorts: Cohorts) -> int:
     return 1 if session.slot.waits or session.backpressured or cohorts.in_lockstep else cohorts.credit
 
 
-def _defers_features(session: Session, cohorts: Cohorts) -> bool:
+def _defers_features(session: Session) -> bool:
     lease = session.draft
-    if session.is_auto and session.controller is not None and not session.controller.speculates:
-        return True
-    if lease is None:
-        return False
-    return lease.limits.model_disabled or (lease.feed is not None and session.is_auto and cohorts.costs.compute_bound)
+    return lease is not None and (session.slot.mode is Mode.PLAIN or lease.limits.model_disabled)

@@ -14,8 +14,8 @@ from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.workers import KnownDraftWorker
-from paceline.speculation.controller import DrafterStats
 from paceline.speculation.head import shared_acceptance
+from paceline.speculation.request_pricing import DrafterStats
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
 from paceline.types.messages import HEAD
 from paceline.types.moving_average import Ema
@@ -56,6 +56,8 @@ class DraftPlacement:
         worker = self._state.workers.draft_workers[address]
         unloaded = worker.replace_versions(versions)
         self._drafter_stats = {key: stats for key, stats in self._drafter_stats.items() if key[1] not in unloaded}
+        for modes in self._state.modes.values():
+            modes.forget(unloaded)
         for session in [self._state.sessions[session_id] for session_id in sorted(worker.sessions)]:
             if session.draft is not None and session.draft.drafter in unloaded:
                 self.switch(session, now, release=True)
@@ -74,7 +76,7 @@ class DraftPlacement:
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
         session.use_drafter(stats)
-        deferred = defers_prefill(session, worker.address, self._state.cohorts, self._state.workers)
+        deferred = defers_prefill(session, worker.address, drafter, self._state)
         name = versioned(drafter.name, drafter.model_id) if drafter.is_learned else drafter.name
         lease = self._leases.open(session, worker, name, defer_prefill=deferred)
         lease.assign(drafter, worker.info.incarnation, is_fallback=fallback is not None)
@@ -175,7 +177,7 @@ class DraftPlacement:
         deprioritised = self._steering.deprioritised(session.session_id)
         salted = bool(session.spec.cache_salt)
         verifier = self._state.model_of(session)
-        probe_at = now if session.controller is None else None  # a session that has moved is not put at risk again
+        probe_at = now if session.pricing is None else None  # a session that has moved is not put at risk again
         found = self._state.workers.select_drafter(verifier, name, deprioritised, salted=salted, probe_at=probe_at)
         if found is None or not self._steering.versions:
             return found

@@ -9,35 +9,27 @@ A request with a fixed K needs drafts from its first round on, so its prefill is
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.session import Session
+from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.usable_modes import mode_choice
 from paceline.router.rounds.workers import Workers
-from paceline.speculation.controller import PrefillState
+from paceline.speculation.controller import Mode
 from paceline.types.messages import VerifierLoad
+from paceline.types.workers import DrafterInfo
 
 SOLO_WAIT_DEADLINES = 4.0  # draft deadlines that a round may wait for a prefill if it delays no other request; else 1
 MAX_UNSYNCED_TOKENS = 16  # after more tokens without a draft request, the model may have to catch up
 
 
-def defers_prefill(session: Session, draft_worker: str, cohorts: Mapping[str, Cohorts], workers: Workers) -> bool:
+def defers_prefill(session: Session, draft_worker: str, drafter: DrafterInfo, state: RoundsState) -> bool:
     """Whether a new draft lease must not start its prefill at once."""
     if not session.is_auto:
         return False
-    if session.verifier is None or (session.controller is not None and session.controller.stats.gain.losing):
+    if session.verifier is None or state.workers.share_processor(session.verifier.worker, draft_worker):
         return True
-    verifier = session.verifier.worker
-    return workers.share_processor(verifier, draft_worker) or cohorts[verifier].costs.compute_bound
-
-
-def prefill_state(session: Session, workers: Workers) -> PrefillState:
-    """Return the state after the round's draft request. A model with its own processor is taken to be catching up."""
-    if session.draft is None or session.verifier is None or not session.draft.prefill_deferred:
-        return PrefillState.DONE
-    shared = workers.share_processor(session.verifier.worker, session.draft.worker)
-    return PrefillState.DEFERRED if shared and not session.slot.prefill_s else PrefillState.RUNNING
+    return mode_choice(session, draft_worker, drafter, state).mode is Mode.PLAIN
 
 
 def verifier_load(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers) -> VerifierLoad:

@@ -10,7 +10,6 @@ from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Session
 from paceline.router.rounds.workers import KnownDraftWorker, Workers
-from paceline.speculation.controller import SpeculationController, probe_interval
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal, VerifierLoad
 
@@ -22,15 +21,16 @@ def request_ahead(
     session: Session, cohorts: Cohorts, workers: Workers, policy: RoundPolicy, now: float
 ) -> DraftTask | None:
     """Return the task that starts or renews drafting ahead, if one is due."""
-    lease, slot, controller = session.draft, session.slot, session.controller
-    if lease is None or controller is None or not lease.incarnation:
+    lease, slot, pricing = session.draft, session.slot, session.pricing
+    if lease is None or pricing is None or not lease.incarnation:
         return None
     if not session.rounds_on_verifier or now < slot.renew_ahead_at:
         return None
     lengths = _max_draft_tokens(session, lease, workers.draft_workers[lease.worker], policy)
     renew_at = (now // RENEW_AHEAD_S + 1) * RENEW_AHEAD_S  # the same for all sessions, so that they share a message
     slot.draft_ahead(session.round_id, renew_at)
-    task = _task(session, lease, lengths, controller.prices(cohorts.costs))
+    pricing.average_ahead_rounds()
+    task = _task(session, lease, lengths, pricing.prices(cohorts.costs))
     slot.call.start(task.fence, now, cohorts.draft_deadline_s)
     return replace(task, tree_interval_us=max(1, int(cohorts.step_s(len(cohorts)) * 1e6)))
 
@@ -43,29 +43,22 @@ def cancel_ahead(session: Session, lease: Lease) -> DraftTask:
 def request_drafts(
     session: Session, cohorts: Cohorts, workers: Workers, policy: RoundPolicy, now: float
 ) -> DraftTask | None:
-    """Return the task that requests a proposal, if that is worthwhile. The slot records whether the round waits."""
-    lease, slot, controller = session.draft, session.slot, session.controller
+    """Return the task that requests a proposal, if one is due. The round waits unless the worker has been late."""
+    lease, slot, pricing = session.draft, session.slot, session.pricing
     worker = workers.draft_workers.get(lease.worker) if lease is not None and lease.incarnation else None
-    if lease is None or worker is None or controller is None:
+    if lease is None or worker is None or pricing is None:
         return None
     is_auto = session.is_auto
     if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
         return None  # the step is a prefill, which a draft could only delay
-    if not slot.call.may_start(now) or (is_auto and cohorts.costs.compute_bound):
+    if not slot.call.may_start(now):
         return None
     max_tokens, max_lookup_tokens = _max_draft_tokens(session, lease, worker, policy)
     waits = slot.call.on_time and worker.breaker.closed
     prices = FREE
     if is_auto:  # a fixed K is drafted whatever it costs
-        controller.update_load(cohorts.costs.batch_size)
-        _retry_at_prediction(session, controller)
-        prices = controller.prices(cohorts.costs)
-        waits = waits and controller.speculates
-        num_tokens = controller.next_round(max_tokens, prices)
-        if controller.has_buffer and not waits:
-            num_tokens = controller.draft_length(max_tokens, prices) if _take_turn(session, cohorts, now) else 0
-            prices = prices.for_batch(cohorts.costs.batch_size)
-        max_tokens = num_tokens
+        prices = pricing.prices(cohorts.costs)
+        max_tokens = pricing.draft_length(max_tokens, prices)
     if waits and session.on_credit:  # the round has begun
         return None
     timeout_s = cohorts.draft_deadline_s
@@ -112,14 +105,7 @@ def _task(
     )
 
 
-def _take_turn(session: Session, cohorts: Cohorts, now: float) -> bool:
-    if not session.slot.may_probe(session.round_id, now):
-        return False
-    session.slot.pause_until(session.round_id + probe_interval(cohorts.costs))
-    return True
-
-
-def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position: int | None = None) -> Proposal:
+def usable_proposal(session: Session, lease: Lease, proposal: Proposal) -> Proposal:
     """Cut a proposal to the vocabulary and the guardrails' limits.
 
     In ``auto`` mode, ensure that it has confidences, and drop it if the verifier's head would do better.
@@ -132,9 +118,9 @@ def usable_proposal(session: Session, lease: Lease, proposal: Proposal, position
     for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
         if model_id == proposal.proposer_model_id:
             proposal = proposal.prefix(max_k)
-    if session.controller is None or not session.is_auto:
+    if session.pricing is None or not session.is_auto:
         return proposal
-    proposal = session.controller.with_confidences(proposal, session.tokens, position)
+    proposal = session.pricing.with_confidences(proposal, session.tokens)
     if session.head is not None and session.head.beats(proposal.confidence[: session.model.max_draft_tokens]):
         return EMPTY_PROPOSAL
     return proposal
@@ -165,12 +151,5 @@ def _max_draft_tokens(session: Session, lease: Lease, worker: KnownDraftWorker, 
     if (requested := session.spec.speculation.max_draft_tokens) is not None:
         return min(requested, step_limit), 0
     has_lookups = lease.drafter is not None and worker.info.has_lookups(lease.drafter)
-    # The text overtakes much of one step's worth of unawaited drafts before they arrive.
-    max_lookup_tokens = min(policy.max_lookup_tokens, limit if session.on_credit else step_limit)
+    max_lookup_tokens = min(policy.max_lookup_tokens, step_limit)
     return min(policy.default_draft_tokens, step_limit), max_lookup_tokens if has_lookups else 0
-
-
-def _retry_at_prediction(session: Session, controller: SpeculationController) -> None:
-    watch = session.prediction_watch
-    if watch is not None and not controller.speculates and watch.reached(session.tokens):
-        controller.retry()

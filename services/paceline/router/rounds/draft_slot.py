@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.pending_draft import PendingDraft
-from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees
+from paceline.speculation.controller import Mode
+from paceline.speculation.mode_choice import ModeChoice
+from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees, first_path
 from paceline.types.facts import LateDraftScore
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, Proposer, Verdict
 
@@ -23,23 +25,22 @@ class TreeOrigin(NamedTuple):
     max_draft_tokens: dict[Proposer, int]  # the highest limit that each of their proposers had
 
 
-class Probe(NamedTuple):
-    """A proposal that no round waited for. Comparing it with the output shows what waiting would have gained."""
+class SampledPath(NamedTuple):
+    """The first path of a tree. Wrong paths are never verified, so only comparing it with the output reveals them."""
 
+    drafter: str
     position: int
-    proposal: Proposal
-    latency_s: float
+    tokens: Sequence[int]
 
     def score(self, text: Sequence[int]) -> LateDraftScore | None:
         """Return None while the text is still within it."""
-        tokens = self.proposal.tokens
-        committed = text[self.position : self.position + len(tokens)]
+        committed = text[self.position : self.position + len(self.tokens)]
         for index, token in enumerate(committed):
-            if token != tokens[index]:
-                return LateDraftScore(self.proposal.drafter, index, is_refuted=True)
-        if len(committed) < len(tokens):
+            if token != self.tokens[index]:
+                return LateDraftScore(self.drafter, index, is_refuted=True)
+        if len(committed) < len(self.tokens):
             return None
-        return LateDraftScore(self.proposal.drafter, len(tokens), is_refuted=False)
+        return LateDraftScore(self.drafter, len(self.tokens), is_refuted=False)
 
 
 class DraftSlot:
@@ -47,19 +48,23 @@ class DraftSlot:
 
     def __init__(self) -> None:
         self.call = PendingDraft()
+        self.choice: ModeChoice | None = None  # None with a fixed K, and until its first round with new workers
+        self.mode: Mode | None = None  # the last that it took from its choice
         self.waits = False  # the session's rounds wait for drafts, so it gets no credit
         self.batch_share = 1.0  # of the sessions in its last batch with drafts, those that requested any
-        self.next_request_round = 0  # the first that may request drafts without waiting for them
         self.ahead_since_round = 0  # when drafting ahead began under the current limits; 0 while it is off
         self.renew_ahead_at = 0.0
-        self.probe: Probe | None = None
+        self.sample: SampledPath | None = None
         self._has_standing_request = False  # on the draft worker, which learns of its end only from the next task
-        self.scores: tuple[LateDraftScore, ...] = ()
         self._origins: deque[TreeOrigin] = deque(maxlen=MAX_TREE_ORIGINS)  # newest first
         self._last_tree_id = 0
         self._tree_end = 0  # the text length at which every path of the last tree is passed
         self.draft_step_us = 0  # as in the last tree
         self.begin_round()
+
+    def follow(self, choice: ModeChoice | None) -> None:
+        self.choice = choice
+        self.mode = choice.mode if choice else None
 
     # The current round --------------------------------------------------------------------------------------------
 
@@ -76,7 +81,6 @@ class DraftSlot:
     def await_proposal(self) -> None:
         self.is_awaited = True
         self.is_scored = True
-        self.probe = None
 
     def fill(self, proposal: Proposal, prefill_s: float) -> None:
         self.proposal = proposal
@@ -96,8 +100,6 @@ class DraftSlot:
         self.ahead_since_round = self.ahead_since_round or round_id
         self.renew_ahead_at = renew_at
         self._has_standing_request = True
-        self.next_request_round = 0
-        self.probe = None
 
     def stop_drafting_ahead(self) -> None:
         if self.ahead_since_round:
@@ -107,6 +109,7 @@ class DraftSlot:
 
     def end_standing_request(self) -> bool:
         """Return whether the draft worker still has one."""
+        self.stop_drafting_ahead()
         had_request = self._has_standing_request
         self._has_standing_request = False
         return had_request
@@ -131,33 +134,23 @@ class DraftSlot:
                 return lease if verdict.verify_len <= limits.get(verdict.proposer, 0) else None
         return None
 
-    # Probes -------------------------------------------------------------------------------------------------------
+    def keep_sample(self, trees: Trees, row: int) -> None:
+        if self.sample is None and (tokens := first_path(trees.tokens[row])):
+            self.sample = SampledPath(trees.proposers[row][0], trees.positions[row], tokens)
 
-    def may_probe(self, round_id: int, now: float) -> bool:
-        return round_id >= self.next_request_round and self.probe is None and not self.call.is_outstanding(now)
-
-    def pause_until(self, round_id: int) -> None:
-        self.next_request_round = round_id
-
-    def begin_probe(self, probe: Probe) -> None:
-        self.probe = probe
-
-    def end_probe(self, score: LateDraftScore) -> None:
-        self.probe = None
-        if score.num_matching or score.is_refuted:
-            self.scores += (score,)
-
-    def take_scores(self) -> tuple[LateDraftScore, ...]:
-        scores = self.scores
-        self.scores = ()
-        return scores
+    def score_sample(self, text: Sequence[int]) -> LateDraftScore | None:
+        score = self.sample.score(text) if self.sample else None
+        if score is not None:
+            self.sample = None
+        return score
 
     # Withdrawal ---------------------------------------------------------------------------------------------------
 
     def withdraw(self) -> None:
         """Disown the drafts in flight. The origins of trees remain, to attribute the verdicts on their way."""
         self.stop_drafting_ahead()
-        self.probe = None
+        self.sample = None
+        self.follow(None)
 
     def end_lease(self) -> None:
         self.withdraw()

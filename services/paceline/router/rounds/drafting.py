@@ -1,7 +1,7 @@
 """Requests a session's drafts, receives them, and learns what they gained.
 
-A draft model with its own processor drafts ahead, and no round waits for it. Other drafters reply to each request with
-a proposal. If no round waits for that, it goes to the verifier's buffer as a tree with one path.
+A session with a fixed K waits for a proposal in every round. The others follow the mode of their verifier and drafter
+(see ``speculation.controller``).
 
 A round that waits for drafts does so for a few steps at most. After a missed deadline, or while the draft worker's
 circuit breaker is open, no round waits until a response is on time again. A slow draft worker therefore costs a session
@@ -14,17 +14,14 @@ from collections import defaultdict
 
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.draft_placement import DraftPlacement
-from paceline.router.rounds.draft_prefill import prefill_state
 from paceline.router.rounds.draft_requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
-from paceline.router.rounds.draft_slot import Probe
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.records import network_us
-from paceline.router.rounds.relay import Relay
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.usable_modes import mode_choice
 from paceline.speculation.calibration import RunningCalibration
-from paceline.speculation.controller import DraftedRound, SpeculationController, probe_interval
-from paceline.types.draft_tree import DraftTree, Paths
+from paceline.speculation.controller import Mode
 from paceline.types.messages import (
     HEAD,
     DraftResult,
@@ -35,12 +32,13 @@ from paceline.types.messages import (
 )
 from paceline.types.requests import Committed
 
+_PLAIN = Mode.PLAIN  # looking up an enum's member costs as much as a call
+
 
 class Drafting:
-    def __init__(self, state: RoundsState, placement: DraftPlacement, relay: Relay) -> None:
+    def __init__(self, state: RoundsState, placement: DraftPlacement) -> None:
         self._state = state
         self._placement = placement
-        self._relay = relay
         self._calibration: dict[str, RunningCalibration] = defaultdict(RunningCalibration)  # by drafter
 
     def calibration_errors(self) -> tuple[tuple[str, float], ...]:
@@ -50,13 +48,13 @@ class Drafting:
     def is_due(self, session: Session, now: float) -> bool:
         """Whether to call ``request`` for a round that the verifier began by itself. Most need no draft request."""
         slot = session.slot
+        if slot.choice is None:
+            return slot.waits or session.draft is not None
+        if slot.mode is not slot.choice.mode:
+            return True
         if slot.ahead_since_round:
             return now >= slot.renew_ahead_at
-        if slot.waits:
-            return True
-        if session.draft is None:
-            return False
-        return session.round_id >= slot.next_request_round or session.prediction_watch is not None
+        return slot.mode is not _PLAIN or session.prediction_watch is not None
 
     def request(self, session: Session, verifier: str, now: float) -> DraftTask | None:
         """Request drafts if they are due, and decide whether the session and its batch wait for drafts from now on."""
@@ -64,66 +62,58 @@ class Drafting:
             call.time_out()
             session.slot.stop_drafting_ahead()
             self._placement.timed_out(session, call.unanswered_since, now)
-        state, lease, controller = self._state, session.draft, session.controller
+        state = self._state
+        lease = session.draft
         cohorts = state.cohorts[verifier]
-        if lease is None or controller is None:
+        if lease is None:
             _stop_waiting(session, cohorts)
             return None
-        cohorts.add_drafter(session.session_id)
-        shares_processor = state.workers.share_processor(verifier, lease.worker)
-        can_decode_on = _can_decode_on(session, lease, cohorts)
-        controller.configure(has_buffer=can_decode_on and not shares_processor, head=session.head)
-        if controller.has_buffer and not session.rounds_on_verifier:
-            controller.update_load(len(cohorts) + 1)
-        may_use_trees = can_decode_on and self._can_draft_ahead(session, lease, verifier)
-        if may_use_trees and self._prefers_trees(controller, cohorts, now):
+        previous_mode = session.slot.mode
+        mode = self._follow_choice(session, lease, verifier) if session.is_auto else Mode.WAITING
+        if mode is Mode.PLAIN or not lease.limits.max_k:
+            _stop_waiting(session, cohorts)
+            task = cancel_ahead(session, lease) if session.slot.end_standing_request() else None
+        elif mode is Mode.AHEAD and self._responds(session, lease):
             _stop_waiting(session, cohorts)
             task = request_ahead(session, cohorts, state.workers, state.policy, now)
         else:
-            task = self._request_proposal(session, lease, cohorts, now)
+            # After a plain round the verifier still holds back the context features, so drafts begin with the next.
+            task = None if previous_mode is Mode.PLAIN else self._request_proposal(session, lease, cohorts, now)
+            session.slot.set_waiting(session.slot.is_awaited or self._will_wait(session, lease))
+            shares_processor = state.workers.share_processor(verifier, lease.worker)
             holds = _holds_batch(session, lease, cohorts, shares_processor=shares_processor)
             cohorts.set_holding(session.session_id, holds)
         if task is not None:
             state.actions.drafts[lease.worker].append(task)
         return task
 
-    def _prefers_trees(self, controller: SpeculationController, cohorts: Cohorts, now: float) -> bool:
-        if self._state.policy.draft_ahead == "auto" and controller.is_waiting_cheap(cohorts.costs, cohorts.lockstep_s):
-            return False
-        return controller.gains_ahead(cohorts.costs.batch_size, now)
-
-    def _can_draft_ahead(self, session: Session, lease: Lease, verifier: str) -> bool:
-        state = self._state
-        if lease.drafter is None or not lease.drafter.drafts_ahead:
-            return False
-        if lease.limits.model_disabled or not lease.limits.max_k:
-            return False
-        if session.head is not None or state.cohorts[verifier].costs.compute_bound:
-            return False
-        if not state.workers.draft_workers[lease.worker].breaker.closed:
-            return False
-        if not (session.slot.call.on_time or session.slot.ahead_since_round):  # a slow renewal delays nothing
-            return False
-        return state.workers.may_draft_ahead(state.policy.draft_ahead, verifier, lease.worker)
+    def _follow_choice(self, session: Session, lease: Lease, verifier: str) -> Mode:
+        assert lease.drafter is not None, "every draft lease has a drafter"
+        choice = session.slot.choice
+        if choice is None or session.rounds_on_verifier == 1:  # the load may have changed during its prefill
+            choice = mode_choice(session, lease.worker, lease.drafter, self._state)
+        watch = session.prediction_watch
+        if watch is not None and choice.controller.mode is Mode.PLAIN and watch.reached(session.tokens):
+            choice.controller.retry()
+            self._state.modes[verifier].update(choice)
+        session.slot.follow(choice)
+        return choice.mode
 
     def _request_proposal(self, session: Session, lease: Lease, cohorts: Cohorts, now: float) -> DraftTask | None:
-        slot = session.slot
-        slot.stop_drafting_ahead()
+        had_standing_request = session.slot.end_standing_request()
         task = request_drafts(session, cohorts, self._state.workers, self._state.policy, now)
-        if slot.end_standing_request() and task is None:
+        if had_standing_request and task is None:
             task = cancel_ahead(session, lease)
-        slot.set_waiting(slot.is_awaited or self._will_wait(session, lease, cohorts))
         return task
 
     def _responds(self, session: Session, lease: Lease) -> bool:
-        return session.slot.call.on_time and self._state.workers.draft_workers[lease.worker].breaker.closed
+        is_on_time = session.slot.call.on_time or session.slot.ahead_since_round > 0  # a slow renewal delays nothing
+        return is_on_time and self._state.workers.draft_workers[lease.worker].breaker.closed
 
-    def _will_wait(self, session: Session, lease: Lease, cohorts: Cohorts) -> bool:
+    def _will_wait(self, session: Session, lease: Lease) -> bool:
         """Predict whether the next round waits. In ``auto`` mode, the draft lease must open during the prefill."""
         is_open = bool(lease.incarnation) or not session.rounds_on_verifier or not session.is_auto
-        if not (is_open and self._responds(session, lease) and lease.limits.max_k and session.controller):
-            return False
-        return not session.is_auto or (session.controller.speculates and not cohorts.costs.compute_bound)
+        return is_open and self._responds(session, lease)
 
     def on_result(self, session: Session, result: DraftResult, now: float) -> None:
         """Accept only the response to the latest draft request under the current lease."""
@@ -150,10 +140,8 @@ class Drafting:
             session.slot.fill(usable_proposal(session, lease, result.outcome), prefill_s)
             session.times.add_network_time(network_us(elapsed_s + prefill_s, result.timing))
             self._state.finish_drafting(session, now)
-        elif not session.slot.ahead_since_round:
-            position = result.fence.base_len
-            proposal = usable_proposal(session, lease, result.outcome, position)
-            self._on_unawaited(session, lease, Probe(position, proposal, elapsed_s))
+        else:
+            self._count_late_drafts(result.outcome)
 
     def expire(self, now: float) -> None:
         for cohorts in self._state.cohorts.values():
@@ -173,40 +161,6 @@ class Drafting:
         if isinstance(outcome, Proposal):
             self._state.counters.late_draft_tokens += len(outcome.tokens)
 
-    def _on_unawaited(self, session: Session, lease: Lease, probe: Probe) -> None:
-        self._count_late_drafts(probe.proposal)
-        if session.controller is None or not session.controller.has_buffer or session.verifier is None:
-            return
-        session.slot.begin_probe(probe)
-        self._score_probe(session, probe, self._state.cohorts[session.verifier.worker])
-        num_left = probe.position + len(probe.proposal.tokens) - len(session.tokens)
-        if session.slot.probe is not None and num_left > 1:  # the running step already samples the first
-            self._relay.send(session, lease, DraftTree(probe.position, (Paths.of(probe.proposal),)))
-
-    def _score_probe(self, session: Session, probe: Probe, cohorts: Cohorts) -> None:
-        assert session.controller is not None, "a session with drafts has a controller"
-        score = probe.score(session.tokens)
-        if score is None:
-            return
-        session.slot.end_probe(score)
-        wait_s = probe.latency_s + cohorts.lockstep_s
-        num_drafts = len(probe.proposal.tokens)
-        num_matching = score.num_matching
-        if session.head is not None:
-            num_drafts = min(num_drafts, session.model.max_draft_tokens)
-        drafted = DraftedRound(
-            wait_s,
-            num_drafts,
-            min(num_drafts, num_matching),
-            accepted_later=max(0, num_matching - num_drafts),
-            drafting_share=cohorts.share_with_drafter,
-        )
-        interval = session.controller.observe_unawaited(drafted, cohorts.costs)
-        if not interval or session.controller.speculates:
-            session.slot.pause_until(0)
-        elif interval > probe_interval(cohorts.costs):  # the usual interval was set with the request
-            session.slot.pause_until(session.round_id + interval)
-
     def observe(self, session: Session, committed: Committed, tree_lease: Lease | None, cohorts: Cohorts) -> None:
         """Learn from a committed round. ``tree_lease`` is set if its drafts came from a tree."""
         verdict = committed.verdict
@@ -215,38 +169,19 @@ class Drafting:
             if is_heads_turn:
                 session.head.observe(verdict.accepted)
         slot = session.slot
-        if slot.probe is not None:
-            self._score_probe(session, slot.probe, cohorts)
-        if session.controller is None or not session.is_auto or not (slot.is_scored or slot.ahead_since_round):
+        if session.pricing is None or not session.is_auto or not (slot.is_scored or slot.ahead_since_round):
             return
         if tree_lease is not None and tree_lease is not session.draft:  # the verdict crossed a recall
             return
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         if slot.ahead_since_round:
-            draft_step_us = 0 if tree_lease is None else slot.draft_step_us
-            session.controller.observe_ahead(verified, accepted, draft_step_us / 1e6)
+            session.pricing.observe_ahead(verified, accepted)
         else:
-            drafted = DraftedRound(
-                wait_s=session.times.ready_at - session.times.began_at - slot.prefill_s + cohorts.lockstep_s,
-                verified=verified,
-                accepted=accepted,
-                prefill=prefill_state(session, self._state.workers),
-                prefill_s=slot.prefill_s,
-                drafting_share=slot.batch_share,
-            )
-            session.controller.observe(drafted, cohorts.costs)
+            wait_s = session.times.ready_at - session.times.began_at - slot.prefill_s + cohorts.lockstep_s
+            session.pricing.observe(verified, accepted, wait_s)
         if 0 < verified <= len(committed.confidence):
             self._calibration[committed.drafter].add(committed.confidence, verified, accepted)
-
-
-def _can_decode_on(session: Session, lease: Lease, cohorts: Cohorts) -> bool:
-    """Whether the session can use drafts without waiting for them."""
-    if not session.is_auto or session.spec.sampling.rejects:
-        return False
-    if lease.feed is not None:  # its drafter's input appears only with the verdict
-        return False
-    return session.model.has_draft_buffers and cohorts.credit > 1
 
 
 def _stop_waiting(session: Session, cohorts: Cohorts) -> None:
@@ -262,7 +197,7 @@ def _holds_batch(session: Session, lease: Lease, cohorts: Cohorts, *, shares_pro
         return False
     if not lease.incarnation:  # a frozen draft worker opens nothing
         return False
-    # In ``auto`` mode, a session that waits is already charged for the delay of its whole batch.
+    # In ``auto`` mode, the measured speed of waiting includes the delay of the whole batch.
     return session.is_auto or shares_processor or _pays_for_batch(session, cohorts)
 
 

@@ -122,8 +122,8 @@ class Leases:
         """Remove a session and release it on both workers."""
         del self._state.sessions[session.session_id]
         session.enter(Phase.DONE)
-        if session.controller is not None:
-            session.controller.average_ahead_rounds()
+        if session.pricing is not None:
+            session.pricing.average_ahead_rounds()
         self.release_draining(session)
         for side in Side:
             lease = session.lease(side)

@@ -190,7 +190,7 @@ class RoundLoop:
                         session.pairing,
                         ahead,
                         slot.draft_step_us * drafted if tree_lease else 0,
-                        slot.take_scores() if slot.scores else (),
+                        slot.score_sample(session.tokens) if slot.sample else None,
                     )
                 )
 

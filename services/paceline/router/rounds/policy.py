@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
 
 
@@ -20,3 +21,4 @@ class RoundPolicy:
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
     draft_ahead: AheadMode = "auto"
     max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups
+    modes: tuple[Mode, ...] = tuple(Mode)  # that the router chooses from; benchmarks fix one

@@ -47,17 +47,17 @@ class Relay:
         ]
         if current:
             self._forward(trees, current)
-
-    def send(self, session: Session, draft: Lease, tree: DraftTree) -> None:
-        """Send a tree that the router made itself."""
-        trees = Trees.of([TreeUpdate(session.session_id, draft.epoch, session.round_id, tree)])
-        self._forward(trees, [(row, session, draft) for row in range(len(trees.ids))])
+            row, session, _ = current[self._last_tree_id % len(current)]
+            session.slot.keep_sample(trees, row)
 
     def recall(self, session: Session) -> None:
         """Empty the verifier's buffer, because the session's drafter or its limits change."""
         session.slot.withdraw()
         if session.draft is not None and session.slot.has_tree(len(session.tokens)):
-            self.send(session, session.draft, DraftTree(len(session.tokens)))
+            empty = TreeUpdate(
+                session.session_id, session.draft.epoch, session.round_id, DraftTree(len(session.tokens))
+            )
+            self._forward(Trees.of([empty]), [(0, session, session.draft)])
 
     def _forward(self, trees: Trees, rows: Sequence[tuple[int, Session, Lease]]) -> None:
         """Address rows to their sessions' verifiers. Only the epochs and ids change."""

@@ -18,6 +18,7 @@ class RoundTimes:
     ready_at: float = 0.0
     sent_at: float = 0.0
     network_us: int = 0
+    earlier_prefill_s: float = 0.0  # that its verifier had spent on prefills when the round began; see ``modes``
     _total_draft_us: int = 0
     _total_verify_us: int = 0
     _total_network_us: int = 0

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
-from paceline.router.rounds.counters import LeaseState
+from paceline.router.rounds.counters import LeaseState, ModeState
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.drafting import Drafting
@@ -71,7 +71,7 @@ class Rounds:
         grants = CreditGrants(state, round_spans=self._records.traced)
         self._relay = Relay(state)
         self._drafts = DraftPlacement(state, self._leases, self._relay)
-        self._drafting = Drafting(state, self._drafts, self._relay)
+        self._drafting = Drafting(state, self._drafts)
         self._loop = RoundLoop(
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )
@@ -124,6 +124,14 @@ class Rounds:
                 pairs[session.verifier.worker, session.draft.worker if session.draft else ""] += 1
         return tuple(LeaseState(*pair, sessions) for pair, sessions in sorted(pairs.items()))
 
+    def modes(self) -> tuple[ModeState, ...]:
+        return tuple(
+            ModeState(address, drafter.model_id or drafter.name, choice.mode.value, choice.explain())
+            for address, modes in self._state.modes.items()
+            if self.workers.verifiers[address].up
+            for (drafter, _), choice in modes.choices.items()
+        )
+
     def next_deadline(self) -> float | None:
         """Return when ``tick`` must next be called if no other input arrives."""
         times = [at for cohorts in self.cohorts.values() if (at := cohorts.next_deadline()) is not None]
@@ -163,6 +171,7 @@ class Rounds:
         self.workers.forget(side, address)
         if side is Side.VERIFIER:
             self.cohorts.pop(address, None)
+            self._state.modes.pop(address, None)
 
     def opened(self, call: Open, incarnation: str, now: float) -> None:
         """Handle a successful open. A superseded one is released again."""
@@ -230,6 +239,7 @@ class Rounds:
             verifier.record_step(step, now)
         if cohorts is not None and step.duration_us:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
+            self._state.modes[address].observe_step(self.sessions, results, step, now)
         self._loop.commit_step(results, now)
         self._loop.dispatch(now)
 

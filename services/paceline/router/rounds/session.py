@@ -11,9 +11,9 @@ from paceline.router.rounds.attempts import Attempts
 from paceline.router.rounds.draft_slot import DraftSlot
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.round_state import GrantedCredit, RoundTimes
-from paceline.speculation.controller import DrafterStats, SpeculationController
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
+from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
 from paceline.types.facts import UNPAIRED, Pairing
@@ -112,7 +112,7 @@ class Session:
         # Speculation.
         self.slot = DraftSlot()
         self.remote_drafter: str | None = None
-        self.controller: SpeculationController | None = None  # set once it has a drafter
+        self.pricing: RequestPricing | None = None  # set once it has a drafter
         self.max_head_drafts = 0
         self.head: HeadAcceptance | None = None  # set while the head may draft
         self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
@@ -158,6 +158,7 @@ class Session:
         self.numerics_class = verifier.numerics_class
         self.started = True
         self.rounds_on_verifier = 0
+        self.slot.follow(None)
 
     def begin_migration(self, draining_lease: Lease) -> None:
         self.enter(Phase.OPENING)
@@ -178,9 +179,9 @@ class Session:
         self.remote_drafter = name
 
     def use_drafter(self, stats: DrafterStats) -> None:
-        """The controller survives a move to another worker with the same drafter."""
-        if self.controller is None or self.controller.stats is not stats:
-            self.controller = SpeculationController(stats)
+        """The pricing survives a move to another worker with the same drafter."""
+        if self.pricing is None or self.pricing.stats is not stats:
+            self.pricing = RequestPricing(stats)
 
     def limit_head(self, max_drafts: int, shared_acceptance: Ema) -> None:
         self.head = HeadAcceptance(shared_acceptance) if max_drafts else None

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from paceline.router.rounds.actions import Actions
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.counters import RoundCounters
+from paceline.router.rounds.modes import VerifierModes
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.workers import Workers
@@ -26,6 +27,7 @@ class RoundsState:
         self.workers = workers
         self.sessions: dict[str, Session] = {}
         self.cohorts: dict[str, Cohorts] = {}  # by verifier
+        self.modes: dict[str, VerifierModes] = {}  # by verifier
         self.counters = RoundCounters()
         self.actions = Actions()
         self.router_us_per_session = 0.0  # the share of router time of a session that has always been open

@@ -24,6 +24,7 @@ from paceline.router.rounds.affinity import Affinity
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.leases import Leases, Place
+from paceline.router.rounds.modes import VerifierModes
 from paceline.router.rounds.records import RoundRecords
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
@@ -63,6 +64,7 @@ class VerifierPlacement:
             curve=CostCurve(info.cost_curve),
             credit=min(self._state.policy.credit, info.max_credit),
         )
+        self._state.modes[address] = VerifierModes(self._state.cohorts[address])
         self._check_health(address, router_id, now)
         for session in [session for session in self._state.sessions.values() if session.verifier is None]:
             session.attempts.refused_by.discard(address)

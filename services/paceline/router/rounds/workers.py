@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.router.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
-from paceline.speculation.processors import AheadMode, may_draft_ahead
+from paceline.speculation.processors import may_draft_ahead
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model
@@ -108,7 +108,7 @@ class Workers:
         self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
-        self._may_draft_ahead: dict[tuple[AheadMode, str, str], bool] = {}  # cached until the workers change
+        self._shared: dict[tuple[str, str], bool] = {}  # caches ``share_processor`` until the workers change
 
     @property
     def last_step_at(self) -> float:
@@ -118,7 +118,7 @@ class Workers:
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         """Register a connected verifier. ``router_id`` identifies the connection."""
         self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
-        self._may_draft_ahead.clear()
+        self._shared.clear()
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str) -> None:
         """Register a connected draft worker. Its circuit breaker survives reconnects."""
@@ -129,7 +129,7 @@ class Workers:
             else Breaker(probe_timeout_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
         )
         self.draft_workers[address] = KnownDraftWorker(address, info, router_id, breaker=breaker)
-        self._may_draft_ahead.clear()
+        self._shared.clear()
 
     def by_side(self, side: Side) -> dict[str, KnownVerifier] | dict[str, KnownDraftWorker]:
         return self.verifiers if side is Side.VERIFIER else self.draft_workers
@@ -139,7 +139,7 @@ class Workers:
         worker = self.by_side(side).get(address)
         if worker is None or not worker.up:
             return frozenset()
-        self._may_draft_ahead.clear()
+        self._shared.clear()
         if isinstance(worker, KnownDraftWorker) and not worker.draining:
             worker.breaker.trip(now)
         return worker.mark_down()
@@ -155,20 +155,15 @@ class Workers:
     def num_up(self, side: Side) -> int:
         return sum(worker.up for worker in self.by_side(side).values())
 
-    def may_draft_ahead(self, mode: AheadMode, verifier: str, draft: str) -> bool:
-        """Return whether a draft worker may compute during a verifier's steps. Both are given by address."""
-        allowed = self._may_draft_ahead.get((mode, verifier, draft))
-        if allowed is None:
-            everyone = (worker.info.resources for side in Side for worker in self.by_side(side).values() if worker.up)
-            pair = self.verifiers[verifier].info.resources, self.draft_workers[draft].info.resources
-            allowed = self._may_draft_ahead[mode, verifier, draft] = may_draft_ahead(mode, *pair, everyone)
-        return allowed
-
     def share_processor(self, verifier: str, draft: str) -> bool:
         """Return whether a verifier and a draft model are known to compete for CPU cores or a GPU."""
-        if self.verifiers[verifier].info.resources is None or self.draft_workers[draft].info.resources is None:
-            return False
-        return not self.may_draft_ahead("auto", verifier, draft)
+        shared = self._shared.get((verifier, draft))
+        if shared is None:
+            everyone = (worker.info.resources for side in Side for worker in self.by_side(side).values() if worker.up)
+            pair = self.verifiers[verifier].info.resources, self.draft_workers[draft].info.resources
+            shared = None not in pair and not may_draft_ahead("auto", *pair, everyone)
+            self._shared[verifier, draft] = shared
+        return shared
 
     # Load balancing ---------------------------------------------------------------------------------------------------
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from paceline.speculation.controller import DraftedRound, DrafterStats, SpeculationController, StepCosts
+from paceline.speculation.request_pricing import DrafterStats, RequestPricing
+from paceline.speculation.step_costs import StepCosts
 from paceline.types.capabilities import RELAXED_ACCEPTANCE
 from paceline.types.errors import Unsupported
 from paceline.types.messages import Proposal
@@ -95,8 +96,8 @@ def test_the_limit_follows_the_verifier_after_a_failover():
 
 def test_drafts_that_were_not_verified_do_not_count_as_rejected():
     costs = StepCosts(lambda rows: 0.01 + 0.001 * rows)
-    fresh, controller = SpeculationController(DrafterStats()), SpeculationController(DrafterStats())
+    fresh, pricing = RequestPricing(DrafterStats()), RequestPricing(DrafterStats())
     for length in range(4):  # as after repeated preemptions: each draft starts with the token that is then committed
-        controller.with_confidences(Proposal((1, 2, 3)), [1] * length)
-        controller.observe(DraftedRound(wait_s=0.001, verified=0, accepted=0), costs)
-    assert controller.next_round(7, costs.plain) >= fresh.next_round(7, costs.plain) > 1
+        pricing.with_confidences(Proposal((1, 2, 3)), [1] * length)
+        pricing.observe(wait_s=0.001, verified=0, accepted=0)
+    assert pricing.draft_length(7, costs.plain) >= fresh.draft_length(7, costs.plain) > 1

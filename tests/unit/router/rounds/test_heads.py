@@ -9,6 +9,7 @@ from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.messages import HEAD, DraftResult, Proposal
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 
+from tests.unit.router.rounds.test_draft_recovery import play
 from tests.unit.router.rounds.test_rounds import played
 
 VERIFIER = "verifier v head=mtp k=4 credit=64 step=0.008"
@@ -66,14 +67,16 @@ def test_failover_to_a_verifier_without_a_head_finds_a_draft_worker():
 
 @pytest.mark.parametrize(("head_tokens", "remote_wins"), [("7 7 7 7", False), ("7", True)])
 def test_remote_drafts_are_sent_and_awaited_only_if_they_beat_the_head(head_tokens, remote_wins):
-    router = played(VERIFIER, *AUTO_SESSION, "verdict s 7 on")
-    session, sent, waited = router.rounds.sessions["s"], False, False
-    for number in range(40):
-        if "s" in router.draft_requests:
-            proposal = Proposal((7, 7), "ngram", "copies", (0.9, 0.9)).prefix(2 * (number >= 20))
-            router.rounds.on_drafts("d", [DraftResult(router.draft_requests.pop("s")[1].fence, proposal)], router.now)
-            sent |= bool(router.drain_actions())
-        router.play(f"verdict s {head_tokens} head on")
-        waited |= session.slot.waits
-    assert session.phase is Phase.VERIFYING
-    assert (sent, waited) == (remote_wins, remote_wins)
+    router = played(VERIFIER, "submit t", "opened t", "verdict t 7 on", *[f"verdict t {head_tokens} head on"] * 150)
+    play(router, "cancel t", *AUTO_SESSION, "verdict s 7")
+    session = router.rounds.sessions["s"]
+    sent = False
+    for _ in range(20):
+        if session.phase is Phase.DRAFTING:
+            proposal = Proposal((7, 7), "ngram", "copies", (0.9, 0.9))
+            router.play("wait 0.004")
+            router.rounds.on_drafts("d", [DraftResult(router.draft_requests["s"][1].fence, proposal)], router.now)
+        router.play("wait 0.008")
+        sent |= bool(router.tasks["s"][1].proposal.tokens)
+        router.play("verdict s 7 7 7 timed" if sent else f"verdict s {head_tokens} head timed")
+    assert (sent, session.slot.waits) == (remote_wins, remote_wins)

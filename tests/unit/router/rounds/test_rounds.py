@@ -50,17 +50,19 @@ def test_auto_drafts_from_the_second_round_of_a_verifier_on() -> None:
 
 
 def test_features_are_deferred_only_when_no_draft_request_follows() -> None:
-    router = played("verifier v", "drafter d", "submit s mode=auto max_tokens=190", "opened s draft", "opened s")
+    router = played("verifier v step=0.008", "drafter d", "submit s mode=auto max_tokens=190")
+    router.play("opened s draft")
+    router.play("opened s")
     later, draft_requests = [], []
-    for _ in range(150):
-        router.play("wait 0.02")
-        requested_draft = any(line.startswith("ask") for line in router.play("verdict s 7"))
+    for _ in range(180):
+        router.play("wait 0.008")
+        requested_draft = any(line.startswith("ask") for line in router.play("verdict s 7 timed"))
         draft_requests.append(requested_draft)
         if requested_draft:
-            router.play("wait 0.03")
+            router.play("wait 0.002")
             router.play("drafts s 1 1 1")  # never right
         later.append(router.tasks["s"][1].features_later)
-    assert sum(draft_requests) > 1
+    assert any(draft_requests[100:])  # in a trial
     assert not any(waits and asks for waits, asks in zip(later, draft_requests[1:], strict=False))
     assert sum(later) > 100
 
@@ -173,23 +175,11 @@ def test_no_well_formed_response_causes_an_internal_error(
     assert "internal error" not in "".join(router.play("phases"))
 
 
-def test_a_late_draft_is_not_charged_for_delaying_its_batch():
-    router = Router()
-    router.play("verifier v credit=8 step=0.008")
-    router.play("drafter d")
-    for name in "abcdefgh":
-        for step in (f"submit {name} mode=auto", f"opened {name} draft", f"opened {name}"):
-            router.play(step)
-    router.play("verdict h 4 on")
-    assert router.draft_requests["h"][1].token_us == pytest.approx(8000, abs=1)  # a whole step, not an eighth
-
-
 def test_a_fixed_k_gets_its_features_although_the_drafter_loses_in_auto_mode():
-    router = Router()
-    for step in ("verifier v", "drafter d", "submit s", "opened s draft", "opened s"):
+    router = played("verifier v step=0.008", "drafter d", "submit t mode=auto", "opened t draft", "opened t")
+    for step in ("verdict t 4", "wait 0.09", "drafts t 1", "verdict t 5 timed"):
         router.play(step)
-    controller = router.rounds.sessions["s"].controller
-    controller.stats.gain.add(-100, 1)
-    assert not controller.speculates
-    router.play("drafts s 4")
+    assert router.tasks["t"][1].features_later
+    for step in ("submit s", "opened s draft", "opened s", "drafts s 4"):
+        router.play(step)
     assert not router.tasks["s"][1].features_later

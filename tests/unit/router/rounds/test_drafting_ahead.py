@@ -3,24 +3,17 @@
 from dataclasses import replace
 
 import pytest
-from paceline.speculation.controller import SpeculationController
 from paceline.types.draft_tree import Trees
+from paceline.types.facts import LateDraftScore
 from paceline.types.messages import StepReport
+from paceline.types.workers import DrafterInfo, DraftInfo
 
 from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_draft_recovery import play
 
 VERIFIER = "credit=128 step=0.008"
-REPLY = "drafts s 5 6 7 8"
 TREE = "tree s 5,6,7,8"
 FAILOVER = (f"verifier w {VERIFIER}", "lost v", "opened s")
-
-both_kinds = pytest.mark.parametrize("draft", [REPLY, TREE], ids=["reply", "tree"])
-
-
-@pytest.fixture
-def draft():
-    return TREE
 
 
 @pytest.fixture
@@ -29,22 +22,27 @@ def facts():
 
 
 @pytest.fixture
-def router(facts, draft):
+def router(facts):
     """Session ``s`` decodes on credit beside another one, and has asked worker ``a`` for drafts."""
     router = Router(facts.extend)
-    ahead = "ahead" if draft == TREE else ""
-    play(router, f"verifier v {VERIFIER}", f"drafter a {ahead}", f"drafter b {ahead}")
+    play(router, f"verifier v {VERIFIER}", "drafter a ahead", "drafter b ahead")
     play(router, "submit plain mode=off", "opened plain", "verdict plain 4 on")
     play(router, "submit s mode=auto k=0 max_tokens=190", "opened s draft", "opened s", "verdict s 4 on")
     address, request = router.draft_requests["s"]
     assert address == "a"
-    assert bool(request.tree_interval_us) == bool(ahead)
+    assert request.tree_interval_us
     return router
 
 
 def decode(router, seconds):
     for _ in range(round(seconds / 0.05)):
         play(router, "wait 0.05", "verdict s 9 on")
+
+
+def mean_accepted(router):
+    pricing = router.rounds.sessions["s"].pricing
+    pricing.average_ahead_rounds()
+    return pricing.stats.accepted.get(0.0)
 
 
 def is_drafted_ahead(router):
@@ -72,9 +70,8 @@ def test_a_round_waits_for_a_reply_unless_it_can_be_drafted_ahead(verifier, draf
     assert router.play("phases") == ["s is verifying" if expected else "s is drafting"]
 
 
-@both_kinds
-def test_rounds_after_a_failover_are_recorded_with_the_new_verifier(router, facts, draft):
-    play(router, draft, *FAILOVER, "verdict s 5 on")
+def test_rounds_after_a_failover_are_recorded_with_the_new_verifier(router, facts):
+    play(router, TREE, *FAILOVER, "verdict s 5 on")
     assert facts[-1].pairing.verifier_incarnation == "w#1"
     assert facts[-1].pairing.draft_incarnation == "a#1"
 
@@ -86,29 +83,27 @@ def test_a_failover_to_an_older_verifier_ends_drafting_ahead(router):
     assert not router.draft_requests["s"][1].tree_interval_us
 
 
-@both_kinds
 @pytest.mark.parametrize("withdrawal", ["draining a", "lost a", "guardrail 0"])
-def test_a_withdrawn_draft_is_recalled_and_not_scored(router, facts, draft, withdrawal):
-    assert router.play(draft) == ["buffer on v: s tree 1 at 4 with 5,6,7,8"]
+def test_a_withdrawn_draft_is_recalled_and_not_scored(router, facts, withdrawal):
+    assert router.play(TREE) == ["buffer on v: s tree 1 at 4 with 5,6,7,8"]
     assert "buffer on v: s tree 2 at 4 with no drafts" in router.play(withdrawal)
-    assert router.play(draft) == []
+    assert router.play(TREE) == []
     play(router, "verdict s 5 on", "verdict s 6 on", "verdict s 9 on")
-    assert not any(fact.late_scores or fact.committed.drafted for fact in facts)
-    assert router.rounds.sessions["s"].controller.stats.accepted.get(0.0) == 0
+    assert not any(fact.late_score or fact.committed.drafted for fact in facts)
+    assert mean_accepted(router) == 0
 
 
-@both_kinds
-def test_a_verdict_that_crosses_the_recall_counts_for_the_old_drafter_alone(router, facts, draft):
-    play(router, draft)
+def test_a_verdict_that_crosses_the_recall_counts_for_the_old_drafter_alone(router, facts):
+    play(router, TREE)
     before_recall = dict(router.trees)
     play(router, "draining a", "opened s draft", "verdict s 5 on")
     router.trees.update(before_recall)
     play(router, "verdict s 6 7 9 on", "verdict s 9 on")
     assert facts[-2].committed.verdict.accepted == 2
-    assert facts[-2].committed.proposer_model_id == ("small" if draft == TREE else "copies")
+    assert facts[-2].committed.proposer_model_id == "small"
     assert [fact.pairing.draft_incarnation for fact in facts[-2:]] == ["a#1", "b#1"]
     assert [fact.draft_worker for fact in facts[-2:]] == ["a", "b"]
-    assert router.rounds.sessions["s"].controller.stats.accepted.get(0.0) == 0
+    assert mean_accepted(router) == 0
 
 
 def test_a_recall_during_a_failed_migration_reaches_the_verifier_that_keeps_the_session(router, facts):
@@ -117,12 +112,6 @@ def test_a_recall_during_a_failed_migration_reaches_the_verifier_that_keeps_the_
     play(router, "guardrail 0", "refused s full", "verdict s 1")
     assert facts[-1].verifier == "v"
     assert facts[-1].committed.drafted == 0
-
-
-@pytest.mark.parametrize("draft", [REPLY])
-def test_a_reply_that_was_requested_before_a_guardrail_obeys_it(router, draft):
-    play(router, "guardrail 2")
-    assert router.play(draft) == ["buffer on v: s tree 1 at 4 with 5,6"]
 
 
 def test_a_tree_from_before_a_guardrail_is_dropped_even_after_the_next_request(router):
@@ -134,12 +123,10 @@ def test_a_tree_from_before_a_guardrail_is_dropped_even_after_the_next_request(r
     assert router.play(TREE) == []
 
 
-@both_kinds
 def test_a_request_has_the_operators_k(router):
     assert router.draft_requests["s"][1].max_draft_tokens == router.rounds.policy.default_draft_tokens
 
 
-@both_kinds
 def test_a_session_leaves_a_frozen_draft_worker_but_not_a_slow_one(router):
     decode(router, 0.8)
     play(router, "drafts s none")
@@ -149,7 +136,6 @@ def test_a_session_leaves_a_frozen_draft_worker_but_not_a_slow_one(router):
     assert router.rounds.sessions["s"].draft.worker == "b"
 
 
-@both_kinds
 def test_a_session_leaves_a_draft_worker_that_cannot_open_another(router):
     play(router, "submit second", "submit third", "refused third gone draft")
     assert router.rounds.sessions["s"].draft.worker == "b"
@@ -160,15 +146,20 @@ def test_a_slow_reply_to_a_renewal_does_not_end_drafting_ahead(router):
     assert is_drafted_ahead(router)
 
 
-def test_drafting_ahead_ends_if_its_trees_gain_nothing(router):
-    others = SpeculationController(router.rounds.sessions["s"].controller.stats)
-    for _ in range(1000):
-        others.observe_ahead(verified=4, accepted=0)
-    assert is_drafted_ahead(router)
-    for _ in range(100):
-        play(router, "drafts s none", TREE, "wait 0.05", "verdict s 9 on")
-    assert not is_drafted_ahead(router)
-    assert not router.draft_requests["s"][1].tree_interval_us
+@pytest.mark.parametrize(("round_s", "goes_on"), [(0.008, True), (0.016, False)])
+def test_drafting_ahead_ends_if_it_slows_the_rounds(router, round_s, goes_on):
+    for _ in range(40):
+        play(router, "drafts s none", f"wait {round_s}", "verdict s 9 on timed")
+        if not router.draft_requests["s"][1].tree_interval_us:
+            break
+    assert is_drafted_ahead(router) == goes_on
+    assert [state.mode for state in router.rounds.modes()] == ["ahead" if goes_on else "plain"]
+
+
+@pytest.mark.parametrize(("verdicts", "expected"), [(["9"], (0, True)), (["5", "6 7 8 9"], (4, False))])
+def test_a_trees_first_path_is_compared_with_the_output(router, facts, verdicts, expected):
+    play(router, "tree s 5,6,7,8 9,1", *(f"verdict s {tokens} on" for tokens in verdicts), "verdict s 1 on")
+    assert [fact.late_score for fact in facts if fact.late_score] == [LateDraftScore("model", *expected)]
 
 
 def test_a_disabled_draft_model_is_told_to_stop_drafting_ahead(router):
@@ -234,3 +225,11 @@ def test_a_request_holds_its_batch_only_after_its_prefill():
     assert not router.rounds.cohorts["v"].in_lockstep
     play(router, "drafts s 4 5 6", "verdict s 4 5 6 7")
     assert router.rounds.cohorts["v"].in_lockstep
+
+
+@pytest.mark.parametrize("drafts_ahead", [True, False])
+def test_auto_without_its_unfit_model_drafts_ahead_if_the_workers_lookups_do(router, drafts_ahead):
+    drafters = DrafterInfo("auto", "other", drafts_ahead=True), DrafterInfo("ngram", drafts_ahead=drafts_ahead)
+    info = DraftInfo("d", drafters, "auto", fallback_drafter="lookups")
+    drafter = info.drafter_for("", router.rounds.workers.resolve(""))
+    assert (drafter.name, drafter.drafts_ahead) == ("lookups", drafts_ahead)

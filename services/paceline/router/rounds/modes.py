@@ -1,0 +1,116 @@
+"""Measures a verifier's steps for the controllers that choose the modes of its drafters.
+
+Speeds count all requests of the verifier, because all of them wait when some do. They leave out the time of prefills,
+which no mode shortens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.session import Session
+from paceline.speculation.controller import Measurement, Mode
+from paceline.speculation.mode_choice import ModeChoice
+from paceline.types.messages import StepReport, Verdict, VerifyResult
+from paceline.types.workers import DrafterInfo
+
+_MIN_STEP_S = 1e-6  # the reports of several steps can arrive together
+
+
+@dataclass(slots=True)
+class _DecodedRounds:
+    """The rounds of a step, except those that end a prefill."""
+
+    count: int = 0
+    rows: int = 0
+    seconds: float = 0.0  # their sum, without the prefills of earlier steps
+    has_waited: bool = False
+    draft_prefill_s: float = 0.0
+    saved_rounds: dict[ModeChoice, float] = field(default_factory=dict)  # by accepted drafts
+
+
+class VerifierModes:
+    def __init__(self, cohorts: Cohorts) -> None:
+        self.choices: dict[tuple[DrafterInfo, tuple[Mode, ...]], ModeChoice] = {}
+        self._cohorts = cohorts
+        self._prefill_s = 0.0  # of all steps so far
+        self._last_step_id = 0
+        self._priced_load = 0
+        self._is_compute_bound = False  # at that load
+
+    def choice(self, drafter: DrafterInfo, modes: tuple[Mode, ...]) -> ModeChoice:
+        choice = self.choices.get((drafter, modes))
+        if choice is None:
+            choice = self.choices[drafter, modes] = ModeChoice(modes)
+        self.update(choice)
+        return choice
+
+    def forget(self, drafters: set[DrafterInfo]) -> None:
+        self.choices = {key: choice for key, choice in self.choices.items() if key[0] not in drafters}
+
+    def update(self, choice: ModeChoice) -> None:
+        load = self._cohorts.load
+        if load != self._priced_load:  # pricing takes too long to repeat in every step
+            self._priced_load = load
+            self._is_compute_bound = self._cohorts.costs.compute_bound
+        choice.update(load, is_compute_bound=self._is_compute_bound)
+
+    def observe_step(
+        self, sessions: Mapping[str, Session], results: Sequence[VerifyResult], step: StepReport, now: float
+    ) -> None:
+        """Call this before the step is committed, so that a new mode applies to the next rounds."""
+        cohorts = self._cohorts
+        if step.cost_curve:
+            self._priced_load = 0
+        stepped = [
+            (session, result.outcome)
+            for result in results
+            if (session := sessions.get(result.fence.session_id)) is not None and isinstance(result.outcome, Verdict)
+        ]
+        rounds = _decoded_rounds(stepped, now - self._prefill_s)
+        prefill_s = rounds.draft_prefill_s
+        if step.tokens > rounds.rows or step.sessions > rounds.count:
+            prefill_s += max(0.0, step.duration_us / 1e6 - cohorts.curve.seconds(rounds.rows))
+        self._prefill_s += prefill_s
+        for session, _ in stepped:
+            session.times.earlier_prefill_s = self._prefill_s
+
+        # A step that only continues a prefill has no report, so its time is unknown.
+        follows_prefill = step.step_id > self._last_step_id + 1 and cohorts.load > cohorts.num_decoding
+        self._last_step_id = step.step_id
+        batch_size = max(1, rounds.count, cohorts.num_decoding)
+        seconds = max(_MIN_STEP_S, rounds.seconds - rounds.count * prefill_s) / batch_size
+        plain_token_s = cohorts.curve.seconds(batch_size) / batch_size
+        for choice, saved_rounds in rounds.saved_rounds.items():
+            # Rounds go on without waiting until the recall of their credit has taken effect.
+            is_in_effect = not choice.is_compute_bound and (rounds.has_waited or choice.mode is not Mode.WAITING)
+            if is_in_effect and plain_token_s and not follows_prefill:
+                plain_s = (rounds.count + saved_rounds) * plain_token_s
+                tokens = plain_s / cohorts.curve.seconds(choice.controller.load)  # as if at exactly that load
+                choice.controller.observe(Measurement(tokens, seconds, plain_s, rounds.draft_prefill_s))
+            self.update(choice)
+
+
+def _decoded_rounds(stepped: Sequence[tuple[Session, Verdict]], now_without_prefills: float) -> _DecodedRounds:
+    rounds = _DecodedRounds()
+    saved_rounds = rounds.saved_rounds
+    for session, verdict in stepped:
+        if not session.rounds_on_verifier:
+            continue
+        rounds.count += 1
+        rounds.rows += 1
+        rounds.seconds += now_without_prefills - (session.times.began_at - session.times.earlier_prefill_s)
+        choice = session.slot.choice
+        if choice is None:
+            continue
+        saved = 0.0
+        if verdict.verify_len and not verdict.drafter:  # the verifier has its own drafts in every mode
+            rounds.rows += verdict.verify_len
+            saved = verdict.accepted if session.head is None else session.head.saved_rounds(verdict.accepted)
+        saved_rounds[choice] = saved_rounds.get(choice, 0.0) + saved
+        if session.slot.is_awaited:
+            rounds.has_waited = True
+            rounds.draft_prefill_s = max(rounds.draft_prefill_s, session.slot.prefill_s)
+    return rounds
