@@ -95,17 +95,7 @@ class ModeController:
 
         fastest = max(others, key=self.speed)
         speed = self.speed(fastest)
-        lost_steps = current.seconds * speed - current.tokens
-        if self.mode is Mode.PLAIN:
-            has_lost = PLAIN_MARGIN * speed > self.speed(Mode.PLAIN)
-        elif self.mode is Mode.AHEAD:  # it loses through the services' CPU time, whose jitter no batch averages out
-            has_lost = lost_steps > TRIAL_LOSS_STEPS + EXCUSED_STEPS
-        else:
-            noise = 1 / math.sqrt(self.load)  # the luck of a batch's requests averages out
-            if not self._is_trial or steps_in_mode > WINDOW_STEPS:
-                lost_steps -= noise * EXCUSED_STEPS
-            has_lost = lost_steps > noise * TRIAL_LOSS_STEPS
-
+        has_lost, lost_steps = self._compare(speed, is_trial=self._is_trial and steps_in_mode <= WINDOW_STEPS)
         if has_lost:
             self._rest(lost_steps + current.draft_prefill_s * speed)
             current.write_off_prefill()
@@ -126,6 +116,21 @@ class ModeController:
         # The step curve follows longer contexts and a slower machine, which an old measurement cannot.
         by_curve = current.tokens / current.plain_s
         return min(speed, by_curve * self._step_slowdown()) if last else by_curve
+
+    def _compare(self, other_speed: float, *, is_trial: bool) -> tuple[bool, float]:
+        """Return whether the mode in use has lost to that speed, and the lost steps that its rest must make up for."""
+        current = self.measured[self.mode]
+        lost_steps = current.seconds * other_speed - current.tokens
+        if self.mode is Mode.PLAIN:
+            return PLAIN_MARGIN * other_speed > self.speed(Mode.PLAIN), lost_steps
+        if self.mode is Mode.AHEAD:
+            # It loses through the services' CPU time, whose jitter no batch averages out. A burst of new requests
+            # takes that time too, so only a trial can confirm a large loss.
+            return lost_steps > TRIAL_LOSS_STEPS + EXCUSED_STEPS, lost_steps if is_trial else 0.0
+        noise = 1 / math.sqrt(self.load)  # the luck of a batch's requests averages out
+        if not is_trial:
+            lost_steps -= noise * EXCUSED_STEPS
+        return lost_steps > noise * TRIAL_LOSS_STEPS, lost_steps
 
     def _step_slowdown(self) -> float:
         return MAX_STEP_SLOWDOWN if self.mode is Mode.AHEAD else 1.0

@@ -98,6 +98,13 @@ def test_a_trial_survives_the_round_in_which_the_drafter_catches_up():
     assert list(run(controller, 50, waiting=step(2, 1.5))[1]) == [Mode.WAITING]
 
 
+def test_drafting_ahead_resumes_soon_after_a_burst_has_slowed_its_start():
+    controller = ModeController(tuple(Mode), 64)
+    run(controller, 16, ahead=step(1, 3))
+    assert controller.mode is Mode.PLAIN
+    assert run(controller, 400, ahead=step(1.5))[0] > 1.3
+
+
 def test_a_mode_is_tried_again_after_any_loss():
     controller = ModeController(SHARED)
     controller.observe(step(1, 1e6))
