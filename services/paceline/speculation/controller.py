@@ -18,7 +18,8 @@ TRIAL_LOSS_STEPS = 1.0  # the time that a mode may lose in a trial, with one req
 EXCUSED_STEPS = 2.0  # in addition: outside a trial, or while the drafter catches up
 TRIAL_SHARE = 1 / 128  # of the time, which the trials of one mode may lose
 LONG_REST_STEPS = 1024  # the shortest of a mode other than the first, since switching has unmeasured costs too
-MAX_REST_STEPS = 4096  # so that a stall does not end a mode's trials
+MAX_REST_STEPS = 4096
+STALL_TOKENS = 16  # a stall counts for at most the usual time of this many tokens
 MAX_STEP_SLOWDOWN = 1.25  # that drafting ahead is assumed to cause, by competing with the verifier for CPU time
 PLAIN_MARGIN = 1.02  # drafts win a tie, because the next text may suit them better
 
@@ -40,8 +41,11 @@ class Measurement:
 
     def add(self, step: Measurement) -> None:
         kept = 1 - 1 / WINDOW_STEPS
+        seconds = step.seconds
+        if self.tokens > STALL_TOKENS:
+            seconds = min(seconds, (step.tokens + STALL_TOKENS) * self.seconds / self.tokens)
         self.tokens = kept * self.tokens + step.tokens
-        self.seconds = kept * self.seconds + step.seconds + (1 - kept) * self.draft_prefill_s
+        self.seconds = kept * self.seconds + seconds + (1 - kept) * self.draft_prefill_s
         self.plain_s = kept * self.plain_s + step.plain_s
         self.draft_prefill_s = kept * self.draft_prefill_s + step.draft_prefill_s
 
@@ -95,9 +99,13 @@ class ModeController:
 
         fastest = max(others, key=self.speed)
         speed = self.speed(fastest)
-        has_lost, lost_steps = self._compare(speed, is_trial=self._is_trial and steps_in_mode <= WINDOW_STEPS)
+        is_trial = self._is_trial and steps_in_mode <= WINDOW_STEPS
+        has_lost, lost_steps = self._compare(speed, is_trial=is_trial)
         if has_lost:
-            self._rest(lost_steps + current.draft_prefill_s * speed)
+            if is_trial or self.mode is Mode.WAITING:
+                self._rest(lost_steps + current.draft_prefill_s * speed)
+            else:  # a stall or a burst of new requests may be to blame, so a trial must soon confirm the loss
+                self._next_trial_at[self.mode] = self._num_steps + WINDOW_STEPS
             current.write_off_prefill()
             self._enter(fastest, is_trial=False)
         elif steps_in_mode >= TRIAL_STEPS:
@@ -123,10 +131,8 @@ class ModeController:
         lost_steps = current.seconds * other_speed - current.tokens
         if self.mode is Mode.PLAIN:
             return PLAIN_MARGIN * other_speed > self.speed(Mode.PLAIN), lost_steps
-        if self.mode is Mode.AHEAD:
-            # It loses through the services' CPU time, whose jitter no batch averages out. A burst of new requests
-            # takes that time too, so only a trial can confirm a large loss.
-            return lost_steps > TRIAL_LOSS_STEPS + EXCUSED_STEPS, lost_steps if is_trial else 0.0
+        if self.mode is Mode.AHEAD:  # it loses through the services' CPU time, whose jitter no batch averages out
+            return lost_steps > TRIAL_LOSS_STEPS + EXCUSED_STEPS, lost_steps
         noise = 1 / math.sqrt(self.load)  # the luck of a batch's requests averages out
         if not is_trial:
             lost_steps -= noise * EXCUSED_STEPS

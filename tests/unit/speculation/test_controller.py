@@ -105,6 +105,16 @@ def test_drafting_ahead_resumes_soon_after_a_burst_has_slowed_its_start():
     assert run(controller, 400, ahead=step(1.5))[0] > 1.3
 
 
+@pytest.mark.parametrize("first", [Mode.AHEAD, Mode.WAITING])
+@pytest.mark.parametrize("speed", [0.9, 1.3])
+def test_a_frozen_machine_does_not_displace_the_fastest_mode_for_long(first, speed):
+    controller = ModeController((first, Mode.PLAIN))
+    steps = {first: step(seconds=1 / speed)}
+    run(controller, 450, **steps)
+    controller.observe(step(1, 1e4))
+    assert run(controller, 1000, **steps)[0] > 0.97 * max(1, speed)
+
+
 def test_a_mode_is_tried_again_after_any_loss():
     controller = ModeController(SHARED)
     controller.observe(step(1, 1e6))

@@ -67,7 +67,10 @@ class VerifierModes:
         stepped = [
             (session, result.outcome)
             for result in results
-            if (session := sessions.get(result.fence.session_id)) is not None and isinstance(result.outcome, Verdict)
+            if (session := sessions.get(result.fence.session_id)) is not None
+            and session.verifier is not None
+            and session.verifier.epoch == result.fence.lease_epoch
+            and isinstance(result.outcome, Verdict)
         ]
         rounds = _decoded_rounds(stepped, now - self._prefill_s)
         prefill_s = rounds.draft_prefill_s

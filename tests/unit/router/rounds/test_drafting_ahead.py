@@ -185,6 +185,14 @@ def test_the_tokens_of_a_replaced_verifier_do_not_reach_the_draft_worker(router)
     assert router.play("verdict s again") == []
 
 
+def test_the_verdict_of_a_replaced_verifier_is_not_measured(router):
+    router.play("verdict s 5 lost")
+    _, stale = router.last
+    play(router, *FAILOVER, "verdict s 5 on", "wait 0.5")
+    router.rounds.on_verdicts("v", [stale], StepReport(1, 1, 1, 8000), router.now)
+    assert not router.rounds.sessions["s"].slot.choice.controller.measured
+
+
 def test_the_tree_of_an_ended_session_is_dropped(router):
     play(router, TREE, "cancel s")
     router.rounds.relay_trees(Trees.of(list(router.trees.values())))
