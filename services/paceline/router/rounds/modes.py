@@ -7,7 +7,6 @@ which no mode shortens.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.session import Session
@@ -19,16 +18,33 @@ from paceline.types.workers import DrafterInfo
 _MIN_STEP_S = 1e-6  # the reports of several steps can arrive together
 
 
-@dataclass(slots=True)
 class _DecodedRounds:
     """The rounds of a step, except those that end a prefill."""
 
-    count: int = 0
-    rows: int = 0
-    seconds: float = 0.0  # their sum, without the prefills of earlier steps
-    has_waited: bool = False
-    draft_prefill_s: float = 0.0
-    saved_rounds: dict[ModeChoice, float] = field(default_factory=dict)  # by accepted drafts
+    def __init__(self, stepped: Sequence[tuple[Session, Verdict]], now: float, total_prefill_s: float) -> None:
+        self.count = 0
+        self.rows = 0
+        self.seconds = 0.0  # their sum, without the prefills of earlier steps
+        self.has_waited = False
+        self.draft_prefill_s = 0.0
+        self.saved_rounds: dict[ModeChoice, float] = {}  # by accepted drafts
+        for session, verdict in stepped:
+            if not session.rounds_on_verifier:
+                continue
+            self.count += 1
+            self.rows += 1
+            self.seconds += now - session.times.began_at - (total_prefill_s - session.times.earlier_prefill_s)
+            choice = session.slot.choice
+            if choice is None:
+                continue
+            saved = 0.0
+            if verdict.verify_len and not verdict.drafter:  # the verifier has its own drafts in every mode
+                self.rows += verdict.verify_len
+                saved = verdict.accepted if session.head is None else session.head.saved_rounds(verdict.accepted)
+            self.saved_rounds[choice] = self.saved_rounds.get(choice, 0.0) + saved
+            if session.slot.is_awaited:
+                self.has_waited = True
+                self.draft_prefill_s = max(self.draft_prefill_s, session.slot.prefill_s)
 
 
 class VerifierModes:
@@ -72,13 +88,14 @@ class VerifierModes:
             and session.verifier.epoch == result.fence.lease_epoch
             and isinstance(result.outcome, Verdict)
         ]
-        rounds = _decoded_rounds(stepped, now - self._prefill_s)
+        rounds = _DecodedRounds(stepped, now, self._prefill_s)
         prefill_s = rounds.draft_prefill_s
         if step.tokens > rounds.rows or step.sessions > rounds.count:
             prefill_s += max(0.0, step.duration_us / 1e6 - cohorts.curve.seconds(rounds.rows))
         self._prefill_s += prefill_s
         for session, _ in stepped:
-            session.times.earlier_prefill_s = self._prefill_s
+            if session.times.earlier_prefill_s != self._prefill_s:
+                session.times.mark_prefills(self._prefill_s)
 
         # A step that only continues a prefill has no report, so its time is unknown.
         follows_prefill = step.step_id > self._last_step_id + 1 and cohorts.load > cohorts.num_decoding
@@ -94,26 +111,3 @@ class VerifierModes:
                 tokens = plain_s / cohorts.curve.seconds(choice.controller.load)  # as if at exactly that load
                 choice.controller.observe(Measurement(tokens, seconds, plain_s, rounds.draft_prefill_s))
             self.update(choice)
-
-
-def _decoded_rounds(stepped: Sequence[tuple[Session, Verdict]], now_without_prefills: float) -> _DecodedRounds:
-    rounds = _DecodedRounds()
-    saved_rounds = rounds.saved_rounds
-    for session, verdict in stepped:
-        if not session.rounds_on_verifier:
-            continue
-        rounds.count += 1
-        rounds.rows += 1
-        rounds.seconds += now_without_prefills - (session.times.began_at - session.times.earlier_prefill_s)
-        choice = session.slot.choice
-        if choice is None:
-            continue
-        saved = 0.0
-        if verdict.verify_len and not verdict.drafter:  # the verifier has its own drafts in every mode
-            rounds.rows += verdict.verify_len
-            saved = verdict.accepted if session.head is None else session.head.saved_rounds(verdict.accepted)
-        saved_rounds[choice] = saved_rounds.get(choice, 0.0) + saved
-        if session.slot.is_awaited:
-            rounds.has_waited = True
-            rounds.draft_prefill_s = max(rounds.draft_prefill_s, session.slot.prefill_s)
-    return rounds

@@ -36,6 +36,9 @@ class RoundTimes:
     def mark_ready(self, now: float) -> None:
         self.ready_at = now
 
+    def mark_prefills(self, total_s: float) -> None:
+        self.earlier_prefill_s = total_s
+
     def mark_sent(self, now: float) -> None:
         self.sent_at = now
 
