@@ -206,7 +206,8 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
                     continue
                 results = [wire.to_verify_result(self.verify(task)) for task in tasks]
                 rows = sum(1 + len(task.proposal.tokens) for task in tasks)
-                step = StepReport(1, len(tasks), rows, int(self.script.step_s * 1e6))
+                # Without a duration the router measures no speed, so it keeps waiting for drafts on any machine.
+                step = StepReport(1, len(tasks), rows)
                 yield verifier.VerifyBatchResult(results=results, step=wire.to_step(step), leaving=self.leaving)
         finally:
             reader.cancel()
