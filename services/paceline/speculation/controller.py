@@ -54,7 +54,7 @@ class Measurement:
         self.draft_prefill_s = 0.0
 
     def as_catching_up(self) -> Measurement:
-        """Count a short delay as a prefill: after a rest, the drafter must first read the text that it missed."""
+        """Count a short delay as a prefill: the drafter must first read the text that it lacks."""
         limit_s = EXCUSED_STEPS * self.plain_s / self.tokens
         lost_s = min(max(0.0, self.seconds - self.plain_s), limit_s)
         return Measurement(self.tokens, self.seconds - lost_s, self.plain_s, self.draft_prefill_s + lost_s)
@@ -86,7 +86,8 @@ class ModeController:
         self._enter(self.modes[0], is_trial=True)
 
     def observe(self, step: Measurement) -> None:
-        if self.mode is Mode.WAITING and self._num_steps == self._entered_at > 0:
+        may_be_behind = self._entered_at > 0 or self.load > 1  # after a rest, or after a burst of prompts
+        if self.mode is Mode.WAITING and self._num_steps == self._entered_at and may_be_behind:
             step = step.as_catching_up()
         current = self.measured.setdefault(self.mode, Measurement())
         current.add(step)

@@ -115,6 +115,12 @@ def test_a_frozen_machine_does_not_displace_the_fastest_mode_for_long(first, spe
     assert run(controller, 1000, **steps)[0] > 0.97 * max(1, speed)
 
 
+def test_a_batch_survives_a_first_round_that_comes_before_the_draft_models_prefills():
+    controller = ModeController(SHARED, 32)
+    controller.observe(step(1, 2))
+    assert list(run(controller, 50, waiting=step(2, 1.5))[1]) == [Mode.WAITING]
+
+
 def test_a_mode_is_tried_again_after_any_loss():
     controller = ModeController(SHARED)
     controller.observe(step(1, 1e6))
