@@ -18,10 +18,10 @@
 ablation:
   "all deciders, against K = 4, at its best load": 1.16
   "all deciders, against K = 4, at its worst load": 1.02
-  "controller, against always waiting, at its best load": 1.08
-  "controller, against always waiting, at its worst load": 0.93
+  "controller, against always waiting, at its best load": 1.02
+  "controller, against always waiting, at its worst load": 0.97
   "draft length, against 4 tokens, at its best load": 1.06
-  "draft length, against 4 tokens, at its worst load": 0.95
+  "draft length, against 4 tokens, at its worst load": 0.98
   "prefill policy, against prefilling at once, at its best load": 1.08
   "prefill policy, against prefilling at once, at its worst load": 0.97
   "choice of proposer, against the model alone, at its best load": 1.13
@@ -59,10 +59,7 @@ ahead_simulated:
   "speedup over *": 1.34
 
 ablation_modes:
-  "one GPU, 32 streams, *": 0.88
-  "GPU, 1 stream, only lookups, *": 0.9
-  "services on one core, 16 streams, *": 0.65
-  "services on one core, 64 streams, *": 0.38
+  "services on one core, 64 streams, *": 0.91
 
 audit:
   "token rate, *": 4.5
@@ -258,8 +255,8 @@ load_smollm2_360m_instruct_w8a8:
   "1 streams, *": 0.92
   "4 streams, *": 0.91
   "16 streams, *": 0.92
-  "32 streams, *": 0.88
-  "control, *": 0.011
+  "32 streams, *": 0.92
+  "control, *": 0.022
 
 load_smollm3_3b:
   "1 streams, *": 1.29
@@ -320,6 +317,12 @@ pace_faults:
 pace_guarded:
   "*, guarded / default, *": 0.75
 
+pace_off:
+  "good drafts, 1 at *": 2.15
+  "good drafts, 16 at *": 1.5
+  "good drafts, 64 at *": 1.09
+  "*, default / off, *": 0.91
+
 pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
   "served step time *": 1.39
   "sessions per message": 10
@@ -347,6 +350,9 @@ pace_replayed:
 pace_serve:
   "HTTP, 16 at a time, *": 1.24
   "HTTP, 64 at a time, *": 0.6
+
+pace_shared:
+  "*, shared / own, *": 0.6
 
 pair_auto_chinese:
   "median speedup": 1.19
