@@ -211,6 +211,8 @@ async def a_killed_replica_breaks_its_streams_and_comes_back(ready: ReadyLine, v
     outcomes = await bounded(asyncio.gather(*streams))
     verifier.finishing = False
     assert set(outcomes) == {grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE}, outcomes  # all on one replica: 2^-19
+    # A dying process can close its connections before its listeners, which the kernel still gives new ones to.
+    await until(lambda: not psutil.pid_exists(ready.pids[0]), "the killed replica to be gone")
     assert [token async for token in generate(ready.address, 2)] == [3, 4]
 
     async def another() -> bool:
