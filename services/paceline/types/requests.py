@@ -252,6 +252,7 @@ class Started:
     class_changed: bool = False  # the numerics class differs from the initial one
     sampling: SamplingParams = field(default_factory=SamplingParams)  # with defaults resolved
     route: RouteChoice | None = None
+    traceparent: str = ""  # W3C context of the request's span, if it is sampled
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
