@@ -16,8 +16,8 @@ from paceline.audit.shared_inputs import InputUnpacker
 from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
 from paceline.types.messages import HEAD
+from paceline.types.response_ids import possible_request_ids
 
-RESPONSE_ID_PREFIXES = ("chatcmpl-", "cmpl-", "resp_", "msg_")  # The HTTP API puts one before the request id.
 MAX_FINDINGS = 8  # per response
 _SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
 _ROUND = b' {"kind":"round","session":"'
@@ -306,7 +306,7 @@ def find_responses(
 
     Raises NotFound if there is none, or InvalidRequest if it may be in a file of a newer format.
     """
-    ids = (request_id, *(request_id.removeprefix(p) for p in RESPONSE_ID_PREFIXES if request_id.startswith(p)))
+    ids = possible_request_ids(request_id)
     errors: list[Exception] = []
 
     def on_unreadable(path: Path, error: Exception) -> None:

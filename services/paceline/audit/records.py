@@ -91,7 +91,7 @@ class SessionRecords:
             "max_draft_tokens": request.speculation.max_draft_tokens,
             "replay_of": request.baggage.get(REPLAY_OF, ""),
             "prompt_version": request.baggage.get(PROMPT_VERSION, ""),
-            "trace_id": fact.trace.traceparent[3:35],
+            "trace_id": fact.trace.trace_id,
             "content": request.content,
             "resumed_at": len(self._resumed_tokens),
             "resumed": request.resume is not None,

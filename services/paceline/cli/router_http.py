@@ -37,17 +37,26 @@ class RouterHttp:
     tls: ssl.SSLContext | None = None
 
     def get_json(self, path: str) -> Any:
+        return self._parse(path, self.get_text(path))
+
+    def post_json(self, path: str, body: object) -> Any:
+        return self._parse(path, self._request("POST", path, body))
+
+    def get_text(self, path: str) -> str:
+        return self._request("GET", path)
+
+    def _parse(self, path: str, text: str) -> Any:
         try:
-            return json.loads(self.get_text(path))
+            return json.loads(text)
         except ValueError as error:
             raise Failure(f"{self.url}{path}: the server is not a Paceline router") from error
 
-    def get_text(self, path: str) -> str:
+    def _request(self, method: str, path: str, body: object = None) -> str:
         api_key = self.api_key or os.environ.get("PACELINE_API_KEY")  # as the SDK does
         headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
         try:
             with create_client(httpx, self.tls, base_url=self.url, timeout=self.timeout_s, headers=headers) as web:
-                return str(web.get(path).raise_for_status().text)
+                return str(web.request(method, path, json=body).raise_for_status().text)
         except BrokenSetting as error:
             raise Failure(f"{self.url}{path}: {error}") from error
         except httpx.HTTPStatusError as error:

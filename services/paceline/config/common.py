@@ -26,9 +26,9 @@ class Telemetry(StrictConfig):
     """Headers sent with every export, such as {authorization: "Bearer ${TOKEN}"}."""
     otlp_ca_file: str = ""
     """CA bundle for verifying the collector. Defaults to the standard trust roots."""
-    level: Literal["off", "request", "round", "step"] = "step"
-    """Trace detail: `request` is one span per request, `round` adds one per round with its tokens, and `step` adds the
-    workers' spans."""
+    level: Literal["off", "request", "phase", "round", "step"] = "phase"
+    """Trace detail, which the router decides: `request` is one span per request, `phase` adds its waits, prefill and
+    stretches of decoding with every token's model, `round` adds a span per round, and `step` the workers' spans."""
     slow_s: float = Field(30.0, gt=0)
     """Requests slower than this are traced even if not sampled, as are failed, lossy, resumed and drifted ones."""
     sample_ratio: float | None = Field(None, ge=0, le=1)

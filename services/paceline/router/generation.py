@@ -19,9 +19,11 @@ from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.metering import Metering
 from paceline.speculation.prediction import PredictionUsage
+from paceline.telemetry import names
 from paceline.types.deadline import Deadline
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.facts import RequestFact
+from paceline.types.messages import NO_TRACE
 from paceline.types.requests import Chunk, Completed, Request, Started, StreamEvent
 
 MAX_OPENING_PAUSE_S = 0.05
@@ -52,6 +54,7 @@ class Generation:
         self._refused_models: set[str] = set()
         self._openings = asyncio.Semaphore()
         self._last_opening_s = 0.0
+        self._trace = NO_TRACE  # of the latest attempt; all share one trace
 
     async def events(self, request: Request, choice: ChoiceMeter) -> AsyncGenerator[StreamEvent, None]:
         """Route a choice, and return the generator of its events."""
@@ -72,17 +75,18 @@ class Generation:
             return Deadline(at=self._clock() + timeout_s)
         return Deadline(progress_timeout_s=config.progress_timeout_s)
 
-    async def _attempt(  # noqa: C901 - it shows the path of a chunk from top to bottom
+    async def _attempt(  # noqa: C901, PLR0912 - it shows the path of a chunk from top to bottom
         self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt
     ) -> AsyncGenerator[StreamEvent, None]:
         """Serve a choice with the one model that the attempt names."""
         context, request, auditor = self._context, attempt.request, self._context.monitors.auditor
         arrived_at = self._clock()
-        span = context.spans.start_request(request, context.monitors.versions())
-        fact = choice.fact = RequestFact(request=request, trace=span.trace(), buffered=self._meter.buffered)
+        span = context.spans.start_request(request, context.monitors.versions(), self._trace)
+        self._trace = span.trace()
+        fact = choice.fact = RequestFact(request=request, trace=self._trace, buffered=self._meter.buffered)
         queue = turn = None
         try:
-            await self._admit(choice, attempt, deadline)
+            await self._admit(choice, span, attempt, deadline)
             fact.admitted_s = self._clock() - arrived_at
             async with self._turn_to_open(request.tenant):
                 queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
@@ -96,11 +100,13 @@ class Generation:
                     event = count_usage(prediction, event)
                 if isinstance(event, Chunk):
                     choice.deliver(event.tokens)
+                    if request.tools is not None:
+                        span.add_deltas(event.deltas)
                     if not queue.is_gathering and _has_shown_output(fact, event):
                         queue.start_gathering()
                 elif isinstance(event, Started):
                     choice.start()
-                    event = replace(event, route=request.route)
+                    event = replace(event, route=request.route, traceparent=span.sampled_traceparent())
                 else:
                     event = await self._complete(choice, event, arrived_at, deadline)
                 yield event
@@ -137,7 +143,7 @@ class Generation:
                 raise
             self._last_opening_s = self._clock() - started_at
 
-    async def _admit(self, choice: ChoiceMeter, attempt: Attempt, deadline: Deadline) -> None:
+    async def _admit(self, choice: ChoiceMeter, span: RequestSpan, attempt: Attempt, deadline: Deadline) -> None:
         request, metering = attempt.request, self._context.metering
         self._meter.raise_if_interrupted()
         choice.fact.model = self._preparation.model(request).model_id
@@ -145,7 +151,7 @@ class Generation:
             metering.refuse_if_spent(request)
         prompt = await self._preparation.check(request)
         try:
-            await self._preparation.once("grant", partial(self._grant, choice, deadline))
+            await self._preparation.once("grant", partial(self._grant, choice, span, deadline))
             timeout_s = deadline.timeout_s(self._clock())
             await metering.admit(choice, prompt.max_work, timeout_s, partial(self._queue_time_left_s, deadline))
         except PacelineError:
@@ -156,7 +162,7 @@ class Generation:
         """A queued request makes progress while verifiers work, since that ends the requests that hold the slots."""
         return deadline.expiry(self._context.preparation.workers.last_step_at) - self._clock()
 
-    async def _grant(self, choice: ChoiceMeter, deadline: Deadline) -> None:
+    async def _grant(self, choice: ChoiceMeter, span: RequestSpan, deadline: Deadline) -> None:
         """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
         request, metering = choice.fact.request, self._context.metering
         requests = self._meter.requests or [choice.request]
@@ -164,7 +170,9 @@ class Generation:
             spec, _ = await self._preparation.resolve(request, deadline)
             await metering.redeem(self.bill, choice, spec)
         if request.quota.budgets or requests[-1].prompt_index:
+            span.begin_phase(names.TOKENIZE)
             sizes = await self._preparation.sizes(requests, deadline)
+            span.begin_phase(names.QUEUE)
             if request.quota.budgets:
                 await metering.reserve(self.bill, choice, sizes, deadline.timeout_s(self._clock()))
 
@@ -172,13 +180,14 @@ class Generation:
         self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: Deadline
     ) -> tuple[EventQueue, ChatTurn, PredictionUsage | None]:
         context, fact = self._context, choice.fact
+        span.begin_phase(names.TOKENIZE)
         prompt = await self._preparation.check(fact.request)
         spec, finish = await self._preparation.resolve(fact.request, deadline)
         spec = replace(
             spec,
             deadline=deadline.at,
             progress_timeout_s=deadline.progress_timeout_s,
-            trace=fact.trace,
+            trace=fact.trace if fact.trace.is_sampled else NO_TRACE,
             arrived_at=arrived_at,
         )
         turn = prompt.turn
@@ -192,7 +201,10 @@ class Generation:
         if self._meter.requests and self._meter.requests[-1].choice:
             fact.prompt_cache = prompt.audit_cache
         context.sessions.bind(fact, spec, prompt.codec)
-        context.spans.bind_session(span, spec.session_id, spec.sampling)
+        reader = None
+        if prompt.codec is not None and fact.request.content == "text":
+            reader = prompt.codec.detokenizer(spec.prompt + spec.committed, special=True)
+        context.spans.bind_session(span, spec.session_id, spec.sampling, reader)
         delivery = fact.request.delivery
         if delivery.is_stream and not context.preparation.config.stream_merge_ms:
             delivery = replace(delivery, max_rounds=1)

@@ -289,9 +289,12 @@ class Router:
         return self._driver.chat_format(self._workers.resolve(model))
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
+        request = replace(request, content=content_policy(self.config, request))
+        # The error's message can quote the client's text, so the span has it only if it may have text.
+        span = self._spans.start_request(request if request.content == "text" else replace(request, content="hashes"))
+        self._spans.end_request(span, error)
         if self._monitors.auditor is not None:
-            request = replace(request, content=content_policy(self.config, request))
-            self._monitors.auditor.request_ended(RequestFact(request=request, outcome=error))
+            self._monitors.auditor.request_ended(RequestFact(request=request, trace=span.trace(), outcome=error))
 
     def num_requests(self, tenant: str) -> int:
         return self._slots.num_requests(tenant)

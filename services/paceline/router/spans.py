@@ -7,14 +7,25 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from paceline.router.rounds.actions import RoundObserver
-from paceline.types.messages import Trace
+from paceline.text.output_processor import TokenReader
+from paceline.types.chat import Delta
+from paceline.types.messages import NO_TRACE, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Completed, Request
 
 
 class RequestSpan(Protocol):
     def trace(self) -> Trace:
-        """Return the parent context for the request's round spans and for worker spans outside rounds."""
+        """Return the span's context. It is marked as sampled if workers should record spans under it."""
+
+    def sampled_traceparent(self) -> str:
+        """Return the span's context for the client, or an empty string unless the request is sampled."""
+
+    def begin_phase(self, name: str, /) -> None:
+        """Name what the request does from now on. Once it has a session, the phases follow from its rounds."""
+
+    def add_deltas(self, deltas: Sequence[Delta], /) -> None:
+        """Record the tool calls in the next part of the parsed output."""
 
 
 class RouterSpans(Protocol):
@@ -27,13 +38,16 @@ class RouterSpans(Protocol):
     def lost(self) -> int:
         """The number of spans that reached no collector."""
 
-    def start_request(self, request: Request, versions: Mapping[str, str] | None = None, /) -> RequestSpan: ...
+    def start_request(
+        self, request: Request, versions: Mapping[str, str] | None = None, sibling: Trace = NO_TRACE, /
+    ) -> RequestSpan:
+        """``sibling`` is the context of another choice or attempt of the same client request, whose trace it shares."""
 
     def record_decision(self, session_id: str, message: str, guardrails_version: str, /) -> None:
         """Record a guardrail decision. ``session_id`` is empty if no session triggered it."""
 
-    def bind_session(self, span: Any, session_id: str, sampling: SamplingParams, /) -> None:
-        """Record the request's session and its resolved sampling parameters, including the seed."""
+    def bind_session(self, span: Any, session_id: str, sampling: SamplingParams, reader: TokenReader | None, /) -> None:
+        """Record the request's session and its resolved sampling parameters. ``reader`` decodes its output."""
 
     def end_request(self, span: Any, outcome: Completed | BaseException, /, *, drifted: bool = False) -> None: ...
 
@@ -45,12 +59,19 @@ class _NoSpan:
     def trace(self) -> Trace:
         return self.parent
 
+    def sampled_traceparent(self) -> str:
+        return ""
+
+    def begin_phase(self, name: str) -> None: ...
+
+    def add_deltas(self, deltas: Sequence[Delta]) -> None: ...
+
 
 class NoSpans:
     observers: Sequence[RoundObserver] = ()
     lost = 0
 
-    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> RequestSpan:
+    def start_request(self, request: Request, *args: object) -> RequestSpan:
         return _NoSpan(request.trace)
 
     def _ignore(self, *args: object, **kwargs: object) -> None: ...

@@ -4,6 +4,11 @@
 The trace of one request::
 
     paceline.generate                     router: the request
+      paceline.queue, .tokenize, …        router: its consecutive phases
+      paceline.decode                     router: a stretch of tokens, with their models
+
+The level ``round`` adds the first of these, and ``step`` adds all::
+
       paceline.round                      router: draft → verify → commit
         paceline.draft                    draft worker
         paceline.verify ──link──┐         verifier: the round's share of one step
@@ -13,14 +18,23 @@ The trace of one request::
 SCHEMA_URL = "https://opentelemetry.io/schemas/1.38.0"  # later versions of the conventions rename some attributes
 
 # Spans
-GENERATE = "paceline.generate"  # one request, from its arrival to its last token
+GENERATE = "paceline.generate"  # one choice on one model, from its arrival to its last token
+QUEUE = "paceline.queue"  # checks, and the wait for a budget and a concurrency slot on the router
+TOKENIZE = "paceline.tokenize"  # rendering and tokenizing the prompt
+VERIFIER_QUEUE = "paceline.verifier_queue"  # opening the session, and the wait for a step with room for it
+CACHE_LOAD = "paceline.cache_load"  # finding the prefix in the cache tiers, and loading it
+DRAFT_WAIT = "paceline.draft_wait"  # the wait for drafts before a prefill
+PREFILL = "paceline.prefill"  # from the first step on a verifier to its first token
+DECODE = "paceline.decode"  # consecutive rounds on one verifier
+FAILOVER = "paceline.failover"  # from the last token of one verifier until the session is open again
+TOOL_CALL = "paceline.tool_call"  # the model writes a call; it overlaps decoding
 ROUND = "paceline.round"  # one round of one session; carries the per-token arrays
 DRAFT = "paceline.draft"  # one session's share of a drafter run
 VERIFY = "paceline.verify"  # one session's share of a step; a round that needs prefill has several
 STEP = "paceline.step"  # one forward pass of the target; recorded only if it contains a traced round
 GUARDRAIL = "paceline.guardrail"  # one guardrail decision, under the request that caused it; its event has the message
 AUTOSCALE = "paceline.autoscale"  # one autoscaler decision; its event has the message
-REASON = "paceline.reason"  # attribute of paceline.autoscale
+REASON = "paceline.reason"  # attribute of paceline.autoscale and paceline.failover
 
 # Resource
 SERVICE_NAME = "service.name"  # paceline-router, paceline-draft, paceline-verifier or paceline-autoscaler
@@ -41,16 +55,26 @@ TOOL_DEFINITIONS = "gen_ai.tool.definitions"  # JSON with the type and name of e
 INPUT_MESSAGES = "gen_ai.input.messages"  # the last messages as JSON; only under the content policy `text`
 # The response, likewise. Other content policies record only the names of called tools.
 OUTPUT_MESSAGES = "gen_ai.output.messages"
+RESPONSE_ID = "gen_ai.response.id"  # such as `chatcmpl-…`; over gRPC, the request id
+TIME_TO_FIRST_CHUNK = "gen_ai.response.time_to_first_chunk"  # seconds until the first token was committed
 RESPONSE_MODEL = "gen_ai.response.model"  # the target model
 RESPONSE_FINISH_REASONS = "gen_ai.response.finish_reasons"  # `stop` or `length`, one per choice
 USAGE_INPUT_TOKENS = "gen_ai.usage.input_tokens"
 USAGE_OUTPUT_TOKENS = "gen_ai.usage.output_tokens"
+USAGE_CACHED_TOKENS = "gen_ai.usage.cache_read.input_tokens"
+USAGE_REASONING_TOKENS = "gen_ai.usage.reasoning.output_tokens"  # omitted if 0
 ERROR_TYPE = "error.type"  # class of the error that ended the span; the span's status has the message
+
+# GenAI conventions, on paceline.tool_call
+TOOL_NAME = "gen_ai.tool.name"
+TOOL_CALL_ID = "gen_ai.tool.call.id"
 
 # Identifiers
 REQUEST_ID = "paceline.request_id"  # as returned to the client
 TENANT = "paceline.tenant"
 SESSION_ID = "paceline.session_id"
+CHOICE = "paceline.choice"  # omitted if 0
+PROMPT_INDEX = "paceline.prompt_index"  # within a batch; omitted if 0
 
 # On paceline.generate, if the request named a route. Each model that is tried has its own span.
 ROUTE = "paceline.route"  # the alias
@@ -64,7 +88,9 @@ ROUNDS = "paceline.rounds"  # rounds whose verdict arrived
 MISSED_DRAFTS = "paceline.missed_drafts"  # rounds that requested a draft and continued without one
 TAU = "paceline.tau"  # mean committed tokens per round that verified a draft; omitted if there was no such round
 DRAFTERS = "paceline.drafters"  # whose drafts were verified; sorted and comma-separated, as Jaeger cannot search arrays
-AUTHORS = "paceline.authors"  # run-length encoding of the model behind each token: `small×3 big×1`; also on each round
+AUTHORS = "paceline.authors"  # the models of the first tokens, as `small×3 big×1`; whole on each stretch and round
+TOKENS_BY_MODEL = "paceline.tokens_by_model"  # of the whole output, as `small×1400 big×600`
+FAILOVERS = "paceline.failovers"  # omitted if 0
 # Any of the next four, or paceline.lossy, causes a request to be traced even if it was not sampled.
 FAILED = "paceline.failed"
 SLOW = "paceline.slow"
@@ -72,9 +98,24 @@ RESUMED = "paceline.resumed"  # by the client on this router, or by the router o
 DRIFT = "paceline.drift"  # a guardrail had fired on its drafter, or made a decision because of this request
 
 # Attribute name prefixes, on paceline.generate
+SECONDS = "paceline.seconds."  # + a phase, such as `queue`: its total, unless that rounds to 0 ms
 VERSIONS = "paceline.version."  # + `config` (hash of the router's configuration) or `guardrails` (version and hash)
 BAGGAGE = "paceline.baggage."  # + each key of the client's W3C baggage
 CUT = "paceline.cut."  # + what was truncated: `rounds`, `authors` (tokens), message `parts` and `characters`, `baggage`
+
+# On paceline.decode, with MODEL_ID (the target) and VERIFIER, and after drafting VERIFIED, ACCEPTED and MISSED_DRAFTS
+DECODE_POSITION = "paceline.decode.position"  # zero-based index of its first token in the output
+DECODE_ROUND_ID = "paceline.decode.round_id"  # of its first round; the others follow consecutively
+# A word for each round, such as `T 0:AAC`: the index of its proposer, if any, and the initial of each token's source.
+DECODE_ROUNDS = "paceline.decode.rounds"
+DECODE_PROPOSERS = "paceline.decode.proposers"  # JSON list of [drafter, model id]
+DECODE_IDS = "paceline.decode.token_ids"  # separated by spaces; omitted under the content policy `hashes`
+DECODE_DRAFT_WAIT_US = "paceline.decode.draft_wait_us"  # total time that the router waited for drafts
+DECODE_LONGEST_GAP_US = "paceline.decode.longest_gap_us"  # between two rounds, unless the client was slow to read
+# Only under the content policy `text`:
+TEXT = "paceline.text"  # for searching; it repeats the start of a word that began in the previous stretch
+WORDS = "paceline.words"  # JSON object with the position, models and text of each run of tokens
+DECODE_TEXT_LENGTHS = "paceline.decode.text_lengths"  # characters of each token
 
 # On paceline.round. Drafted, verified and accepted are also on paceline.generate, as totals.
 ROUND_ID = "paceline.round.id"  # increases with each round of a lease

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 Service = Literal["router", "draft", "verifier", "autoscaler"]
 Fact = TypeVar("Fact")
 
-QUEUE_SPANS = 2048
-BATCH_SPANS = 64  # at up to 40 KB each (see router_spans), a batch stays below collectors' 4 MiB message limit
+QUEUE_SPANS = 8192
+BATCH_SPANS = 64  # at up to 40 KB each (see round_spans), a batch stays below collectors' 4 MiB message limit
 SCHEDULE_DELAY_MS = 1000
 EXPORT_DEADLINE_S = 5.0  # retries included
 FLUSH_DEADLINE_S = 3.0
@@ -90,15 +90,24 @@ class Tracing:
         """Number of spans that did not reach the collector."""
         return 0 if self._processor is None else self._processor.lost
 
+    def start_server_span(self, name: str, caller: Trace, sibling: Trace, start_ns: int) -> Span:
+        """Start a span that is subject to sampling. Without a caller's trace it joins that of ``sibling``, if any."""
+        assert self._sampler is not None, "tracing is disabled"
+        self._sampler.override(int(sibling.trace_id or "0", 16))
+        try:
+            return self.tracer.start_span(name, extract(caller), SpanKind.SERVER, start_time=start_ns)
+        finally:
+            self._sampler.override()
+
     def start_forced_span(self, trace: Trace, name: str, parent: Context | None, kind: SpanKind, start_ns: int) -> Span:
         """Start a span that bypasses sampling. It takes its ids from ``trace``, unless that is empty."""
         assert self._sampler is not None, "tracing is disabled"
         _, trace_id, span_id, _ = (trace.traceparent or "0-0-0-0").split("-")
-        self._sampler.forced_ids = int(trace_id, 16), int(span_id, 16)
+        self._sampler.override(int(trace_id, 16), int(span_id, 16), keep=True)
         try:
             return self.tracer.start_span(name, parent, kind, start_time=start_ns)
         finally:
-            self._sampler.forced_ids = None
+            self._sampler.override()
 
     def shutdown(self, timeout_s: float = FLUSH_DEADLINE_S) -> bool:
         """Flush queued spans, blocking for at most ``timeout_s``, and return whether that finished in time.
@@ -147,7 +156,7 @@ def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
         sampler=sampler,
         resource=create_resource(service, incarnation),
         shutdown_on_exit=False,
-        span_limits=SpanLimits(max_span_attributes=64, max_links=MAX_LINKS, max_events=16),
+        span_limits=SpanLimits(max_span_attributes=128, max_links=MAX_LINKS, max_events=16),
     )
     max_queued = environment.batch_option("MAX_QUEUE_SIZE", QUEUE_SPANS)
     processor = sdk.CountingProcessor(

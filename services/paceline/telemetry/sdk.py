@@ -22,19 +22,34 @@ from paceline_client.proxies import DIRECT, is_local_host
 from paceline.config.common import Telemetry
 from paceline.runtime import network_settings
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.telemetry import names
 from paceline.telemetry.environment import Destination
 from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 
 _GRPC_COMPRESSION = {"gzip": grpc.Compression.Gzip, "deflate": grpc.Compression.Deflate}
+# A span is dropped once this share of the queue is taken. That keeps room for the spans that explain a request, and
+# above all for its root, without which no search finds it.
+_QUEUE_SHARES = {
+    names.ROUND: 0.25,
+    names.DECODE: 0.5,
+    names.QUEUE: 0.75,
+    names.TOKENIZE: 0.75,
+    names.VERIFIER_QUEUE: 0.75,
+    names.CACHE_LOAD: 0.75,
+    names.DRAFT_WAIT: 0.75,
+    names.PREFILL: 0.75,
+    names.FAILOVER: 0.75,
+    names.TOOL_CALL: 0.75,
+}
 
 
 class OverridableSampler(RandomIdGenerator, Sampler):
-    """Generates ids and makes head-sampling decisions, both at random unless ``forced_ids`` is set.
+    """Generates ids and makes head-sampling decisions, both at random unless they are overridden.
 
-    A span that is created after the fact sets ``forced_ids``: other spans may already refer to its ids, and it must be
-    kept. This is safe because one thread creates all spans of a service.
+    Other spans may already refer to the ids of a span that is created after the fact, so it must be kept. Overriding is
+    safe because one thread creates all spans of a service.
 
     Args:
         ratio: The fraction of root spans to sample. None leaves the choice of sampler to ``OTEL_TRACES_SAMPLER``.
@@ -46,16 +61,22 @@ class OverridableSampler(RandomIdGenerator, Sampler):
             if ratio is None
             else ParentBased(TraceIdRatioBased(ratio))
         )
-        self.forced_ids: tuple[int, int] | None = None  # trace id and span id; 0 means random
+        self.override()
+
+    def override(self, trace_id: int = 0, span_id: int = 0, *, keep: bool = False) -> None:
+        """An id of 0 is generated at random."""
+        self._trace_id = trace_id
+        self._span_id = span_id
+        self._keep = keep
 
     def generate_trace_id(self) -> int:
-        return (self.forced_ids and self.forced_ids[0]) or super().generate_trace_id()
+        return self._trace_id or super().generate_trace_id()
 
     def generate_span_id(self) -> int:
-        return (self.forced_ids and self.forced_ids[1]) or super().generate_span_id()
+        return self._span_id or super().generate_span_id()
 
     def should_sample(self, *arguments: Any, **options: Any) -> SamplingResult:
-        return (ALWAYS_ON if self.forced_ids else self._head).should_sample(*arguments, **options)
+        return (ALWAYS_ON if self._keep else self._head).should_sample(*arguments, **options)
 
     def get_description(self) -> str:
         return self._head.get_description()
@@ -86,13 +107,14 @@ class CountingExporter(SpanExporter):
 
 
 class CountingProcessor(BatchSpanProcessor):
-    """Drops spans itself when the queue is full, because the SDK does not report how many it drops."""
+    """Drops spans itself as the queue fills, because the SDK neither chooses among them nor reports their number."""
 
     def __init__(self, exporter: SpanExporter, *, max_queued: int, batch_size: int, delay_ms: float) -> None:
         self.exporter = CountingExporter(exporter)
         self._max_queued = max_queued
         self._num_queued = 0
         self._num_dropped = 0
+        self._warn = RateLimitedLogger(log)
         super().__init__(self.exporter, max_queued, delay_ms, batch_size)
 
     @property
@@ -100,8 +122,9 @@ class CountingProcessor(BatchSpanProcessor):
         return self._num_dropped + self.exporter.num_failed
 
     def on_end(self, span: ReadableSpan) -> None:
-        if self._num_queued - self.exporter.num_received >= self._max_queued:
+        if self._num_queued - self.exporter.num_received >= self._max_queued * _QUEUE_SHARES.get(span.name, 1.0):
             self._num_dropped += 1
+            self._warn("%d spans were dropped so far, because the collector does not keep up", self._num_dropped)
         else:
             self._num_queued += 1
             super().on_end(span)

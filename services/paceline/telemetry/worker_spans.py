@@ -22,8 +22,7 @@ class DraftSpans:
         if not self._tracing.enabled:
             return
         for part in run.parts:
-            context = extract(part.trace)
-            if is_sampled(context):
+            if part.trace.is_sampled and is_sampled(context := extract(part.trace)):
                 self._record_draft(run, part, context)
 
     def _record_draft(self, run: DraftRun, part: DraftPart, context: Context) -> None:

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
-from paceline.types.messages import NO_TRACE, StepReport, Trace
+from paceline.types.messages import NO_TRACE, StepReport, Timing, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import NO_WAITS, Committed, Completed, Request, Waits
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -81,6 +81,17 @@ class LateDraftScore:
     is_refuted: bool  # the token after those differs
 
 
+DRAINING = "the verifier is draining"  # the one reason for a failover that is no fault
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """How a session came to a verifier, or lost it."""
+
+    failover: str = ""  # why it left the previous one; empty if there was none
+    timing: Timing = field(default_factory=Timing)  # of its first round
+
+
 @static_frozen_dataclass(frozen=True, slots=True)
 class RoundFact:
     """One round of a session, once it is over."""
@@ -100,6 +111,7 @@ class RoundFact:
     ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
     late_score: LateDraftScore | None = None
+    placement: Placement | None = None  # set in the first round on a verifier, and in one that was lost with it
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,6 +66,14 @@ class Trace:
     traceparent: str = ""
     tracestate: str = ""
 
+    @property
+    def trace_id(self) -> str:
+        return self.traceparent[3:35]
+
+    @property
+    def is_sampled(self) -> bool:
+        return self.traceparent[54:55] in {"1", "3", "5", "7", "9", "b", "d", "f"}  # the lowest bit of the flags
+
 
 NO_TRACE = Trace()
 
@@ -148,6 +156,7 @@ class Timing:
     queue_us: int = 0
     step_us: int = 0
     residence_us: int = 0
+    cache_load_us: int | None = None  # set in a lease's first round on a verifier
 
 
 @dataclass(frozen=True, slots=True)

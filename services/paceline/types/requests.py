@@ -226,6 +226,7 @@ class Request:
     prediction: str = ""  # text that much of the output is expected to repeat
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
     cache_salt: str = ""  # see ``digest_cache_salt``
+    response_id_prefix: str = ""  # what the frontend puts before ``request_id``
 
     @property
     def domain(self) -> str:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -34,6 +35,8 @@ class PausesSessions(Protocol):
         """Keep a session out of steps until ``end_kv_load``."""
 
     def end_kv_load(self, session_id: str) -> None: ...
+
+    def record_cache_load(self, session_id: str, duration_s: float) -> None: ...
 
 
 class KvConnectorBase(ABC):
@@ -99,6 +102,7 @@ class KvConnectorBase(ABC):
 
     async def _load_session(self, opening: SessionOpen) -> None:
         task = asyncio.current_task()
+        started_s = time.monotonic()
         try:
             await self._load_prefix(opening)
         except Exception:  # the session computes the missing blocks
@@ -106,6 +110,7 @@ class KvConnectorBase(ABC):
         finally:
             if self._loads.get(opening.session_id) is task:
                 del self._loads[opening.session_id]
+                self._sessions.record_cache_load(opening.session_id, time.monotonic() - started_s)
                 self._sessions.end_kv_load(opening.session_id)
                 self._wake()
 

@@ -69,7 +69,7 @@ class PendingRound:
         self.proposal = task.proposal
         self.trimmable = task.trimmable
         self.trace = task.trace
-        self.is_traced = bool(task.trace.traceparent) and not task.trace.traceparent.endswith("-00")  # sampled
+        self.is_traced = task.trace.is_sampled
         self.drafts: tuple[int, ...] = ()
         self.drafter = ""  # GRAMMAR or HEAD, if the drafts are neither the proposal's nor the chain's
         self.chain = NO_CHAIN  # set if the drafts come from the session's buffer
@@ -143,6 +143,7 @@ class VerifierSession:
     __slots__ = (
         "arrival_index",
         "buffer",
+        "cache_load_s",
         "is_open",
         "last_active_s",
         "ledger",
@@ -181,6 +182,7 @@ class VerifierSession:
         self.num_computed_tokens = 0
         self.num_reserved_tokens = 0  # KV positions that follow-up steps may fill
         self.num_cached_tokens = 0  # prefix cache hits at admission
+        self.cache_load_s: float | None = 0.0  # None once a result has reported it
         self.num_preempted_tokens = 0  # num_computed_tokens at preemption
         # None if they were not requested or have been reported.
         self.prompt_logprobs: list[common_pb2.TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
@@ -193,6 +195,15 @@ class VerifierSession:
 
     def touch(self, now: float) -> None:
         self.last_active_s = now
+
+    def record_cache_load(self, duration_s: float) -> None:
+        self.cache_load_s = duration_s
+
+    def report_cache_load(self, timing: Timing) -> Timing:
+        """Complete the times of the lease's first round."""
+        cache_load_us = to_us(self.cache_load_s or 0.0)
+        self.cache_load_s = None
+        return Timing(timing.queue_us, timing.step_us, timing.residence_us, cache_load_us)
 
     def admit(self, num_cached_tokens: int) -> int:
         """Record that it holds KV pages, and return how many tokens it must recompute after a preemption."""

@@ -187,6 +187,10 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
                 failures.append(failure)
         return failures
 
+    def record_cache_load(self, session_id: str, duration_s: float) -> None:
+        if (session := self._table.get(session_id)) is not None:
+            session.record_cache_load(duration_s)
+
     def decode_wait_s(self, now: float) -> float:
         """Return how long the next step should wait for rounds that are still in flight from routers."""
         return 0.0
@@ -303,6 +307,8 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         fence = pending.fence
         verdict = outcome if isinstance(outcome, Verdict) else None
         session.last_active_s = self._step_ended_s
+        if session.cache_load_s is not None:
+            timing = session.report_cache_load(timing)
         if pending.is_traced:
             output.parts.append(session.trace_part(pending, num_rows, verdict))
         if session.output.finish is not None:  # a finished request needs no more drafts

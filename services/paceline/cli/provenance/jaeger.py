@@ -21,6 +21,7 @@ from paceline.runtime.network_settings import BrokenSetting, settings_hint
 from paceline.telemetry import names
 from paceline.terminal.errors import Failure
 from paceline.terminal.tls import url_tls_problem
+from paceline.types.response_ids import possible_request_ids
 
 TIMEOUT_S = 30.0
 MAX_TRACES = 128
@@ -35,11 +36,18 @@ class Span:
     span_id: str
     parent_id: str
     name: str
+    start_us: int
     tags: dict[str, Any]
 
 
+def id_tags(lookup_id: str) -> list[tuple[str, str]]:
+    """Return the attributes under which a span may have this ID, the likeliest first."""
+    requests = [(names.REQUEST_ID, request_id) for request_id in possible_request_ids(lookup_id)]
+    return [*requests, (names.SESSION_ID, lookup_id), (names.TOOL_CALL_ID, lookup_id)]
+
+
 def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Span]:
-    """Return the spans of the trace with this ID, or else of the traces with this request ID. Raises Failure."""
+    """Return the spans of the trace with this ID, or else of the traces with the first of its ``id_tags`` that occurs."""
     problems = []
     for api, find in (("/api/v3/traces", _find_v3), ("/api/traces", _find_legacy)):
         try:
@@ -62,9 +70,14 @@ def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Spa
 def _find_v3(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
     if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/v3/traces/{lookup_id}")).is_success:
         return list(_v3_spans(response.json()))
+    searches = (_search_v3(client, *tag, service, since) for tag in id_tags(lookup_id))
+    return next(filter(None, searches), [])
+
+
+def _search_v3(client: httpx.Client, key: str, value: str, service: str, since: float) -> list[Span]:
     query = {
         "query.serviceName": service,
-        "query.attributes": json.dumps({names.REQUEST_ID: lookup_id}),
+        "query.attributes": json.dumps({key: value}),
         "query.startTimeMin": datetime.fromtimestamp(since, UTC).isoformat(),
         "query.startTimeMax": datetime.fromtimestamp(time.time() + CLOCK_SKEW_S, UTC).isoformat(),
         "query.searchDepth": str(MAX_TRACES),
@@ -73,7 +86,7 @@ def _find_v3(client: httpx.Client, lookup_id: str, service: str, since: float) -
     if response.status_code == httpx.codes.NOT_FOUND and "no traces found" in response.text.lower():
         return []
     spans = list(_v3_spans(response.raise_for_status().json()))
-    matching = {span.trace_id for span in spans if span.tags.get(names.REQUEST_ID) == lookup_id}
+    matching = {span.trace_id for span in spans if span.tags.get(key) == value}
     if any(span.trace_id not in matching for span in spans):
         raise ValueError("this version ignores query.attributes")
     return spans
@@ -89,7 +102,8 @@ def _v3_spans(body: Any) -> Iterator[Span]:
                     for text in (span["traceId"], span["spanId"], span.get("parentSpanId", ""))
                 )
                 tags = {item["key"]: _v3_value(item.get("value", {})) for item in span.get("attributes", ())}
-                yield Span(trace_id, span_id, parent_id, span.get("name", ""), tags)
+                start_us = int(span.get("startTimeUnixNano", 0)) // 1000
+                yield Span(trace_id, span_id, parent_id, span.get("name", ""), start_us, tags)
 
 
 def _v3_value(value: Any) -> Any:
@@ -99,18 +113,28 @@ def _v3_value(value: Any) -> Any:
 
 
 def _find_legacy(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
-    if not (_TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/traces/{lookup_id}")).is_success):
-        query = {"service": service, "tags": json.dumps({names.REQUEST_ID: lookup_id}), "limit": str(MAX_TRACES)}
-        query |= {"start": str(int(1e6 * since)), "end": str(int(1e6 * (time.time() + CLOCK_SKEW_S)))}
-        response = client.get("/api/traces", params=query).raise_for_status()
+    if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/traces/{lookup_id}")).is_success:
+        return _legacy_spans(response.json())
+    searches = (_search_legacy(client, *tag, service, since) for tag in id_tags(lookup_id))
+    return next(filter(None, searches), [])
+
+
+def _search_legacy(client: httpx.Client, key: str, value: str, service: str, since: float) -> list[Span]:
+    query = {"service": service, "tags": json.dumps({key: value}), "limit": str(MAX_TRACES)}
+    query |= {"start": str(int(1e6 * since)), "end": str(int(1e6 * (time.time() + CLOCK_SKEW_S)))}
+    return _legacy_spans(client.get("/api/traces", params=query).raise_for_status().json())
+
+
+def _legacy_spans(body: Any) -> list[Span]:
     return [
         Span(
             trace["traceID"].zfill(32),
             span["spanID"],
             span["references"][0]["spanID"] if span.get("references") else "",
             span["operationName"],
+            int(span.get("startTime", 0)),
             {tag["key"]: tag["value"] for tag in span["tags"]},
         )
-        for trace in response.json()["data"] or ()
+        for trace in body["data"] or ()
         for span in trace["spans"]
     ]

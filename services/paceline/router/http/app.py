@@ -175,6 +175,8 @@ class _Api:
         except PacelineError as error:
             return endpoint.error_response(error, {})
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
+        trace = parse_trace_context(headers)
+        baggage = parse_baggage(headers)
         try:
             meter = await Meter.admit(caller)
             async with self._read_request(endpoint, request, caller) as (body, requested):
@@ -183,7 +185,7 @@ class _Api:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
             if isinstance(error, InvalidRequest):
-                rejected = Request(request_id=request_id, tenant=caller.tenant, baggage=parse_baggage(headers))
+                rejected = Request(request_id=request_id, tenant=caller.tenant, trace=trace, baggage=baggage)
                 self._backend.record_rejection(rejected, error)
             ids = dict.fromkeys(endpoint.request_id_headers, request_id)
             return endpoint.error_response(error, ids | caller.rate.headers())
@@ -193,8 +195,9 @@ class _Api:
             tenant=caller.tenant,
             quota=caller.quota,
             admin=caller.admin,
-            trace=parse_trace_context(headers),
-            baggage=parse_baggage(headers),
+            trace=trace,
+            baggage=baggage,
+            response_id_prefix=endpoint.id_prefix,
             delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
         )
         return GenerationResponse(

@@ -18,6 +18,7 @@ from paceline.text.output_processor import TokenReader
 from paceline.types.chat import ParsedReasoning, ParsedText
 from paceline.types.messages import FinishReason, TokenLogprobs
 from paceline.types.requests import Chunk, Completed, Started, StreamEvent
+from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX
 
 _FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16
@@ -90,7 +91,7 @@ class CompletionBuilder:
         self._request = request
         self._make_reader = make_reader
         self._is_chat = request.messages is not None
-        self._id_prefix = "chatcmpl-" if self._is_chat else "cmpl-"
+        self._id_prefix = CHAT_PREFIX if self._is_chat else COMPLETION_PREFIX
         self._body_object = "chat.completion" if self._is_chat else "text_completion"
         self._chunk_object = "chat.completion.chunk" if self._is_chat else "text_completion"
         self._created = int(time.time())

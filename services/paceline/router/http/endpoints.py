@@ -17,6 +17,7 @@ from paceline.router.http.responses.builder import ResponseBuilder
 from paceline.router.http.stream import ErrorResponse, OutputBuilder
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.runtime.http.errors import error_response
+from paceline.types.response_ids import CHAT_PREFIX, COMPLETION_PREFIX, MESSAGE_PREFIX, RESPONSE_PREFIX
 
 MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], OutputBuilder]  # takes the body last
 
@@ -24,6 +25,7 @@ MakeBuilder = Callable[[CompletionBuilder, ParsedRequest, Mapping[str, Any]], Ou
 @dataclass(frozen=True, slots=True)
 class Endpoint:
     name: str  # in metrics
+    id_prefix: str  # of its responses
     parser: Callable[[Mapping[str, Any], FieldFilter], ParsedRequest]
     builder: MakeBuilder = lambda completion, _parsed, _body: completion
     error_response: ErrorResponse = error_response
@@ -36,11 +38,12 @@ class Endpoint:
         return self.parser(body, FieldFilter("refuse" if is_strict else unknown_fields))
 
 
-COMPLETIONS = Endpoint("completions", parse_completion, has_tool_results=False)
-CHAT_COMPLETIONS = Endpoint("chat", parse_chat)
-RESPONSES = Endpoint("responses", responses.parse_response, ResponseBuilder, changes_often=True)
+COMPLETIONS = Endpoint("completions", COMPLETION_PREFIX, parse_completion, has_tool_results=False)
+CHAT_COMPLETIONS = Endpoint("chat", CHAT_PREFIX, parse_chat)
+RESPONSES = Endpoint("responses", RESPONSE_PREFIX, responses.parse_response, ResponseBuilder, changes_often=True)
 ANTHROPIC = Endpoint(
     "messages",
+    MESSAGE_PREFIX,
     anthropic.parse_message_request,
     lambda _completion, parsed, body: MessageBuilder(parsed, body),
     anthropic_error_response,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from paceline.types.messages import RoundStats, TokenSource
+from paceline.types.messages import RoundStats, TokenSource, Trace
 from paceline.types.requests import Committed, Completed, Started
 
 _SAMPLING_OPTIONS = (
@@ -86,6 +86,7 @@ def record(started: Started, completed: Completed, models: ContributingModels) -
     return {
         "request_id": started.request_id,
         "session_id": started.session_id,
+        **({"trace_id": Trace(started.traceparent).trace_id} if started.traceparent else {}),
         "seed": started.seed,
         "sampling": {name: getattr(started.sampling, name) for name in _SAMPLING_OPTIONS},
         "fingerprint": started.fingerprint,

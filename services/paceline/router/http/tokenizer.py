@@ -43,6 +43,7 @@ class DetokenizeBody(StrictBody):
 
     model: str = ""
     tokens: Any
+    return_token_strs: bool | None = None
 
 
 class TokenizerEndpoints:
@@ -96,16 +97,18 @@ class TokenizerEndpoints:
         encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
         return [*encoded.prompt, *(token for word in encoded.words for token in word)]
 
-    async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
+    async def detokenize(self, body: Mapping[str, Any]) -> dict[str, Any]:
         """Decode token ids, including special tokens."""
         request = validate(DetokenizeBody, body)
         codec, _ = self._codec(await self._model(Request(model=request.model)))
         reader = codec.detokenizer((), special=True)
 
-        def decode() -> str:
-            return "".join(map(reader.feed, parse_token_ids(request.tokens, "tokens"))) + reader.flush()
+        def decode() -> dict[str, Any]:
+            pieces = list(map(reader.feed, parse_token_ids(request.tokens, "tokens")))
+            text = "".join(pieces) + reader.flush()
+            return {"prompt": text, "token_strs": pieces} if request.return_token_strs else {"prompt": text}
 
-        return {"prompt": await offload(self._caller.tenant, decode)}
+        return await offload(self._caller.tenant, decode)
 
     async def info(self, model: str) -> dict[str, Any]:
         codec, context_length = self._codec(await self._model(Request(model=model)))

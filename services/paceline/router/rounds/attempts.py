@@ -9,6 +9,7 @@ from paceline.types.workers import Side
 class Attempts:
     def __init__(self) -> None:
         self.error: PacelineError | None = None  # why it has no verifier
+        self.failover = ""  # why it last left a verifier
         self.num_reopens = 0  # since the last commit
         self.refused_by: set[str] = set()  # verifiers, since the last commit
         self.failed_on: set[str] = set()  # verifiers on which its own step failed
@@ -19,6 +20,9 @@ class Attempts:
 
     def record_error(self, error: PacelineError) -> None:
         self.error = error
+
+    def record_failover(self, reason: str) -> None:
+        self.failover = reason
 
     def count_reopen(self) -> None:
         self.num_reopens += 1

@@ -29,7 +29,7 @@ from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.types.draft_tree import FRACTIONS
 from paceline.types.errors import StaleLease, dead_end
-from paceline.types.facts import AheadOutcome, RoundFact
+from paceline.types.facts import AheadOutcome, Placement, RoundFact
 from paceline.types.messages import (
     HEAD,
     Fence,
@@ -174,6 +174,7 @@ class RoundLoop:
                 if slot.ahead_since_round:
                     ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
                 lasted_s, since_s, waits = session.times.commit(now)
+                is_first = session.rounds_on_verifier == 1
                 facts.append(
                     RoundFact(
                         session.session_id,
@@ -191,6 +192,7 @@ class RoundLoop:
                         ahead,
                         slot.draft_step_us * drafted if tree_lease else 0,
                         slot.score_sample(session.tokens) if slot.sample else None,
+                        Placement(session.attempts.failover, result.timing) if is_first else None,
                     )
                 )
 

@@ -39,6 +39,7 @@ from paceline.types.errors import (
     is_draining_refusal,
     isolated_failure_error,
 )
+from paceline.types.facts import DRAINING, Placement
 from paceline.types.requests import Started
 from paceline.types.workers import Side, VerifierInfo
 
@@ -194,6 +195,8 @@ class VerifierPlacement:
             session.attempts.count_reopen()
         else:
             session.attempts.refused_by.add(address)
+            if not (session.started or isinstance(error, Overloaded) or is_draining_refusal(error)):
+                session.attempts.record_failover("the verifier failed to open the session")
         self.place(session, now)
 
     def _fatal_error(self, session: Session) -> PacelineError | None:
@@ -219,7 +222,7 @@ class VerifierPlacement:
         waits_for_capacity = running and model_is_up
         if fail_fast or (not waits_for_capacity and now >= grace_ends_at):
             if error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
-                error = Unavailable("the verifier is draining")
+                error = Unavailable(DRAINING)
             condition = "has free capacity" if model_is_up else "is up"
             capable = f" that supports {' and '.join(options)}" if options else ""
             message = f"no verifier of model {model_id!r}{capable} {condition}"
@@ -233,8 +236,10 @@ class VerifierPlacement:
 
     def _fail_over(self, session: Session, now: float, reason: str, *, release: bool = False) -> None:
         """Move a session to another verifier. ``reason`` completes the error message "the verifier ..."."""
-        session.attempts.record_error(Unavailable(f"the verifier {reason}"))
-        self._records.round_lost(session)
+        message = f"the verifier {reason}"
+        session.attempts.record_error(Unavailable(message))
+        session.attempts.record_failover(message)
+        self._records.round_lost(session, Placement(message))
         self._leases.drop(session, Side.VERIFIER, release=release)
         session.enter(Phase.OPENING)
         self.place(session, now)
@@ -249,6 +254,7 @@ class VerifierPlacement:
                 session.attempts.postpone_migration(now + self._state.policy.retry_max_s)
             return False
         self._leases.drop(session, Side.VERIFIER, release=False)
+        session.attempts.record_failover(DRAINING)
         session.begin_migration(lease)
         self._leases.open(session, target, "")
         return True

@@ -22,7 +22,7 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
     """Create an unstarted replica with its telemetry. All replicas on the same ports share ``metrics_folder``."""
     keys = load_keys(config)
     tracing = setup(config.telemetry, "router", uuid.uuid4().hex)
-    spans = OtelRouterSpans(tracing)
+    spans = OtelRouterSpans(tracing) if tracing.enabled else None
     metrics = RouterMetrics(MetricRegistry(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:

@@ -44,6 +44,7 @@ def to_verdicts(results: Iterable[VerifyResult], into: verifier_pb2.VerdictColum
             or verdict.prompt_logprobs
             or verdict.lossy
             or verdict.cached
+            or result.timing.cache_load_us is not None
             or len(verdict.tokens) != verdict.accepted + 1
         ):
             others.append(result)

@@ -290,11 +290,14 @@ def to_timing(timing: Timing, into: common_pb2.Timing | None = None) -> common_p
     message.queue_us = timing.queue_us
     message.step_us = timing.step_us
     message.residence_us = timing.residence_us
+    if timing.cache_load_us is not None:
+        message.cache_load_us = timing.cache_load_us
     return message
 
 
 def from_timing(message: common_pb2.Timing) -> Timing:
-    return Timing(message.queue_us, message.step_us, message.residence_us)
+    cache_load_us = message.cache_load_us if message.HasField("cache_load_us") else None
+    return Timing(message.queue_us, message.step_us, message.residence_us, cache_load_us)
 
 
 def to_resync(resync: Resync) -> common_pb2.Resync:

@@ -18,6 +18,7 @@ from paceline.types.chat import ParsedCall, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import FinishReason
 from paceline.types.requests import Chunk, Completed, Started, StreamEvent, ToolCall
+from paceline.types.response_ids import MESSAGE_PREFIX
 
 _ERROR_TYPES = {
     400: "invalid_request_error",
@@ -101,7 +102,7 @@ class MessageBuilder:
 
     def _start(self, started: Started) -> None:
         self._message = {
-            "id": f"msg_{started.request_id}",
+            "id": MESSAGE_PREFIX + started.request_id,
             "type": "message",
             "role": "assistant",
             "model": started.model,

@@ -11,6 +11,7 @@ from paceline.router.http.text_event import NUMBER, TEXT, TextEvent
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
 from paceline.types.requests import Chunk, Completed, StreamEvent
+from paceline.types.response_ids import CHAT_PREFIX, RESPONSE_PREFIX
 
 # Clients decide by these codes whether to retry, wait or shorten the history.
 _FAILURE_CODES = (CONTEXT_LENGTH_EXCEEDED, "insufficient_quota", "rate_limit_exceeded")
@@ -128,7 +129,7 @@ class ResponseBuilder:
 
     def _start_response(self, chunk: Mapping[str, Any]) -> None:
         self._response = self._echoed_fields | {
-            "id": chunk["id"].replace("chatcmpl-", "resp_", 1),
+            "id": chunk["id"].replace(CHAT_PREFIX, RESPONSE_PREFIX, 1),
             "object": "response",
             "created_at": chunk["created"],
             "model": chunk["model"],
@@ -196,7 +197,7 @@ class ResponseBuilder:
             self._emit(f"response.{kind}_{payload}.delta", **location, delta=call[payload])
 
     def _add_item(self, prefix: str, item: dict[str, Any]) -> dict[str, Any]:
-        item["id"] = f"{prefix}_{self._response['id'].removeprefix('resp_')}_{len(self._output)}"
+        item["id"] = f"{prefix}_{self._response['id'].removeprefix(RESPONSE_PREFIX)}_{len(self._output)}"
         self._output.append(item)
         self._emit("response.output_item.added", output_index=len(self._output) - 1, item=dict(item))
         return item
