@@ -106,9 +106,9 @@ FULL = Sizes(
     file_bytes=AuditConfig().file_bytes,
     cost_requests=50,
     kills=3,
-    exporter_batches=8,
+    exporter_batches=12,
 )
-QUICK = Sizes(log_tokens=150_000, router_rounds=2_000, file_bytes=4 << 20, cost_requests=6, kills=1, exporter_batches=5)
+QUICK = Sizes(log_tokens=150_000, router_rounds=2_000, file_bytes=4 << 20, cost_requests=6, kills=1, exporter_batches=9)
 
 
 def verification_findings(folder: Path) -> list[str]:

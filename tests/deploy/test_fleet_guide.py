@@ -76,4 +76,4 @@ def test_the_guides_commands_start_a_fleet_that_serves_and_traces(tmp_path):
     assert '"object"' in output
     assert "it is safe to stop" in output
     traced = {span.resource[names.SERVICE_NAME] for span in collector.spans if span.resource["zone"] == "a"}
-    assert traced >= {"paceline-router", "paceline-verifier"}  # whether a round is drafted depends on timing
+    assert traced == {"paceline-router"}  # workers record spans only at the level `step`

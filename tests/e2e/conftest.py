@@ -57,6 +57,7 @@ def fake_cluster(span_collector: ThreadedCollector) -> Iterator[HostedCluster]:
     ]
     settings = (
         *otlp_settings,
+        "router.telemetry.level=step",
         *PATIENT,
         *_ADMIN_PORTS,
         f"router.max_sessions={MAX_SESSIONS}",

@@ -23,6 +23,7 @@ MIN_HIT_RATE = 0.5
 def cluster(span_collector):
     """Its steps are so long that trees arrive in time on a busy machine too."""
     settings = (*PATIENT, "router.draft_ahead=always", f"router.telemetry.otlp_endpoint={span_collector.endpoint}")
+    settings += ("router.telemetry.level=round",)
     spec = ClusterSpec(model="fake:step_ms=80,eos=0", draft_model="fake:quality=0.9,eos=0", settings=settings)
     with hosted_cluster(spec) as hosted:
         yield hosted

@@ -51,6 +51,7 @@ def hosted(spans, audit_folder):
     settings = (
         *PATIENT,
         *(f"{service}.telemetry.otlp_endpoint={spans.endpoint}" for service in ("router", "verifier")),
+        "router.telemetry.level=step",
         f"router.audit.folder={audit_folder}",
         "router.generation_config=false",
         "router.draft_ahead=always",

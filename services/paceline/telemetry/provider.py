@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 Service = Literal["router", "draft", "verifier", "autoscaler"]
 Fact = TypeVar("Fact")
 
-QUEUE_SPANS = 8192
+QUEUE_SPANS = 4096
 BATCH_SPANS = 64  # at up to 40 KB each (see round_spans), a batch stays below collectors' 4 MiB message limit
 SCHEDULE_DELAY_MS = 1000
 EXPORT_DEADLINE_S = 5.0  # retries included

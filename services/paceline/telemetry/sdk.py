@@ -32,16 +32,16 @@ _GRPC_COMPRESSION = {"gzip": grpc.Compression.Gzip, "deflate": grpc.Compression.
 # A span is dropped once this share of the queue is taken. That keeps room for the spans that explain a request, and
 # above all for its root, without which no search finds it.
 _QUEUE_SHARES = {
-    names.ROUND: 0.25,
-    names.DECODE: 0.5,
-    names.QUEUE: 0.75,
-    names.TOKENIZE: 0.75,
-    names.VERIFIER_QUEUE: 0.75,
-    names.CACHE_LOAD: 0.75,
-    names.DRAFT_WAIT: 0.75,
-    names.PREFILL: 0.75,
-    names.FAILOVER: 0.75,
-    names.TOOL_CALL: 0.75,
+    names.ROUND: 0.5,
+    names.DECODE: 0.7,
+    names.QUEUE: 0.85,
+    names.TOKENIZE: 0.85,
+    names.VERIFIER_QUEUE: 0.85,
+    names.CACHE_LOAD: 0.85,
+    names.DRAFT_WAIT: 0.85,
+    names.PREFILL: 0.85,
+    names.FAILOVER: 0.85,
+    names.TOOL_CALL: 0.85,
 }
 
 

@@ -1,7 +1,7 @@
 """Writes the tokens of a stretch into span attributes, and reads them back, also from the span of a round.
 
-A stretch uses strings, because the SDK checks and encodes each element of an array by itself, which would cost more than
-the router's other work on a token. Jaeger also collapses arrays.
+A stretch uses strings, because the SDK checks and encodes each element of an array by itself, which is slow.
+Jaeger also collapses arrays.
 """
 
 from __future__ import annotations
@@ -122,7 +122,8 @@ def _read_stretch(tags: Mapping[str, Any]) -> list[TracedToken]:
     for round_id, code in enumerate(tags[names.DECODE_ROUNDS].split(" "), int(tags[names.DECODE_ROUND_ID])):
         proposer, _, letters = code.rpartition(":")
         drafter, model = proposers[int(proposer)] if proposer else ("", "")
-        for source in map(_SOURCES.__getitem__, letters):
+        for letter in letters:
+            source = _SOURCES[letter]
             origins.append((model if source == "accepted" else target, source, target, drafter, round_id))
     absent = [None] * len(origins)
     ids = _numbers(tags[names.DECODE_IDS]) if names.DECODE_IDS in tags else absent

@@ -50,6 +50,7 @@ def v3_span(received):
         "spanId": received.span.span_id.hex(),
         "parentSpanId": received.span.parent_span_id.hex(),
         "name": received.name,
+        "startTimeUnixNano": str(received.span.start_time_unix_nano),
         "attributes": [{"key": key, "value": v3_value(value)} for key, value in received.attributes.items()],
     }
 
@@ -68,6 +69,7 @@ def legacy_span(received):
     return {
         "spanID": received.span.span_id.hex(),
         "operationName": received.name,
+        "startTime": received.span.start_time_unix_nano // 1000,
         "references": [{"refType": "CHILD_OF", "spanID": parent}] if parent else [],
         "tags": tags,
     }

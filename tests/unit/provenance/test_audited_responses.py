@@ -67,7 +67,7 @@ async def test_every_token_is_logged_with_its_provenance_before_it_is_sent(tmp_p
 
 @pytest.mark.parametrize("content", ["text", "ids", "hashes"])
 async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_path: Path, content: str) -> None:
-    async with watched(tmp_path, tenant_content={"default": content}) as env:
+    async with watched(tmp_path, telemetry={"level": "round"}, tenant_content={"default": content}) as env:
         await env.client.generate("PROMPT", max_tokens=8, request_id="r", stop=["STOP"])
         with pytest.raises(InvalidRequestError):
             await env.client.generate("PROMPT", speculation=Speculation(drafter="QUOTED"))

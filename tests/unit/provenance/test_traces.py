@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter, defaultdict
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,10 @@ from paceline.router.headers import parse_baggage
 from paceline.runtime.certificates import Certificates
 from paceline.telemetry import names
 from paceline.telemetry.provider import extract, is_sampled, setup
-from paceline.telemetry.router_spans import TAIL_ROUNDS, OtelRouterSpans
+from paceline.telemetry.round_spans import TAIL_ROUNDS
+from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.errors import Unavailable
-from paceline.types.facts import Pairing
+from paceline.types.facts import Placement
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
@@ -62,9 +64,10 @@ async def test_traces_of_200_requests_have_every_token_though_a_draft_worker_die
     assert by_request == {response.started.request_id: provenance(response) for response in responses}
     request_id = responses[101].started.request_id
     trace_id = find_responses(tmp_path, request_id)[0].request["trace_id"]
-    for version in VERSIONS:
-        async with fake_jaeger(env.collector.spans, version) as jaeger:
-            trace = f"trace --jaeger {jaeger.make_url('')}"
+    as_released = [span for span in env.collector.spans if span.name in {names.GENERATE, names.ROUND}]
+    for spans, version in product((env.collector.spans, as_released), VERSIONS):
+        async with fake_jaeger(spans, version) as jaeger:
+            trace = f"trace --http http://127.0.0.1:1 --jaeger {jaeger.make_url('')}"
             for wanted in (request_id, trace_id):
                 output = json.loads((await run(f"{trace} {wanted} --json")).stdout)
                 assert [(t["id"], t["model"], t["source"]) for t in output["tokens"]] == provenance(responses[101])
@@ -82,7 +85,8 @@ async def test_trace_escapes_control_characters_and_finds_a_renamed_service(monk
     attributes |= {names.REQUEST_ID: "r", "output": "\x1b]0;title\x07\x9b2J\r"}
     async with fake_jaeger(collector.spans, "v3 only") as jaeger:
         for option in ("", "--json"):
-            output = (await run(f"trace r --service gateway --jaeger {jaeger.make_url('')} {option}")).stdout
+            addresses = f"--http http://127.0.0.1:1 --jaeger {jaeger.make_url('')}"
+            output = (await run(f"trace r --service gateway {addresses} {option}")).stdout
             assert "0;title" in output
             assert output.replace("\n", "").isprintable()
 
@@ -104,7 +108,7 @@ async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> 
             tracing := setup(Telemetry(otlp_endpoint=collector.endpoint, slow_s=slow_s, **settings), "router", "i")
         )
         request = replace(REQUEST, resume=Resume((), (), 0, "", 0, "s") if anomaly == "resumed" else None)
-        handle = spans.start_request(replace(request, trace=CALLER) if "level" in settings else request)
+        handle = spans.start_request(replace(request, trace=CALLER) if "sample_ratio" not in settings else request)
         spans.bind_session(handle, "s", SamplingParams())
         for number in range(1, rounds + 1):
             round_fact = fact(handle.trace(), number=number)
@@ -112,35 +116,43 @@ async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> 
             committed = replace(
                 round_fact.committed, verdict=replace(round_fact.committed.verdict, lossy=anomaly == "lossy")
             )
-            pairing = Pairing(verifier_incarnation=str(anomaly == "moved" and number))
-            spans.rounds_ended([replace(round_fact, committed=committed, pairing=pairing)])
+            placement = Placement("it died") if anomaly == "moved" and number == 2 else None
+            spans.rounds_ended([replace(round_fact, committed=committed, placement=placement)])
         spans.end_request(handle, Unavailable() if anomaly == "failed" else completed(), drifted=anomaly == "drift")
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
     assert all(received.span.trace_id.hex() in handle.trace().traceparent for received in collector.spans)
     return collector, is_sampled(extract(handle.trace()))
 
 
-@pytest.mark.parametrize(("level", "count"), [(False, 0), ("request", 1), ("round", 3), ("step", 3)])
-async def test_the_level_selects_the_spans(level: object, count: int) -> None:
+@pytest.mark.parametrize(
+    ("level", "counts"), [("request", [1, 0, 0]), ("phase", [1, 1, 0]), ("round", [1, 1, 2]), ("step", [1, 1, 2])]
+)
+async def test_the_level_selects_the_spans(level, counts) -> None:
     collector, workers_sampled = await trace_request(level=level)
-    assert (len({received.span.span_id for received in collector.spans}), workers_sampled) == (count, level == "step")
+    assert [len(collector.named(name)) for name in (names.GENERATE, names.DECODE, names.ROUND)] == counts
+    assert len({received.span.span_id for received in collector.spans}) == len(collector.spans)
+    assert workers_sampled == (level == "step")
+
+
+def test_an_unquoted_off_turns_tracing_off() -> None:
+    assert not setup(Telemetry(otlp_endpoint="http://127.0.0.1:1", level=False), "router", "i").enabled
 
 
 @pytest.mark.parametrize("anomaly", ["", "slow", "failed", "lossy", "resumed", "moved", "drift"])
 async def test_anomalous_requests_are_traced_even_if_not_sampled(anomaly: str) -> None:
-    collector, _ = await trace_request(anomaly, sample_ratio=0)
-    assert Counter(received.name for received in collector.spans) == (
-        {names.GENERATE: 1, names.ROUND: 2} if anomaly else {}
-    )
+    collector, _ = await trace_request(anomaly, sample_ratio=0, level="round")
+    counts = Counter(received.name for received in collector.spans)
+    assert (counts[names.GENERATE], counts[names.ROUND], bool(counts)) == ((1, 2, True) if anomaly else (0, 0, False))
 
 
 async def test_truncated_rounds_and_authors_are_counted() -> None:
-    collector, _ = await trace_request("slow", TAIL_ROUNDS + 44, sample_ratio=0)
+    collector, _ = await trace_request("slow", TAIL_ROUNDS + 44, sample_ratio=0, level="round")
     attributes = collector.one(names.GENERATE).attributes
     assert (attributes["paceline.cut.rounds"], attributes["paceline.cut.authors"]) == (44, 900 - 128)
+    assert attributes[names.TOKENS_BY_MODEL] == "small×600 big×300"
 
 
-@pytest.mark.parametrize(("status", "lost"), [(200, 0), (403, 4)])
+@pytest.mark.parametrize(("status", "lost"), [(200, 0), (403, 1)])
 async def test_otlp_over_https_sends_headers_and_counts_rejected_spans(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: int, lost: int
 ) -> None:
@@ -159,11 +171,12 @@ async def test_otlp_over_https_sends_headers_and_counts_rejected_spans(
         otlp_protocol="http",
         otlp_headers={"X-Key": "secret"},
         otlp_ca_file=files.ca_file,
+        level="request",
     )
     serve(tracing := setup(config, "router", "i"), 1)
     await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
     await server.close()
-    assert (len(collector.spans), tracing.lost) == (4, lost)
+    assert (len(collector.spans), tracing.lost) == (1, lost)
 
 
 def test_malformed_baggage_entries_are_skipped_and_the_count_is_bounded() -> None:

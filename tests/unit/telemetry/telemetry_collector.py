@@ -61,7 +61,7 @@ class Collector(service_grpc.TraceServiceServicer):
         return span
 
     def config(self, sample_ratio: float = 1.0) -> Telemetry:
-        return Telemetry(otlp_endpoint=self.endpoint, sample_ratio=sample_ratio)
+        return Telemetry(otlp_endpoint=self.endpoint, sample_ratio=sample_ratio, level="step")
 
 
 @asynccontextmanager

@@ -14,7 +14,8 @@ from opentelemetry import trace as otel
 from opentelemetry.context import Context
 from paceline.config.common import Telemetry
 from paceline.config.loading import parse
-from paceline.telemetry import provider
+from paceline.router.spans import NoSpans
+from paceline.telemetry import names, provider
 from paceline.telemetry.provider import QUEUE_SPANS, SdkLogFilter, Tracing, extract, inject, is_sampled, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
@@ -72,13 +73,28 @@ async def test_an_unresponsive_collector_blocks_neither_serving_nor_shutdown(
     kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(provider, "EXPORT_DEADLINE_S", FOREVER_S)  # any wait for an export would hang
-    tracing = setup(Telemetry(otlp_endpoint=request.getfixturevalue(kind)), "router", "i")
+    tracing = setup(Telemetry(otlp_endpoint=request.getfixturevalue(kind), level="step"), "router", "i")
     with caplog.at_level(logging.WARNING):
         await bounded(asyncio.to_thread(serve, tracing, QUEUE_SPANS))  # three times as many spans as are kept
         assert tracing.lost >= 2 * QUEUE_SPANS - provider.BATCH_SPANS
         assert not await bounded(asyncio.to_thread(tracing.shutdown, 0.5))
         serve(tracing, 10)  # spans that come too late are dropped silently
     assert len(caplog.records) <= 6, caplog.messages
+
+
+async def test_a_filling_queue_drops_details_first_and_roots_last(hung, monkeypatch) -> None:
+    monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "100")
+    monkeypatch.setenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1")
+    monkeypatch.setenv("OTEL_BSP_EXPORT_TIMEOUT", str(int(1000 * FOREVER_S)))
+    tracing = setup(Telemetry(otlp_endpoint=hung), "router", "i")
+    kept = []
+    for name in (names.ROUND, names.DECODE, names.FAILOVER, names.GENERATE):
+        lost_before = tracing.lost
+        for _ in range(200):
+            tracing.tracer.start_span(name).end()
+        kept.append(200 - (tracing.lost - lost_before))
+    await asyncio.to_thread(tracing.shutdown, 0)
+    assert kept == pytest.approx([50, 20, 15, 15], abs=1)  # one span is being exported
 
 
 async def test_a_second_shutdown_does_nothing(dead: str) -> None:
@@ -89,7 +105,7 @@ async def test_a_second_shutdown_does_nothing(dead: str) -> None:
 
 def test_disabled_tracing_only_propagates_the_callers_context() -> None:
     tracing = setup(Telemetry(), "router", "i")
-    router = OtelRouterSpans(tracing)
+    router = NoSpans()
     handle = router.start_request(Request(trace=CALLER))
     assert not tracing.enabled
     assert handle.trace() == CALLER

@@ -90,7 +90,12 @@ async def test_attributes_describe_the_request_and_its_output() -> None:
         cluster = Cluster(collector)
         cluster.record_request()
         await cluster.flush()
-    assert collector.one(names.GENERATE).attributes == {
+    attributes = dict(collector.one(names.GENERATE).attributes)
+    assert attributes.pop("gen_ai.response.time_to_first_chunk") > 0
+    assert {name: value for name, value in attributes.items() if not name.startswith(names.SECONDS)} == {
+        "gen_ai.response.id": "r-1",
+        "gen_ai.usage.cache_read.input_tokens": 0,
+        "paceline.tokens_by_model": "small×2 big×1",
         "gen_ai.operation.name": "chat",
         "gen_ai.provider.name": "paceline",
         "gen_ai.request.model": "demo",

@@ -10,6 +10,9 @@ from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import OPEN
+from paceline.types import wire
+from paceline.types.wire.columns import to_verdicts
+from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.kv_connector import LOAD_BYTES, DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
@@ -160,6 +163,16 @@ async def store():
         await until(lambda: len(store.records) == 5)
     assert first.engine.transfers == [1] * 5
     return store
+
+
+async def test_the_first_result_tells_the_router_how_long_the_load_took(store):
+    async with running(store) as rig:
+        rig.open(opening("loading", PROMPT))
+        await bounded(rig.woken.wait())
+        plan = rig.verifier.plan(0.0)
+        output, _ = rig.executor.complete(plan, await rig.thread.run(rig.executor.prepare(plan)), 0.0)
+    (full_record,) = to_verdicts(output.results, VerdictColumns())
+    assert wire.from_verify_result(wire.to_verify_result(full_record)).timing.cache_load_us > 0
 
 
 async def test_only_the_loading_session_waits_for_a_slow_store_and_it_resumes_at_once(store):

@@ -47,7 +47,7 @@ def id_tags(lookup_id: str) -> list[tuple[str, str]]:
 
 
 def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Span]:
-    """Return the spans of the trace with this ID, or else of the traces with the first of its ``id_tags`` that occurs."""
+    """Return the spans of the trace with this ID, or else of those with one of its ``id_tags``. Raises Failure."""
     problems = []
     for api, find in (("/api/v3/traces", _find_v3), ("/api/traces", _find_legacy)):
         try:

@@ -69,6 +69,7 @@ async def test_a_fallback_is_recorded_in_the_stream_the_trace_and_the_audit_log(
     (span,) = (span for span in collector.named(names.GENERATE) if names.ROUTE_FALLBACK in span.attributes)
     wanted = (names.REQUEST_MODEL, names.RESPONSE_MODEL, names.ROUTE_FALLBACK, names.ROUTE_FAILED_MODELS)
     assert [span.attributes[name] for name in wanted] == ["assistant", "small", reason, "big"]
+    assert {other.span.trace_id for other in collector.spans} == {span.span.trace_id}
     request_id = response.headers["x-request-id"]
     assert [found.request["model"] for found in find_responses(tmp_path / "audit", request_id)] == ["big", "small"]
     assert f"FALLBACK after big ({reason})" in (await run(f"audit {request_id} --folder {tmp_path}/audit")).stdout
