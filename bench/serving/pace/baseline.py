@@ -17,6 +17,7 @@ _FOLDERS = (*SOURCE_FOLDERS, "bench")
 _ENGINES = (
     "services/paceline/engine/fake/*.py",
     "services/paceline/sampling/noise.py",
+    "services/paceline/simulation/events.py",
     "services/paceline/simulation/replay.py",
 )
 

@@ -147,6 +147,8 @@ async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
             label = f"{api}, {streams} at a time"
             settings = {side: partial(take_sample, CHAT_APIS[api], endpoint) for side, endpoint in endpoints.items()}
             samples = await cluster.compare(label, settings, streams)
+            if streams == 1:
+                _require_drafts(samples)
             shares = [best_s / sample.seconds for sample in samples[THIS]]
             judge(f"{label}, this / one token per step", [speedup * share for share in shares], None)
             met &= judge(f"{label}, this / in-engine drafting", shares, MIN_IN_ENGINE_RATIOS.get(streams))
@@ -161,6 +163,13 @@ async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
             met &= await _compare_first_tokens(endpoints)
             met &= _compare_memory(endpoints)
     return met
+
+
+def _require_drafts(samples: Mapping[str, list[Sample]]) -> None:
+    """A side whose draft model fails still gives the right text, and would flatter the other."""
+    for side, taken in samples.items():
+        if not any(sample.counts["accepted_tokens"] for sample in taken):
+            raise RuntimeError(f"{side} had no draft accepted; see its draft worker's errors")
 
 
 async def _compare_first_tokens(endpoints: Mapping[str, Endpoint]) -> bool:
