@@ -58,6 +58,15 @@ def test_drafts_that_cost_nothing_stay_on():
     assert used[Mode.AHEAD] > 3800
 
 
+def test_free_drafts_are_on_whenever_the_text_becomes_predictable():
+    speeds = []
+    for num_fruitless_steps in range(500, 3000, 100):
+        controller = ModeController((Mode.AHEAD, Mode.PLAIN))
+        run(controller, num_fruitless_steps)
+        speeds.append(run(controller, 100, ahead=step(3))[0])
+    assert sum(speeds) / len(speeds) > 0.97 * 3
+
+
 def test_a_slower_machine_is_not_blamed_on_the_drafts():
     controller = ModeController(SHARED)
     run(controller, 100, waiting=step(1, 1.5))
