@@ -12,7 +12,9 @@ from paceline.runtime.ports import shared_socket
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.telemetry.traced_tokens import read_tokens
+from paceline.telemetry.stretch import Stretch
+from paceline.telemetry.traced_tokens import Transcriber, read_tokens, stretch_attributes
+from paceline.text.codec import TextCodec
 from paceline.types.facts import DRAINING
 from paceline.types.messages import Trace
 from paceline.types.requests import Committed, Resume
@@ -23,11 +25,12 @@ from tests.unit.chat.kit import ASK, CALL, THOUGHT
 from tests.unit.provenance.fake_jaeger import fake_jaeger
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, tokens_of
-from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
+from tests.unit.router.router_workers import FILES, ScriptedDraft, ScriptedVerifier
 from tests.unit.telemetry.telemetry_collector import collecting
+from tests.unit.telemetry.telemetry_kit import fact
 from tests.waiting import FOREVER_S, PATIENCE_S
 
-ANSWER = " ".join(f'hárbour{number}潮"🌊' for number in range(24))
+ANSWER = " ".join(f'"harbour{number}"' for number in range(30))
 TIDE = {"name": "tide", "parameters": {"type": "object"}}
 NO_ROUTER = "http://127.0.0.1:1"
 
@@ -67,7 +70,14 @@ async def test_every_token_keeps_its_model_within_the_content_policy(content):
         response = await served.sdk.generate(messages=ASK, max_tokens=600, speculation=Speculation("fixed", 3))
     tokens = traced_tokens(collector)
     assert [(t.index, t.model, t.source, t.verifier, t.drafter, t.round) for t in tokens] == [
-        (t.index, t.proposer_model_id or t.verifier_model_id, t.source.value, t.verifier_model_id, t.drafter, t.round_id)
+        (
+            t.index,
+            t.proposer_model_id or t.verifier_model_id,
+            t.source.value,
+            t.verifier_model_id,
+            t.drafter,
+            t.round_id,
+        )
         for t in response.tokens
     ]
     assert [token.id for token in tokens] == [None if content == "hashes" else t.id for t in response.tokens]
@@ -88,6 +98,19 @@ async def test_each_word_is_whole_in_some_span_and_stands_beside_its_models():
         token = response.tokens[int(label.split()[0])]
         verb = f"proposed by {token.proposer_model_id}, verified" if token.proposer_model_id else "written"
         assert label == f"{token.index} {verb} by {token.verifier_model_id}"
+
+
+def test_a_character_that_two_stretches_share_belongs_to_its_last_token():
+    transcriber = Transcriber(TextCodec(FILES).detokenizer())
+    encoded = "a é潮".encode()  # a token for each byte
+    found = []
+    for tokens in (encoded[:3], encoded[3:]):
+        round_fact = fact(Trace(), len(tokens))
+        committed = replace(round_fact.committed, verdict=replace(round_fact.committed.verdict, tokens=tuple(tokens)))
+        stretch = Stretch(round_fact, committed)
+        stretch.add(round_fact, committed)
+        found += read_tokens(stretch_attributes(stretch, with_ids=True) | transcriber.attributes(stretch))
+    assert [token.text for token in found] == ["a", " ", "", "é", "", "", "潮"]
 
 
 async def test_the_command_decodes_ids_through_a_router_and_works_without_one():
@@ -179,7 +202,7 @@ async def test_the_command_shows_both_parts_of_a_resumed_request(router_died):
     async with tracing() as (spans, collector), cluster([ScriptedVerifier()], [], spans) as router:
         started, *before = await collect(router, ask(5, request_id="mine"))
         resume = Resume(PROMPT, tokens_of(before), 1, started.numerics_class, 9, started.session_id)
-        await collect(router, replace(ask(12, request_id="mine"), resume=resume, trace=Trace(started.traceparent)))
+        await collect(router, ask(12, request_id="mine", tokens=None, resume=resume, trace=Trace(started.traceparent)))
     kept = [span for span in collector.spans if span.span.parent_span_id or not router_died]
     found, warning = await look_up(kept, "mine")
     assert [token["index"] for item in found for token in item["tokens"]] == list(range(12))

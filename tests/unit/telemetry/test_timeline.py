@@ -32,7 +32,7 @@ def phases(rounds_by_ms, end_ms):
     timeline.end(end_ms * MS)
     assert timeline.totals_ns.total() == end_ms * MS
     found = [
-        f"{phase.name.removeprefix('paceline.')} {phase.start_ns / MS:.0f}-{phase.end_ns / MS:.0f} {phase.error}".strip()
+        f"{phase.name.split('.')[1]} {phase.start_ns / MS:.0f}-{phase.end_ns / MS:.0f} {phase.error}".strip()
         for phase in timeline.take_ended()
     ]
     assert found[:2] == ["queue 0-10", "tokenize 10-20"]
