@@ -11,7 +11,6 @@ from paceline.types.messages import (
     Resync,
     ResyncReason,
     TokenSource,
-    Trace,
     Verdict,
 )
 from paceline.verifier.native.schedule import MIN_PREFILL_CHUNK
@@ -22,6 +21,7 @@ from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
     EOS,
     STEP_S,
+    TRACE,
     VOCAB,
     ScriptedEngine,
     Words,
@@ -96,7 +96,7 @@ def test_a_step_is_reported_to_tracing() -> None:
         assert plan is not None
         spans += verifier.complete(plan, engine.step(plan), 0.0).parts
     assert [(s.trace, s.session_id, s.request_id, s.tenant, s.round_id) for s in spans] == [
-        (Trace("00-1"), "s1", "q", "t", 1)
+        (TRACE, "s1", "q", "t", 1)
     ] * 2
     assert [(s.rows, s.verify_len, s.accepted, s.tokens) for s in spans] == [(2, 0, 0, ()), (2, 1, 1, EXPECTED[:2])]
 

@@ -32,6 +32,7 @@ from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
+TRACE = Trace(f"00-{1:032x}-{2:016x}-01")
 VOCAB = 12
 EOS = 11
 WORDS = ("a", "b", "ab", " c", "d", "", "é", "ba", ".", "bc", "cd", "<eos>")
@@ -244,7 +245,7 @@ def task(
     """A round of a session after the tokens committed since it was opened."""
     tokens = (*source.tokens, *committed)
     fence = Fence(source.session_id, incarnation, source.lease_epoch, round_id, len(tokens), PrefixDigest(tokens).value)
-    return VerifyTask(fence, Proposal(tuple(drafts), "scripted"), Trace(f"00-{round_id}"))
+    return VerifyTask(fence, Proposal(tuple(drafts), "scripted"), TRACE)
 
 
 def paths(*tokens: Sequence[int], max_k: int = MAX_PATH_TOKENS, confidence: float = 1.0) -> Paths:
