@@ -191,7 +191,7 @@ class GenerateRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., text: _Optional[str] = ..., chat: _Optional[_Union[Chat, _Mapping]] = ..., tokens: _Optional[_Union[TokenIds, _Mapping]] = ..., sampling: _Optional[_Union[_common_pb2.SamplingOptions, _Mapping]] = ..., speculation: _Optional[_Union[SpeculationOptions, _Mapping]] = ..., request_id: _Optional[str] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ..., choice: _Optional[int] = ..., chat_options: _Optional[_Union[ChatOptions, _Mapping]] = ..., prediction: _Optional[str] = ..., prompt_options: _Optional[_Union[PromptOptions, _Mapping]] = ..., cache_salt: _Optional[str] = ...) -> None: ...
 
 class Started(_message.Message):
-    __slots__ = ("request_id", "session_id", "model", "numerics_class", "prompt_token_ids", "seed", "lease_epoch", "fingerprint", "class_changed", "route")
+    __slots__ = ("request_id", "session_id", "model", "numerics_class", "prompt_token_ids", "seed", "lease_epoch", "fingerprint", "class_changed", "route", "traceparent")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class Started(_message.Message):
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     CLASS_CHANGED_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     session_id: str
     model: str
@@ -212,7 +213,8 @@ class Started(_message.Message):
     fingerprint: str
     class_changed: bool
     route: Route
-    def __init__(self, request_id: _Optional[str] = ..., session_id: _Optional[str] = ..., model: _Optional[str] = ..., numerics_class: _Optional[str] = ..., prompt_token_ids: _Optional[_Iterable[int]] = ..., seed: _Optional[int] = ..., lease_epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., class_changed: _Optional[bool] = ..., route: _Optional[_Union[Route, _Mapping]] = ...) -> None: ...
+    traceparent: str
+    def __init__(self, request_id: _Optional[str] = ..., session_id: _Optional[str] = ..., model: _Optional[str] = ..., numerics_class: _Optional[str] = ..., prompt_token_ids: _Optional[_Iterable[int]] = ..., seed: _Optional[int] = ..., lease_epoch: _Optional[int] = ..., fingerprint: _Optional[str] = ..., class_changed: _Optional[bool] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class Route(_message.Message):
     __slots__ = ("alias", "version", "rule", "failed")
@@ -235,7 +237,7 @@ class FailedModel(_message.Message):
     def __init__(self, model: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Tokens(_message.Message):
-    __slots__ = ("index", "token_ids", "sources", "proposer_model_id", "verifier_model_id", "text", "round_id", "drafter", "drafted", "verified", "accepted", "lease_epoch", "logprobs", "prompt_logprobs", "lossy", "confidence", "unaudited", "deltas")
+    __slots__ = ("index", "token_ids", "sources", "proposer_model_id", "verifier_model_id", "text", "round_id", "drafter", "drafted", "verified", "accepted", "lease_epoch", "logprobs", "prompt_logprobs", "lossy", "confidence", "unaudited", "deltas", "token_texts")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TOKEN_IDS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
@@ -254,6 +256,7 @@ class Tokens(_message.Message):
     CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
     UNAUDITED_FIELD_NUMBER: _ClassVar[int]
     DELTAS_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_TEXTS_FIELD_NUMBER: _ClassVar[int]
     index: int
     token_ids: _containers.RepeatedScalarFieldContainer[int]
     sources: _containers.RepeatedScalarFieldContainer[_common_pb2.TokenSource]
@@ -272,7 +275,8 @@ class Tokens(_message.Message):
     confidence: _containers.RepeatedScalarFieldContainer[float]
     unaudited: bool
     deltas: _containers.RepeatedCompositeFieldContainer[ChatDelta]
-    def __init__(self, index: _Optional[int] = ..., token_ids: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., proposer_model_id: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., text: _Optional[str] = ..., round_id: _Optional[int] = ..., drafter: _Optional[str] = ..., drafted: _Optional[int] = ..., verified: _Optional[int] = ..., accepted: _Optional[int] = ..., lease_epoch: _Optional[int] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., unaudited: _Optional[bool] = ..., deltas: _Optional[_Iterable[_Union[ChatDelta, _Mapping]]] = ...) -> None: ...
+    token_texts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, index: _Optional[int] = ..., token_ids: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., proposer_model_id: _Optional[str] = ..., verifier_model_id: _Optional[str] = ..., text: _Optional[str] = ..., round_id: _Optional[int] = ..., drafter: _Optional[str] = ..., drafted: _Optional[int] = ..., verified: _Optional[int] = ..., accepted: _Optional[int] = ..., lease_epoch: _Optional[int] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., unaudited: _Optional[bool] = ..., deltas: _Optional[_Iterable[_Union[ChatDelta, _Mapping]]] = ..., token_texts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Rounds(_message.Message):
     __slots__ = ("rounds",)

@@ -11,6 +11,7 @@ from paceline_client.transport import GATHER_KEY, KEEP_ALIVE_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
+from paceline.router.grpc.token_texts import TokenTexts
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
 from paceline.router.keep_alive import keeping_alive
@@ -21,8 +22,8 @@ from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abor
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.offload import offload
 from paceline.runtime.server import WorkerServer
-from paceline.types.errors import DeadlineExceeded, InvalidRequest
-from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound
+from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
@@ -58,8 +59,13 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
                 keeping_alive(write, partial(write, _KEEP_ALIVE), keep_alive_s) as write_event,
                 aclosing(self._backend.stream(request, meter)) as events,
             ):
+                texts: TokenTexts | None = None
+                has_started = False
                 async for event in events:
-                    await write_event(to_response(event, with_deltas=request.chat is not None))
+                    if not has_started and isinstance(event, Started):  # a later one continues the same output
+                        has_started = True
+                        texts = self._token_texts(request, event)
+                    await write_event(to_response(event, with_deltas=request.chat is not None, texts=texts))
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
@@ -76,6 +82,16 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         except Exception as error:
             await abort(context, error)
             raise  # abort always raises
+
+    def _token_texts(self, request: Request, started: Started) -> TokenTexts | None:
+        try:
+            codec, _ = self._backend.codec(started.model)
+        except NotFound:  # its last verifier has just left
+            return None
+        if codec is None:
+            return None
+        committed = request.resume.committed if request.resume else ()
+        return TokenTexts(codec, request.sampling, started.prompt_tokens, committed)
 
     async def _parse_request(
         self, message: generation.GenerateRequest, headers: dict[str, str], context: Context

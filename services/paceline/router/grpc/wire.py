@@ -8,6 +8,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from paceline.router.grpc.chat import add_delta, check_chat_counts, from_chat, with_chat_options
+from paceline.router.grpc.token_texts import TokenTexts
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count, validate_id
 from paceline.types.cache_salt import digest_cache_salt
@@ -185,20 +186,24 @@ def _resume(message: generation.Resume) -> Resume:
     )
 
 
-def to_response(event: StreamEvent, *, with_deltas: bool = False) -> generation.GenerateResponse:
+def to_response(
+    event: StreamEvent, *, with_deltas: bool = False, texts: TokenTexts | None = None
+) -> generation.GenerateResponse:
     if isinstance(event, Chunk):
-        return _chunk(event, with_deltas)
+        return _chunk(event, with_deltas, texts)
     if isinstance(event, Started):
         return generation.GenerateResponse(started=_started(event))
     return generation.GenerateResponse(completed=_completed(event))
 
 
-def _chunk(chunk: Chunk, with_deltas: bool) -> generation.GenerateResponse:
+def _chunk(chunk: Chunk, with_deltas: bool, texts: TokenTexts | None) -> generation.GenerateResponse:
     response = generation.GenerateResponse()
     rounds = response.rounds.rounds if len(chunk.rounds) > 1 else None
     for offset, committed in enumerate(chunk.rounds):
         tokens = response.tokens if rounds is None else rounds.add()
         _fill_tokens(committed, tokens)
+        if texts is not None and (token_texts := texts.of_round(committed.verdict)):
+            tokens.token_texts.extend(token_texts)
         if chunk.unaudited:
             tokens.unaudited = True
         if chunk.parsed is not None:
@@ -221,6 +226,7 @@ def _started(event: Started) -> generation.Started:
         fingerprint=event.fingerprint,
         class_changed=event.class_changed,
         route=None if event.route is None else generation.Route(**asdict(event.route)),
+        traceparent=event.traceparent,
     )
 
 
