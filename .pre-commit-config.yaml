@@ -32,7 +32,7 @@ repos:
         files: ^(docs/|bench/results/|services/paceline/config/)
       - id: protos
         name: protos
-        entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m tools.stub_drift'
+        entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m tools.stubs --check'
         language: system
         pass_filenames: false
-        files: ^(proto|services/paceline/v1)/
+        files: ^(proto|services/paceline/v1|clients/python/paceline_client/_proto)/

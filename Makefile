@@ -22,6 +22,7 @@ PARALLEL ?= -n 3 --dist loadgroup --no-loadscope-reorder
 TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 TOOLS_buildx := docker-buildx=0.34
+TOOLS_grpcurl := grpcurl
 TOOLS_jaeger := jaeger-all-in-one=1.31
 TOOLS_llama := llama.cpp=9222
 TOOLS_node := nodejs=22
@@ -29,7 +30,6 @@ TOOLS_node := nodejs=22
 AGENTS := codex opencode qwen-code aider
 ONLY_AGENTS := $(filter $(AGENTS),$(ONLY))
 ONLY_LIBRARIES := $(filter-out $(AGENTS),$(ONLY))
-PROTOS := $(wildcard proto/paceline/v1/*.proto)
 # Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
 # replaced, so its image has only generation.proto and its imports (--path), compared at wire level.
 RELEASES := tests/compat/surface
@@ -54,6 +54,7 @@ NEEDS_interchange := speculators-environment
 NEEDS_native_peers := bench-extra $(if $(filter --plain,$(ARGS)),.venv-openvino/.installed)
 NEEDS_pair := bench-extra
 NEEDS_quantised := bench-extra
+NEEDS_sdk := .tools/grpcurl .tools/node
 NEEDS_start := bench-extra
 NEEDS_traces := .tools/jaeger phoenix-environment
 NEEDS_vllm_pace := $(VLLM_STAMP)
@@ -97,7 +98,7 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/82cfeeb.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/6cae906.binpb --config $(WIRE_ONLY)
 	$(BIN)/python -m tools.unasync_client --check
-	$(BIN)/python -m tools.stub_drift
+	$(BIN)/python -m tools.stubs --check
 	$(BIN)/python -m tools.docs.generated --check
 
 # pip compiles no editable package, and where Python may not write bytecode, every process would compile it anew.
@@ -129,8 +130,7 @@ run-large: install ## Run the demo with a 1.7B target and a 135M draft model (do
 	  --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
 
 proto: install ## Regenerate the protobuf stubs
-	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
-	  --grpc_python_out=services $(PROTOS)
+	$(BIN)/python -m tools.stubs
 
 pages: install ## Regenerate the reference pages and the Helm values
 	$(BIN)/python -m tools.docs.generated
@@ -180,6 +180,9 @@ vllm-quick: $(VLLM_STAMP) demo-model ## Run the part of those tests that CI runs
 	$(VLLM_PYTHON) -m pytest tests/vllm -m quick
 
 clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (MODEL=fake: is faster; ONLY=name selects one)
+
+sdk: ## Test the SDK's installation and version ranges, and the grpcurl and Node examples (needs micromamba)
+	$(MAKE) bench NAME=sdk
 
 client-libraries: install clients-environment
 	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY_LIBRARIES))

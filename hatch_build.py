@@ -1,4 +1,4 @@
-"""A hatchling build hook that compiles the CPU kernels into the wheel.
+"""A hatchling build hook that compiles the CPU kernels into the wheel, and puts its copy of the SDK on the path.
 
 Editable installs and source distributions compile nothing; there, the kernels are built on first use.
 """
@@ -24,6 +24,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 VARIANTS = "services/paceline/engine/backends/cpu/variants.py"
 CARRIED = "paceline/engine/backends/cpu/kernels/built"  # the libraries' folder in a wheel
+BUNDLED_SDK = "paceline/_sdk"
 _TIMEOUT_S = 600.0  # for one compiler run
 
 # The newest C and C++ library symbol versions that each platform tag allows (PEP 600; pypa/auditwheel's policies).
@@ -51,6 +52,9 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
         if version == "editable":
             return
         self._folder = tempfile.TemporaryDirectory()  # must exist until the wheel is written
+        path_file = Path(self._folder.name, "paceline_sdk.pth")
+        path_file.write_text(f"{BUNDLED_SDK}\n", encoding="utf-8")
+        build_data.setdefault("force_include", {})[str(path_file)] = path_file.name
         try:
             built = compiled(Path(self.root), Path(self._folder.name), os.environ.get("CXX", "c++"))
             if not built:  # there are no kernels for this architecture
@@ -72,7 +76,10 @@ def compiled(root: Path, folder: Path, compiler: str) -> list[Path]:
     """Compile this architecture's variants into ``folder`` and return the libraries. Raises CannotBuild."""
     found = shutil.which(compiler)
     if found is None:
-        raise CannotBuild(f"the wheel needs compiled kernels, but there is no C++ compiler {compiler}: install g++")
+        raise CannotBuild(
+            f"the wheel needs compiled kernels, but there is no C++ compiler {compiler}: install g++. "
+            "For the SDK alone, install clients/python"
+        )
     variants = _variants(root)
     wanted = [variant for variant in variants.VARIANTS if variant.machine == platform.machine()]
 

@@ -8,6 +8,7 @@ slow, loaded machine needs. A test of a deadline sets that deadline itself: a ti
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from inspect import isawaitable
@@ -73,6 +74,8 @@ def doubling_deadlines() -> Iterator[float]:
 
 async def bounded(work: Awaitable[T]) -> T:
     """Await ``work``. Raises TimeoutError if it takes longer than ``PATIENCE_S``."""
+    if sys.version_info < (3, 11):  # the SDK's tests also run there
+        return await asyncio.wait_for(work, PATIENCE_S)
     async with asyncio.timeout(PATIENCE_S):  # Python 3.11's wait_for loses a cancellation once the work is done
         return await work
 

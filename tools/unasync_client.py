@@ -25,7 +25,7 @@ NAMES = {
 }
 # unasync does not rewrite text inside docstrings.
 PHRASES = {
-    "An asyncio Paceline client. Create, use and close it on one event loop.": (
+    "An asyncio Paceline client. Create it anywhere, and use it on one event loop at a time.": (
         "A blocking Paceline client. It is safe to share between threads."
     ),
     "one task may read, but any task": "one thread may read, but any thread",

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from paceline.v1 import generation_pb2
-
 from paceline_client._chat_assembly import MessageAssembler
 from paceline_client._errors import ServerError
+from paceline_client._proto import generation_pb2
 from paceline_client._types import Chunk, Finish, SpeculationMetrics, Started, Token, TokenLogprobs, TokenSource, Usage
 from paceline_client._unfrozen import fast_constructor
 from paceline_client._wire import SOURCES, parse_finish, parse_logprobs, parse_metrics, parse_started, parse_usage
@@ -79,14 +78,14 @@ class OutputAssembler:
         text = message.text
         round_id = message.round_id
         drafter = message.drafter
-        tokens = self._parse_tokens(message, round_id, drafter)
+        tokens = self._parse_tokens(message, round_id, drafter, text)
         self.lease_epoch = max(self.lease_epoch, message.lease_epoch)
         if not tokens or tokens[0].index != index:
             new_text = self._skip_repeat(message)
             if new_text is None:
                 return None
             text = new_text
-            tokens = tokens[index - message.index :]
+            tokens = self._parse_tokens(message, round_id, drafter, text)[index - message.index :]
         drafted = message.drafted
         verified = message.verified
         accepted = message.accepted
@@ -131,7 +130,9 @@ class OutputAssembler:
         self.message.call_truncated = message.tool_call_truncated
         self.metrics = parse_metrics(message.speculation, self._earlier_metrics)
 
-    def _parse_tokens(self, message: generation_pb2.Tokens, round_id: int, drafter: str) -> tuple[Token, ...]:
+    def _parse_tokens(
+        self, message: generation_pb2.Tokens, round_id: int, drafter: str, text: str
+    ) -> tuple[Token, ...]:
         token_ids = message.token_ids[:]
         sources = message.sources[:]
         if len(sources) != len(token_ids):
@@ -139,6 +140,11 @@ class OutputAssembler:
         logprobs = parse_logprobs(message.logprobs) if message.logprobs else ()
         if logprobs and len(logprobs) != len(token_ids):
             raise self._protocol_error(f"logprobs: expected {len(token_ids)}, got {len(logprobs)}")
+        texts = message.token_texts[:]
+        if not texts:
+            texts = [""] * (len(token_ids) - 1) + [text]
+        elif len(texts) != len(token_ids):
+            raise self._protocol_error(f"token_texts: expected {len(token_ids)}, got {len(texts)}")
         index = message.index
         verifier = message.verifier_model_id
         draft_model = message.proposer_model_id
@@ -147,7 +153,11 @@ class OutputAssembler:
             source = SOURCES.get(sources[offset], _UNKNOWN)
             proposer = draft_model if source is _ACCEPTED else None
             scores = logprobs[offset] if logprobs else None
-            tokens.append(_new_token(token_id, index + offset, source, proposer, verifier, round_id, drafter, scores))
+            tokens.append(
+                _new_token(
+                    token_id, index + offset, source, proposer, verifier, round_id, drafter, scores, texts[offset]
+                )
+            )
         return tuple(tokens)
 
     def _skip_repeat(self, message: generation_pb2.Tokens) -> str | None:

@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from random import SystemRandom
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import grpc
-from paceline.v1.generation_pb2 import GenerateResponse, ListModelsRequest, ListModelsResponse
 
 from paceline_client import _async_transport as transport
+from paceline_client._address_check import AddressCheck
 from paceline_client._base_stream import BaseStream
 from paceline_client._chat import ChatResponse
 from paceline_client._chat_requests import MessageLike
 from paceline_client._config import BATCHED_ROUNDS, MODELS_TIMEOUT_S, WAITING_ROUNDS, Config, Metadata
 from paceline_client._errors import TRUNCATED, PacelineError, RpcFailure, StreamClosedError
-from paceline_client._failover import Connection, Failover
+from paceline_client._failover import Failover
 from paceline_client._options import ChatOptions, GenerateOptions, build_chat_request, build_request, check_timeout
+from paceline_client._proto.generation_pb2 import GenerateResponse, ListModelsRequest, ListModelsResponse
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy, RetryState
 from paceline_client._types import Chunk, Generation, Model
 from paceline_client._wire import parse_models
+
+if sys.version_info >= (3, 11):
+    from typing import Self, Unpack
+elif TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
 
 T = TypeVar("T")
 _SYSTEM_RANDOM = SystemRandom()
@@ -39,7 +46,7 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
     def __init__(
         self,
         state: RequestState,
-        servers: Failover[Connection],
+        servers: Failover[transport.Connection],
         metadata: Metadata,
         sleep: transport.Sleep,
         clock: Callable[[], float],
@@ -145,7 +152,7 @@ class AsyncChatStream(AsyncStream, Generic[T]):
 
 
 class AsyncClient:
-    """An asyncio Paceline client. Create, use and close it on one event loop.
+    """An asyncio Paceline client. Create it anywhere, and use it on one event loop at a time.
 
     Args:
         address: One ``host:port``, or several in a list or separated by commas. The client fails over in that order.
@@ -177,7 +184,7 @@ class AsyncClient:
         self._sleep = sleep
         self._random = random
         self._clock = clock
-        self._servers = Failover([Connection(transport, address, credentials) for address in self._config.addresses])
+        self._servers = Failover([transport.Connection(address, credentials) for address in self._config.addresses])
 
     async def __aenter__(self) -> Self:
         return self
@@ -189,7 +196,7 @@ class AsyncClient:
         """Cancel all running requests and close the connections. Closing twice is safe."""
         self._servers.closed = True
         for server in self._servers.items:
-            await server.channel.close()
+            await server.close()
 
     async def generate(
         self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]
@@ -258,10 +265,11 @@ class AsyncClient:
     async def _list_models(self, timeout_s: float) -> ListModelsResponse:
         deadline = self._clock() + check_timeout(timeout_s)
         retry = RetryState(self._config.retry, self._random)
+        addresses = AddressCheck(self._servers, self._config.retry)
         while not self._servers.closed:
             index, server = self._servers.current()
             left_s = max(0.0, deadline - self._clock())
-            list_models: transport.UnaryRpc[ListModelsRequest, ListModelsResponse] = server.list_models
+            list_models: transport.UnaryRpc[ListModelsRequest, ListModelsResponse] = server.channel().list_models
             try:
                 return await list_models(ListModelsRequest(), timeout=left_s, metadata=self._config.metadata())
             except grpc.RpcError as error:
@@ -269,6 +277,7 @@ class AsyncClient:
             delay_s = retry.on_unary_failure(failure, self._clock(), deadline)
             if delay_s is None:
                 raise failure.to_error()
+            addresses.before_retry(index, failure)
             self._servers.mark_failed(index)
             await transport.backoff(delay_s, self._sleep)
         raise StreamClosedError("the client is closed; create a new one")

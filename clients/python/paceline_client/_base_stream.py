@@ -7,9 +7,10 @@ from typing import Any
 
 import grpc
 
+from paceline_client._address_check import AddressCheck
 from paceline_client._config import Metadata
 from paceline_client._errors import PacelineError, RpcFailure
-from paceline_client._failover import Connection, Failover
+from paceline_client._failover import Failover
 from paceline_client._resume import RequestState
 from paceline_client._types import Finish, Partial, SpeculationMetrics, Started, Usage
 from paceline_client._watchdog import MAX_SILENCE_S, CallLater, Watchdog
@@ -21,7 +22,7 @@ class BaseStream:
     def __init__(
         self,
         state: RequestState,
-        servers: Failover[Connection],
+        servers: Failover[Any],
         metadata: Metadata,
         clock: Callable[[], float],
         call_later: CallLater,
@@ -33,12 +34,18 @@ class BaseStream:
         self._call: Any = None
         self._watchdog = Watchdog(call_later, clock)
         self._server_index = 0
+        self._addresses = AddressCheck(servers, state.policy)
         self._error: PacelineError | None = None
 
     @property
     def started(self) -> Started | None:
         """The request's model, prompt and seed, or None before the first message. Resuming does not change it."""
         return self._state.output.started
+
+    @property
+    def trace_id(self) -> str:
+        """The id of the request's trace. It is empty before the first message, and if the request is not traced."""
+        return self.started.trace_id if self.started else ""
 
     @property
     def usage(self) -> Usage | None:
@@ -88,17 +95,27 @@ class BaseStream:
     def _open_call(self) -> None:
         self._server_index, server = self._servers.current()
         timeout_s = self._state.call_timeout_s(self._clock())
+        generate = server.channel().generate
         try:
-            self._call = server.generate(self._state.next_request(), timeout=timeout_s, metadata=self._metadata)
+            self._call = generate(self._state.next_request(), timeout=timeout_s, metadata=self._call_metadata())
         except ValueError as error:  # Another thread has just closed the client.
             raise self._state.closed_error() from error
         if timeout_s is None:
             self._watchdog.watch(self._call)
 
+    def _call_metadata(self) -> Metadata:
+        """Keep a resumed request in its trace, unless the caller's own context already does."""
+        started = self.started
+        if started is None or not started.traceparent or "traceparent" in dict(self._metadata):
+            return self._metadata
+        return (*self._metadata, ("traceparent", started.traceparent))
+
     def _fail_over(self, failure: RpcFailure) -> float:
         """Drop the failed call and return the seconds to wait before the next one. Raises if there is no retry."""
         self._watchdog.stop()
         delay_s = self._state.on_failure(_SILENT if self._watchdog.expired else failure, self._clock())
+        if self.started is None:
+            self._addresses.before_retry(self._server_index, failure, self.received)
         self._servers.mark_failed(self._server_index)
         self._call = None
         return delay_s

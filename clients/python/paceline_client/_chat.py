@@ -70,6 +70,11 @@ class ChatResponse(Generic[T]):
     response_type: type[T] | None = None
 
     @property
+    def trace_id(self) -> str:
+        """See ``Started.trace_id``."""
+        return self.generation.trace_id
+
+    @property
     def parsed(self) -> T:
         """The content as the request's ``response_type``.
 

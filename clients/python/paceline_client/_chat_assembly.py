@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.v1 import generation_pb2
-
 from paceline_client._chat import Message, ToolCall
 from paceline_client._errors import ServerError
+from paceline_client._proto import generation_pb2
 from paceline_client._types import ToolCallDelta
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline.v1 import generation_pb2
-
 from paceline_client import _checks as checks
 from paceline_client._chat import Message, Tool, ToolCall
+from paceline_client._proto import generation_pb2
 from paceline_client._schemas import dump_json, dump_schema
 
 MessageLike = Message | Mapping[str, Any]

@@ -8,11 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.v1.generation_pb2 import GenerateRequest
-
 from paceline_client import _checks as checks
 from paceline_client._errors import InvalidRequestError
 from paceline_client._options import RequestOptions, baggage_metadata, check_timeout, check_traceparent
+from paceline_client._proto.generation_pb2 import GenerateRequest
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
 from paceline_client.proxies import DIRECT, is_local_target

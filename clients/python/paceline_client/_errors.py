@@ -136,6 +136,7 @@ class ServerError(PacelineError):
 _UNREACHABLE = re.compile(
     r"failed to connect to all addresses|(?:dns|name) resolution failed|errors resolving", re.IGNORECASE
 )
+_WRONG_PROTOCOL = re.compile(r"Failed parsing HTTP/2|http1\.x|WRONG_VERSION_NUMBER")
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,8 +181,17 @@ class RpcFailure:
     @property
     def server_lost(self) -> bool:
         """Whether a server accepted the call and then vanished. A live server rejects calls with a retry-after."""
-        unreachable = self.code is grpc.StatusCode.UNAVAILABLE and bool(_UNREACHABLE.match(self.details))
-        return self.retry_after_s is None and not unreachable and not self.overload
+        return self.retry_after_s is None and not self.unreachable and not self.overload
+
+    @property
+    def unreachable(self) -> bool:
+        """Whether the call never reached a gRPC server."""
+        return self.code is grpc.StatusCode.UNAVAILABLE and bool(_UNREACHABLE.match(self.details))
+
+    @property
+    def wrong_protocol(self) -> bool:
+        """Whether the port answered with something other than HTTP/2, or answered TLS with plaintext."""
+        return self.unreachable and bool(_WRONG_PROTOCOL.search(self.details))
 
     @property
     def overload(self) -> bool:

@@ -1,31 +1,12 @@
-"""Connections to servers, and failover between them."""
+"""Failover between servers."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from types import ModuleType
-from typing import Any, Generic, TypeVar, cast
-
-import grpc
-from paceline.v1.generation_pb2_grpc import GenerationServiceStub
-
-from paceline_client._config import channel_options
+from collections.abc import Sequence
+from typing import Generic, TypeVar
 
 T = TypeVar("T")
-
-
-class Connection:
-    """A gRPC channel to one address, and its RPCs. ``transport`` is ``_sync_transport`` or ``_async_transport``."""
-
-    def __init__(self, transport: ModuleType, address: str, credentials: grpc.ChannelCredentials | None) -> None:
-        if credentials is None:
-            self.channel = transport.insecure_channel(address, channel_options(address))
-        else:
-            self.channel = transport.secure_channel(address, credentials, channel_options(address))
-        stub = cast(Callable[[Any], Any], GenerationServiceStub)(self.channel)  # The generated stub is untyped.
-        self.generate = stub.Generate
-        self.list_models = stub.ListModels
 
 
 class Failover(Generic[T]):
@@ -35,6 +16,7 @@ class Failover(Generic[T]):
         assert items
         self.items = tuple(items)
         self.closed = False
+        self.has_warned = False  # That no server is reachable. A client does so only once.
         self._lock = threading.Lock()
         self._index = 0
 

@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
-from paceline.v1 import generation_pb2
-
 from paceline_client import _checks as checks
 from paceline_client._chat import Tool
 from paceline_client._chat_requests import MessageLike, build_chat_options, build_message
 from paceline_client._errors import InvalidRequestError
+from paceline_client._proto import generation_pb2
 from paceline_client._sampling import build_sampling
 from paceline_client._schemas import dump_schema
 

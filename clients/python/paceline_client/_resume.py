@@ -14,8 +14,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from paceline.v1 import generation_pb2
-
 from paceline_client._assembly import OutputAssembler
 from paceline_client._deadline import Deadline
 from paceline_client._errors import (
@@ -26,6 +24,7 @@ from paceline_client._errors import (
     StreamClosedError,
     UnavailableError,
 )
+from paceline_client._proto import generation_pb2
 from paceline_client._retry import RetryPolicy, RetryState
 from paceline_client._types import Chunk, Generation, Partial
 
@@ -45,8 +44,8 @@ class RequestState:
         self.output = OutputAssembler()
         self.done = False
         self.resumes = 0
+        self.policy = policy
         self._request = request
-        self._policy = policy
         self._deadline = Deadline(timeout_s, now)
         self._retry = RetryState(policy, random)
         self._resuming = False
@@ -119,7 +118,7 @@ class RequestState:
         self.output.on_stream_lost()
         self._deadline.on_failure(now)
         has_started = self.output.started is not None
-        overload = failure.overload and (has_started or self._policy.retry_overloaded)
+        overload = failure.overload and (has_started or self.policy.retry_overloaded)
         if not (failure.transient or overload):
             raise self._permanent_error(failure)
         delay_s = self._retry.on_failure(failure, now, started=has_started)

@@ -26,7 +26,8 @@ class RetryPolicy:
     """The total seconds a request may stall because of failures. 0 disables retries. By default only the request's
     timeout applies, because giving up abandons a partial response."""
     start_budget_s: float = 60.0
-    """The same limit before the response starts. The default outlasts a server restart but fails on a wrong address."""
+    """The same limit before the response starts. The default outlasts a server restart. A port that speaks another
+    protocol, such as HTTP, is not retried."""
     lost_servers: int = 16
     """How many servers in a row may accept the request and then fail without producing a token. One more ends the
     request, because it may be what crashes them."""

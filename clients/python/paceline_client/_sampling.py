@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline.v1 import common_pb2
-
 from paceline_client import _checks as checks
+from paceline_client._proto import common_pb2
 from paceline_client._schemas import dump_json
 
 _MODES = {

@@ -7,15 +7,28 @@ import time
 from collections.abc import Callable, Iterator
 
 import grpc
-from paceline.v1.generation_pb2 import GenerateResponse
+
+from paceline_client._channel import Channel
+from paceline_client._proto.generation_pb2 import GenerateResponse
 
 Sleep = Callable[[float], object] | None
 DEFAULT_SLEEP: Sleep = None
 Event = threading.Event
 Lock = threading.Lock
 UnaryRpc = grpc.UnaryUnaryMultiCallable
-insecure_channel = grpc.insecure_channel
-secure_channel = grpc.secure_channel
+
+
+class Connection:
+    """The channel to one address."""
+
+    def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
+        self._channel = Channel(grpc, address, credentials)
+
+    def channel(self) -> Channel:
+        return self._channel
+
+    def close(self) -> None:
+        self._channel.close()
 
 
 def backoff(delay_s: float, sleep: Sleep, closed: Event | None = None) -> None:

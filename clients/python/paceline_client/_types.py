@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from paceline_client._aliases import with_aliases
@@ -67,6 +67,10 @@ class Token:
     """That round's drafter, or empty if nothing was drafted."""
     logprobs: TokenLogprobs | None = None
     """Set only if ``logprobs`` was requested."""
+    text: str = field(default="", compare=False)
+    """The text that the token completes. It is empty within a character, and for a token that the output omits, such
+    as the end of sequence. Joined, the texts are the response's text, followed by any stop string and the rest of its
+    last token. With a server older than 0.5, the last token of each round has the text of the whole round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +144,13 @@ class Started:
     """Increases each time the session is opened on a worker."""
     route: Route | None = None
     """How the model was chosen, if the request named a route."""
+    traceparent: str = ""
+    """The W3C trace context of the request's span, or empty if the request is not traced."""
+
+    @property
+    def trace_id(self) -> str:
+        """The id of the request's trace, as 32 hexadecimal digits, or empty if the request is not traced."""
+        return self.traceparent[3:35]
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +259,11 @@ class Partial:
     def token_ids(self) -> tuple[int, ...]:
         return tuple(token.id for token in self.tokens)
 
+    @property
+    def trace_id(self) -> str:
+        """See ``Started.trace_id``. It is empty if the response has not started."""
+        return self.started.trace_id if self.started else ""
+
 
 @dataclass(frozen=True, slots=True)
 class Generation:
@@ -275,6 +291,11 @@ class Generation:
     @property
     def token_ids(self) -> tuple[int, ...]:
         return tuple(token.id for token in self.tokens)
+
+    @property
+    def trace_id(self) -> str:
+        """See ``Started.trace_id``."""
+        return self.started.trace_id
 
 
 @with_aliases

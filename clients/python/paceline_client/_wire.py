@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.v1 import common_pb2, generation_pb2
-
+from paceline_client._proto import common_pb2, generation_pb2
 from paceline_client._types import (
     Finish,
     FinishReason,
@@ -41,6 +40,7 @@ def parse_started(message: generation_pb2.Started) -> Started:
         seed=message.seed,
         lease_epoch=message.lease_epoch,
         route=_parse_route(message.route) if message.HasField("route") else None,
+        traceparent=message.traceparent,
     )
 
 

@@ -6,7 +6,7 @@ from paceline.v1.generation_pb2 import ModelInfo
 
 
 def warn_renamed(old: str, new: str) -> None:
-    # The SDK imports this package and must not depend on the server's modules, so their warning class is not used.
+    # Clients import this package without the server's dependencies, so the server's warning class is not used.
     warnings.warn(f"{old} is deprecated; use {new}", FutureWarning, stacklevel=1)
 
 

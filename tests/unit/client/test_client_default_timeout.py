@@ -1,18 +1,19 @@
 """Without a timeout, the SDK sends no deadline, and bounds only outages and silence."""
 
 import asyncio
+from contextlib import closing
 
 import grpc
 import pytest
-from paceline.v1 import generation_pb2
 from paceline_client import AsyncClient, ConnectionLostError, DeadlineExceededError, RetryPolicy
 from paceline_client._errors import RpcFailure
+from paceline_client._proto import generation_pb2
 from paceline_client._resume import RequestState
 from paceline_client._watchdog import CHECK_INTERVAL_S, MAX_SILENCE_S
 
+from tests.skipping_loop import SkippingLoop
 from tests.unit.client.test_client_resume import DIES, Clock, refusing
 from tests.unit.client.test_client_scripted import Act, AnyClient, FakeRouter, Server, assert_complete
-from tests.unit.router.stepped_kit import in_skipping_time
 
 LOST = RpcFailure(grpc.StatusCode.UNAVAILABLE, "gone")
 both_clients = pytest.mark.parametrize("kind", ["sync", "async"])
@@ -59,8 +60,12 @@ def test_long_prefills_do_not_use_up_the_time_for_outages():
         state.on_failure(LOST, 3600.0)
 
 
-@in_skipping_time
-async def test_a_silent_server_ends_a_read_but_a_slow_reader_does_not():
+def test_a_silent_server_ends_a_read_but_a_slow_reader_does_not():
+    with closing(SkippingLoop()) as loop:
+        loop.run_until_complete(read_from_a_silent_server())
+
+
+async def read_from_a_silent_server():
     loop, clock = asyncio.get_running_loop(), Clock()
 
     async def pass_time(seconds):

@@ -10,14 +10,9 @@ from typing import Any, cast
 
 import paceline_client
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
-from paceline.types.errors import InvalidRequest
-from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.wire import from_sampling
-from paceline.v1 import common_pb2
 from paceline_client import AsyncClient, AsyncStream, Client, InvalidRequestError, Speculation, Stream
 from paceline_client._options import GenerateOptions, build_request, check_timeout, check_traceparent
+from paceline_client._proto import common_pb2
 
 from tests.waiting import PATIENCE_S
 
@@ -30,7 +25,7 @@ def test_exports_are_the_public_names() -> None:
 def test_importing_the_client_loads_no_service_and_no_torch() -> None:
     code = (
         "import sys, paceline_client; bad = {'torch', 'ray', 'redis', 'numpy', 'opentelemetry'} & set(sys.modules); "
-        "ours = [m for m in sys.modules if m.startswith('paceline.') and not m.startswith('paceline.v1')]; "
+        "ours = [m for m in sys.modules if m.partition('.')[0] == 'paceline']; "
         "sys.exit(str((bad, ours)) if bad or ours else 0)"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=PATIENCE_S)
@@ -42,74 +37,6 @@ def test_sync_and_async_clients_have_the_same_methods() -> None:
 
     for blocking, other in ((Client, AsyncClient), (Stream, AsyncStream)):
         assert methods(blocking) == methods(other)
-
-
-WRONG: list[tuple[str, Any]] = [
-    ("temperature", -0.1),
-    ("temperature", 101),
-    ("temperature", float("nan")),
-    ("temperature", True),
-    ("temperature", "hot"),
-    ("top_k", -1),
-    ("top_k", 1.5),
-    ("top_k", 2**31 + 1),
-    ("top_p", 0),
-    ("top_p", 1.01),
-    ("min_p", -1),
-    ("min_p", float("inf")),
-    ("seed", -1),
-    ("seed", 2**64),
-    ("max_tokens", 0),
-    ("max_tokens", True),
-    ("stop", ("",)),
-    ("stop", ("x" * 257,)),
-    ("stop", ("x",) * 17),
-    ("stop_token_ids", (-1,)),
-    ("stop_token_ids", (2**32,)),
-    ("stop_token_ids", (1,) * 65),
-    ("repetition_penalty", 0),
-    ("repetition_penalty", 10.1),
-    ("presence_penalty", -2.1),
-    ("frequency_penalty", float("nan")),
-    ("relaxed_acceptance", 0),
-    ("relaxed_acceptance", 1.5),
-    ("logprobs", 21),
-    ("prompt_logprobs", -1),
-    ("bad_words", ((),)),
-    ("bad_words", ((1,) * 33,)),
-    ("bad_words", ((1,),) * 257),
-]
-
-
-@pytest.mark.parametrize(("field", "value"), WRONG)
-def test_invalid_sampling_gets_the_servers_message(field: str, value: Any) -> None:
-    with pytest.raises(InvalidRequest) as servers:
-        SamplingParams(**{field: value})
-    with pytest.raises(InvalidRequestError) as ours:
-        build_request("x", cast(GenerateOptions, {field: value}))
-    assert str(ours.value) == str(servers.value)
-
-
-NUMBERS = (
-    "temperature", "top_k", "top_p", "min_p", "seed", "max_tokens", "repetition_penalty", "presence_penalty",
-    "frequency_penalty", "relaxed_acceptance",
-)  # fmt: skip
-
-
-@settings(max_examples=300)
-@given(st.sampled_from(NUMBERS), st.floats() | st.floats(0, 1) | st.integers())
-@example("temperature", 10**400)  # more than a float can be
-@example("top_k", -(10**400))
-def test_numbers_are_validated_as_on_the_server(field: str, value: float) -> None:
-    def outcome(resolve: Callable[[], SamplingParams]) -> SamplingParams | str:
-        try:
-            return resolve()
-        except (InvalidRequest, InvalidRequestError) as error:
-            return str(error)
-
-    options = cast(GenerateOptions, {field: value})
-    sent = outcome(lambda: from_sampling(build_request("x", options).sampling))
-    assert sent == outcome(lambda: SamplingParams(**{field: value}))  # type: ignore[arg-type]
 
 
 def test_options_reach_the_wire_as_they_are() -> None:
@@ -169,17 +96,6 @@ def test_a_grammar_reaches_the_wire() -> None:
 def test_other_wrong_options_are_named(field: str, value: Any) -> None:
     with pytest.raises(InvalidRequestError, match=f"^{field}: expected "):
         build_request("x", cast(GenerateOptions, {field: value}))
-
-
-@pytest.mark.parametrize(
-    ("mode", "k", "drafter"), [("fixed", None, ""), ("auto", 65, ""), ("off", -1, ""), ("auto", None, "x" * 65)]
-)
-def test_invalid_speculation_gets_the_servers_message(mode: Any, k: int | None, drafter: str) -> None:
-    with pytest.raises(InvalidRequest) as servers:
-        SpeculationParams(SpeculationMode(mode), k, drafter)
-    with pytest.raises(InvalidRequestError) as ours:
-        Speculation(mode, k, drafter)
-    assert str(ours.value) == str(servers.value)
 
 
 @pytest.mark.parametrize(

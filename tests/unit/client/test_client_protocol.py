@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from paceline.v1 import common_pb2, generation_pb2
 from paceline_client import FinishReason, ServerError, TokenLogprobs, TokenSource
+from paceline_client._proto import common_pb2, generation_pb2
 
 from tests.unit.client.test_client_scripted import (
     OUTPUT_TOKENS,

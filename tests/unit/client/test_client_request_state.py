@@ -8,9 +8,9 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.v1 import generation_pb2
 from paceline_client import Chunk, ConnectionLostError, Generation, RetryPolicy
 from paceline_client._errors import TRUNCATED, RpcFailure
+from paceline_client._proto import generation_pb2
 from paceline_client._resume import RequestState
 
 from tests.unit.client.test_client_scripted import OUTPUT_TOKENS, Act, FakeRouter, assert_complete

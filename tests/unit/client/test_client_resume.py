@@ -7,7 +7,6 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.v1 import common_pb2, generation_pb2
 from paceline_client import (
     AuthenticationError,
     ConnectionLostError,
@@ -15,6 +14,7 @@ from paceline_client import (
     ServerError,
     UnavailableError,
 )
+from paceline_client._proto import common_pb2, generation_pb2
 
 from bench.lib.ports import free_port
 from tests.unit.client.test_client_scripted import (

@@ -8,14 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 import grpc
-from paceline.v1 import common_pb2, generation_pb2
-from paceline.v1.generation_pb2_grpc import GenerationServiceServicer, add_GenerationServiceServicer_to_server
 from paceline_client import AsyncClient, AsyncStream, Chunk, Client, Generation, Model, Stream
+from paceline_client._proto import common_pb2, generation_pb2
 
 from tests.waiting import FOREVER_S
+
+if TYPE_CHECKING:
+    from typing import Self
 
 PROMPT = [11, 12, 13]
 OUTPUT_TOKENS = list(range(100, 112))
@@ -104,7 +106,7 @@ def completed(rounds: Sequence[generation_pb2.Tokens]) -> Response:
     return Response(completed=message)
 
 
-class FakeRouter(GenerationServiceServicer):  # generated code has no types
+class FakeRouter:
     """Plays one Act per call, and streams the complete output once they are used up."""
 
     def __init__(self, *acts: Act) -> None:
@@ -180,14 +182,27 @@ class FakeRouter(GenerationServiceServicer):  # generated code has no types
 class Server:
     """A FakeRouter on a port of its own, in an ``async with``."""
 
-    def __init__(self, router: FakeRouter) -> None:
+    def __init__(self, router: FakeRouter, port: int = 0) -> None:
+        self._port = port
         self.router = router
         self.address = ""
         self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
-        add_GenerationServiceServicer_to_server(router, self._server)  # type: ignore[no-untyped-call]
+        methods = {
+            "Generate": grpc.unary_stream_rpc_method_handler(
+                router.Generate, generation_pb2.GenerateRequest.FromString, Response.SerializeToString
+            ),
+            "ListModels": grpc.unary_unary_rpc_method_handler(
+                router.ListModels,
+                generation_pb2.ListModelsRequest.FromString,
+                generation_pb2.ListModelsResponse.SerializeToString,
+            ),
+        }
+        service = grpc.method_handlers_generic_handler("paceline.v1.GenerationService", methods)
+        self._server.add_generic_rpc_handlers([service])
 
     async def __aenter__(self) -> Self:
-        self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
+        port = self._server.add_insecure_port(f"127.0.0.1:{self._port}")
+        self.address = f"127.0.0.1:{port}"
         await self._server.start()
         return self
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.v1 import common_pb2, generation_pb2
 from paceline_client import (
     AuthenticationError,
     Client,
@@ -25,6 +24,7 @@ from paceline_client import (
     TokenSource,
     UnavailableError,
 )
+from paceline_client._proto import common_pb2, generation_pb2
 from paceline_client.transport import describe_grpc_error
 
 from tests.unit.client.test_client_scripted import (

@@ -20,17 +20,11 @@ from paceline.verifier import assembly
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 
 from bench.lib.small_cluster import serving
+from tests.skipping_loop import SkippingLoop
 from tests.waiting import PATIENCE_S, until
 
 STEP_TOKENS = 64
 NEVER_S = 1e6
-
-
-class SkippingLoop(asyncio.SelectorEventLoop):
-    skipped_s = 0.0
-
-    def time(self):
-        return super().time() + self.skipped_s
 
 
 def in_skipping_time(test):
