@@ -22,8 +22,9 @@ from tools.docs.markdown import page, prose, table
 PROTO = Path(__file__).parents[2] / "proto"
 _PACKAGE = ".paceline.v1."
 _PUBLIC_INTRODUCTION = """\
-Routers serve this API, and the [Python SDK](guides/clients.md) calls it. To generate a client in another language,
-compile `generation.proto` and `common.proto` from `proto/paceline/v1`."""
+Routers serve this API, and the [Python SDK](guides/sdk.md) calls it. To generate a client in another language,
+compile `generation.proto` and `common.proto` from `proto/paceline/v1`. The clients guide has
+[calls from grpcurl and Node](guides/clients.md#grpc-from-other-languages)."""
 _WORKER_INTRODUCTION = """\
 These services are internal; clients use the [gRPC API](../grpc.md). [Protocol](protocol.md) explains the design, and
 the files in `proto/paceline/v1` document the fields of each message."""
