@@ -90,6 +90,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of recent families give llama.cpp's logits"),
         "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", "arm"),
         "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", "wheel-test"),
+        "sdk": Run("tests.acceptance.sdk", "The SDK installs in seconds, alone or beside the server", "sdk"),
         "images": Run("tools.images", "Package sizes and SBOMs of the container images", "images"),
         "images_test": Run("tests.acceptance.images_test", "The built images serve a traced request", "images-test"),
     },
