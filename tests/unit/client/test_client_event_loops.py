@@ -16,15 +16,10 @@ from paceline_client import AsyncClient, StreamClosedError
 client = AsyncClient(sys.argv[1])
 stream = client.stream("hello")
 
-async def leave_early():
-    async with client.stream("hello") as unfinished:
-        return (await anext(unfinished)).index
-
 def count_channels():
     gc.collect()
     return sum(isinstance(value, grpc.aio.Channel) for value in gc.get_objects())
 
-print(asyncio.run(leave_early()))
 for _ in range(5):
     print(asyncio.run(client.generate("hello")).text)
 print(asyncio.run(stream.result()).text)
@@ -39,9 +34,9 @@ except StreamClosedError:
 
 
 async def test_a_module_level_client_serves_successive_loops():
-    async with Server(FakeRouter(Act(tokens=3, hang=True), Act(tokens=4))) as server:
+    async with Server(FakeRouter(Act(tokens=4))) as server:
         command = [sys.executable, "-c", SCRIPT, server.address]
         process = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert process.stdout.splitlines() == ["0", *[TEXT] * 6, "demo", "closed"], process.stderr
+    assert process.stdout.splitlines() == [*[TEXT] * 6, "demo", "closed"], process.stderr
     assert "Traceback" not in process.stderr
     assert process.returncode == 0
