@@ -351,14 +351,16 @@ class ComputeResources(_message.Message):
     def __init__(self, host: _Optional[str] = ..., cpus: _Optional[_Iterable[int]] = ..., threads: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Timing(_message.Message):
-    __slots__ = ("queue_us", "step_us", "residence_us")
+    __slots__ = ("queue_us", "step_us", "residence_us", "cache_load_us")
     QUEUE_US_FIELD_NUMBER: _ClassVar[int]
     STEP_US_FIELD_NUMBER: _ClassVar[int]
     RESIDENCE_US_FIELD_NUMBER: _ClassVar[int]
+    CACHE_LOAD_US_FIELD_NUMBER: _ClassVar[int]
     queue_us: int
     step_us: int
     residence_us: int
-    def __init__(self, queue_us: _Optional[int] = ..., step_us: _Optional[int] = ..., residence_us: _Optional[int] = ...) -> None: ...
+    cache_load_us: int
+    def __init__(self, queue_us: _Optional[int] = ..., step_us: _Optional[int] = ..., residence_us: _Optional[int] = ..., cache_load_us: _Optional[int] = ...) -> None: ...
 
 class FileChunk(_message.Message):
     __slots__ = ("name", "data", "last")
