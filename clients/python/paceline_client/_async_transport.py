@@ -39,7 +39,10 @@ class Connection:
 
     async def close(self) -> None:
         while self._channels:
-            _, channel = self._channels.popitem()
+            loop, channel = self._channels.popitem()
+            if not loop.is_closed():
+                for call in list(channel.streams):  # Older releases of grpcio leave their readers waiting.
+                    call.cancel()
             await channel.close()
 
     async def _close_abandoned(self) -> None:

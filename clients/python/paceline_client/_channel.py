@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from types import ModuleType
+from typing import Any
+from weakref import WeakSet
 
 import grpc
 
-from paceline_client._config import channel_options
+from paceline_client._config import Metadata, channel_options
 from paceline_client._proto import generation_pb2
 
 _SERVICE = "/paceline.v1.GenerationService"
@@ -21,7 +23,8 @@ class Channel:
         else:
             channel = api.secure_channel(address, credentials, channel_options(address))
         self.close = channel.close
-        self.generate = channel.unary_stream(
+        self.streams: WeakSet[Any] = WeakSet()
+        self._generate = channel.unary_stream(
             f"{_SERVICE}/Generate",
             request_serializer=generation_pb2.GenerateRequest.SerializeToString,
             response_deserializer=generation_pb2.GenerateResponse.FromString,
@@ -31,3 +34,8 @@ class Channel:
             request_serializer=generation_pb2.ListModelsRequest.SerializeToString,
             response_deserializer=generation_pb2.ListModelsResponse.FromString,
         )
+
+    def generate(self, request: generation_pb2.GenerateRequest, *, timeout: float | None, metadata: Metadata) -> Any:
+        call = self._generate(request, timeout=timeout, metadata=metadata)
+        self.streams.add(call)
+        return call

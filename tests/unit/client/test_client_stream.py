@@ -287,3 +287,13 @@ async def test_invalid_arguments_are_never_sent(kind: str) -> None:
         with pytest.raises(TypeError, match="temprature"):
             await client.generate(temprature=1)
     assert server.router.requests == []
+
+
+async def test_closing_the_client_cancels_a_stream_that_has_begun() -> None:
+    async with Server(FakeRouter(Act(tokens=3, hang=True))) as server, AnyClient("async", server.address) as client:
+        stream = client.stream()
+        await anext(stream)
+        await bounded(server.router.hanging.wait())
+        await client.close()
+        assert stream.inner._call.done()
+        await bounded(server.router.cancelled.wait())
