@@ -14,9 +14,11 @@ from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
+from paceline.telemetry import names
 from paceline.types.params import SpeculationMode, SpeculationParams
 
 from tests.e2e.browser import PHONE, blank_page, on_browser_loop
+from tests.unit.provenance.kit import watched
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
 
@@ -26,11 +28,13 @@ MAX_TOKENS = 128
 
 
 @asynccontextmanager
-async def open_page(browser: Any, router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
+async def open_page(
+    browser: Any, router: Router, keys: Keys = OPEN, jaeger_url: str = "", **device: Any
+) -> AsyncIterator[Any]:
     """Open the page in a browser. Script errors, console errors and requests to other hosts fail the test."""
     listener = shared_socket("127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-    server = HttpServer(http_app(router, keys), listener, grace_s=1)
+    server = HttpServer(http_app(router, keys, jaeger_url=jaeger_url), listener, grace_s=1)
     await server.start()
     errors: list[str] = []
     try:
@@ -69,6 +73,28 @@ async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
         await page.keyboard.press("Escape")
         assert float(await page.locator("#tau").text_content()) > 1
         assert await page.locator("#positions li").count() > 1
+
+
+async def test_each_response_links_to_its_trace(browser: Any, tmp_path: Path) -> None:
+    url = "https://jaeger.example/ui/"
+    async with watched(tmp_path) as observed, open_page(browser, observed.router, jaeger_url=url) as page:
+        await page.locator("#map li").first.wait_for()  # the address comes with the status
+        await page.get_by_label("Compare with speculation off").check()
+        await send_prompt(page, "Ride", texts=2)
+        links = [await link.get_attribute("href") for link in await page.get_by_role("link", name="View trace").all()]
+    first, second = (root.span.trace_id.hex() for root in observed.collector.spans if root.name == names.GENERATE)
+    assert links == [f"{url}trace/{first}", f"{url}trace/{second}"]
+
+
+@pytest.mark.parametrize(("url", "sample_ratio"), [("", 1), ("https://jaeger.example", 0)])
+async def test_a_link_needs_an_address_and_a_trace(browser: Any, tmp_path: Path, url: str, sample_ratio: int) -> None:
+    async with (
+        watched(tmp_path, telemetry={"sample_ratio": sample_ratio}) as observed,
+        open_page(browser, observed.router, jaeger_url=url) as page,
+    ):
+        await page.locator("#map li").first.wait_for()
+        await send_prompt(page, "Ride")
+        assert await page.get_by_role("link", name="View trace").count() == 0
 
 
 async def test_fired_rules_canaries_and_a_refused_file_are_shown(browser: Any, tmp_path: Path) -> None:

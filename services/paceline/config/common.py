@@ -11,6 +11,7 @@ from paceline.config.base import StrictConfig
 WEIGHTS = ("int8", "int4", "w8a8")
 """Supported weight quantisation schemes."""
 WEIGHT_CACHE_BYTES = 64 << 30
+JAEGER_URL_PATTERN = r"^(https?://[^\s/?#@]+(/[^\s?#]*)?)?$"
 
 
 class Telemetry(StrictConfig):
@@ -34,6 +35,9 @@ class Telemetry(StrictConfig):
     sample_ratio: float | None = Field(None, ge=0, le=1)
     """Fraction of requests without a trace context that a router traces. Workers follow the router's decision. By
     default OTEL_TRACES_SAMPLER applies, and without it every request is traced."""
+    jaeger_url: str = Field("", pattern=JAEGER_URL_PATTERN)
+    """Address of Jaeger's UI as browsers reach it, such as http://127.0.0.1:16686. The chat page then links each traced
+    response to its trace. Every API key can read it, so it cannot contain credentials."""
     metrics: bool = True
     """Serve Prometheus metrics at GET /metrics, on a router's HTTP port and on a worker's admin port."""
 

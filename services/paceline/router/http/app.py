@@ -80,6 +80,7 @@ def http_app(
     pages: Pages = NO_PAGES,
     metrics_token: str = "",
     keep_alive_s: float = 0.0,
+    jaeger_url: str = "",
 ) -> Starlette:
     """Build the ASGI application of a router.
 
@@ -93,6 +94,7 @@ def http_app(
         pages: the metrics endpoints, which need an admin key.
         metrics_token: a bearer token that also grants access to ``pages``.
         keep_alive_s: the longest silence of a stream. With 0, there are no keep-alives.
+        jaeger_url: where the web page links to traces. If empty, it shows no links.
     """
     api = _Api(
         backend,
@@ -103,6 +105,7 @@ def http_app(
         unknown_fields=unknown_fields,
         count_warning=count_warning,
         keep_alive_s=keep_alive_s,
+        jaeger_url=jaeger_url,
     )
     page = Page(names)
     app = application(
@@ -155,7 +158,9 @@ class _Api:
         unknown_fields: UnknownFields,
         count_warning: CountWarning | None,
         keep_alive_s: float,
+        jaeger_url: str,
     ) -> None:
+        self._jaeger_url = jaeger_url.rstrip("/")
         self._keep_alive_s = keep_alive_s
         self._backend = backend
         self._keys = keys
@@ -325,6 +330,8 @@ class _Api:
         """Report status for the CLI and the web page. Replicas share the port, and each reports only its own."""
         caller = self._authenticate(request)
         status: dict[str, object] = {"models": list(map(self._model_card, self._models(caller)))}
+        if self._jaeger_url:
+            status["jaeger_url"] = self._jaeger_url
         if caller.admin:  # the counters cover all tenants and reveal worker addresses
             stats = dict(self._backend.stats())
             if "rounds" in stats:

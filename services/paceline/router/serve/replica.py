@@ -72,6 +72,7 @@ class Replica:
             origins=config.http_origins,
             pages=metrics.pages() if metrics is not None else NO_PAGES,
             metrics_token=metrics_token(config),
+            jaeger_url=config.telemetry.jaeger_url,
             keep_alive_s=config.keep_alive_s,
         )
         self._http_port = http_port

@@ -45,7 +45,9 @@ export const apiKey = {
  *   under_way: number, waiting: number, workers: Worker[], leases: Lease[], rounds: {committed_tokens: number},
  *   uptime_s: number, guardrails: Guardrails | null, learning?: Learning,
  * }} Stats
- * @typedef {{models: Model[], pid?: number, stats?: Partial<Stats>}} Status only admin keys get pid and stats
+ * @typedef {{
+ *   models: Model[], jaeger_url?: string, pid?: number, stats?: Partial<Stats>,
+ * }} Status only admin keys get pid and stats
  *
  * @typedef {{
  *   index: number, token_ids: number[], texts: string[] | null, sources: Source[], proposer_model_id: string,
@@ -68,18 +70,21 @@ export async function fetchStatus(signal) {
  * Streams a chat completion round by round. Throws ApiError if it does not complete.
  * @param {object} request
  * @param {AbortSignal} signal
+ * @param {(traceId: string) => void} onTrace called if the request is traced
  * @returns {AsyncGenerator<Chunk, void>}
  */
-export async function* streamChat(request, signal) {
+export async function* streamChat(request, signal, onTrace) {
+  const streamOptions = { include_provenance: true, include_usage: true }; // the trace id comes with the usage
   // The page shows every token, so reasoning stays in the text.
-  const options = { stream: true, stream_options: { include_provenance: true }, reasoning_format: "raw" };
+  const options = { stream: true, stream_options: streamOptions, reasoning_format: "raw" };
   const body = JSON.stringify({ ...request, ...options });
   const headers = { "content-type": "application/json" };
   const response = await fetchApi("v1/chat/completions", { method: "POST", body, headers, signal });
   for await (const data of readEvents(response)) {
     if (data === "[DONE]") return;
-    const { error, choices = [] } = JSON.parse(data);
+    const { error, choices = [], paceline } = JSON.parse(data);
     if (error) throw new ApiError(error.message);
+    if (paceline?.trace_id) onTrace(paceline.trace_id);
     for (const { delta, provenance } of choices) yield { text: delta.content ?? "", round: provenance ?? null };
   }
   throw new ApiError("The connection closed before the response was complete.");

@@ -33,6 +33,7 @@ let messages = [];
 let activeRequest = null;
 /** @type {import("./api.js").Model[]} */
 let models = [];
+let jaegerUrl = "";
 
 // Chat ----------------------------------------------------------------------------------------------------------------
 
@@ -50,6 +51,7 @@ async function sendPrompt(text) {
   const turnOptions = {
     compare: compare.checked,
     identicalText: claimsIdenticalText(),
+    jaegerUrl,
     signal: controller.signal,
     /** @param {import("./rounds.js").SpeculationStats} stats */
     onUpdate: (stats) => {
@@ -164,6 +166,7 @@ async function pollStatus() {
     const status = await fetchStatus(AbortSignal.timeout(POLL_TIMEOUT_MS));
     showCluster(status);
     updateModels(status.models);
+    jaegerUrl = status.jaeger_url ?? "";
     if (!keyForm.hidden) acceptKey();
   } catch (error) {
     if (error instanceof ApiError && error.status === 401) {

@@ -10,9 +10,14 @@ class Run {
   stats = new SpeculationStats();
   #text = new ResponseText();
   #summary = el("p", { class: "run-summary" });
+  #jaegerUrl;
 
-  /** @param {string} title empty if the turn has only one response */
-  constructor(title) {
+  /**
+   * @param {string} title empty if the turn has only one response
+   * @param {string} jaegerUrl empty if the router knows none
+   */
+  constructor(title, jaegerUrl) {
+    this.#jaegerUrl = jaegerUrl;
     this.element = el(
       "section",
       { "aria-busy": "true" },
@@ -29,8 +34,9 @@ class Run {
    * @param {(stats: SpeculationStats) => void} onUpdate
    */
   async stream(request, signal, onUpdate) {
+    let traceId = "";
     try {
-      for await (const chunk of streamChat(request, signal)) {
+      for await (const chunk of streamChat(request, signal, (id) => (traceId = id))) {
         this.#text.add(chunk);
         if (chunk.round) this.stats.add(chunk.round, performance.now());
         onUpdate(this.stats);
@@ -39,6 +45,7 @@ class Run {
       this.#text.end();
       this.element.setAttribute("aria-busy", "false");
       setText(this.#summary, summarise(this.stats));
+      if (this.#jaegerUrl && traceId) this.#summary.append(" · ", traceLink(this.#jaegerUrl, traceId));
       onUpdate(this.stats);
     }
   }
@@ -58,13 +65,15 @@ class Run {
  * @param {string} prompt
  * @param {{messages: object[], speculation: object}} request
  * @param {{
- *   compare: boolean, identicalText: boolean, signal: AbortSignal, onUpdate: (stats: SpeculationStats) => void,
+ *   compare: boolean, identicalText: boolean, jaegerUrl: string, signal: AbortSignal,
+ *   onUpdate: (stats: SpeculationStats) => void,
  * }} options
  * @returns {Promise<string>} the response text, which is partial if the user stopped it
  */
-export async function runTurn(conversation, prompt, request, { compare, identicalText, signal, onUpdate }) {
+export async function runTurn(conversation, prompt, request, { compare, identicalText, jaegerUrl, signal, onUpdate }) {
   const [seed] = crypto.getRandomValues(new Uint32Array(1));
-  const runs = compare ? [new Run("With speculation"), new Run("Without speculation")] : [new Run("")];
+  const titles = compare ? ["With speculation", "Without speculation"] : [""];
+  const runs = titles.map((title) => new Run(title, jaegerUrl));
   const [first, second] = runs;
   const outcome = el("p", { class: "outcome" });
   const responses = el("div", { class: "responses" }, ...runs.map((run) => run.element));
@@ -81,6 +90,15 @@ export async function runTurn(conversation, prompt, request, { compare, identica
     if (!signal.aborted) throw error;
   }
   return first.text;
+}
+
+/**
+ * The link opens a new tab, because leaving the page would lose the conversation.
+ * @param {string} jaegerUrl
+ * @param {string} traceId
+ */
+function traceLink(jaegerUrl, traceId) {
+  return el("a", { href: `${jaegerUrl}/trace/${traceId}`, target: "_blank" }, "View trace");
 }
 
 /** @param {SpeculationStats} stats */
