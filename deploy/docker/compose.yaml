@@ -35,6 +35,7 @@ services:
       - --set=start_timeout_s=3600
       - --set=registry.redis=redis://redis:6379
       - --set=telemetry.otlp_endpoint=http://jaeger:4317
+      - --set=telemetry.jaeger_url=http://127.0.0.1:16686
 
   verifier:
     <<: *service

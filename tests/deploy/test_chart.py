@@ -466,3 +466,30 @@ def test_a_blank_condition_of_a_route_is_refused() -> None:
     route = {"model": "big", "rules": [{"name": "free", "model": "small", "tenants": None}]}
     with pytest.raises(ToolError, match=r"help.rules.0.tenants: expected a value"):
         rendered({"router": {"routes": {"version": "1", "routes": {"help": route}}}})
+
+
+def router_telemetry(values: Object) -> Object:
+    text = named(rendered(values), "ConfigMap")["router"]["data"]["config.yaml"]
+    return yaml.safe_load(text).get("telemetry", {})
+
+
+@pytest.mark.parametrize(
+    ("has_trial_jaeger", "monitoring", "url"),
+    [
+        (False, {}, None),
+        (True, {}, "http://localhost:16686"),
+        (True, {"otlpEndpoint": "http://collector:4317"}, None),
+        (True, {"jaegerUrl": "https://example.com/jaeger"}, "https://example.com/jaeger"),
+        (False, {"jaegerUrl": "https://example.com/jaeger"}, "https://example.com/jaeger"),
+    ],
+)
+def test_routers_link_to_the_jaeger_with_their_traces(has_trial_jaeger: bool, monitoring: Object, url: str | None) -> None:
+    telemetry = router_telemetry({"jaeger": {"enabled": has_trial_jaeger}, "monitoring": monitoring})
+    assert telemetry.get("jaeger_url") == url
+
+
+@pytest.mark.parametrize("level", ["phase", "step"])
+def test_a_trace_level_adds_to_the_settings_for_jaeger(level: str) -> None:
+    values = {"jaeger": {"enabled": True}}
+    with_level = values | {"router": {"config": {"telemetry": {"level": level}}}}
+    assert router_telemetry(with_level) == router_telemetry(values) | {"level": level}

@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
+from paceline.config.common import JAEGER_URL_PATTERN
 from paceline.config.aliases import CONFIG_KEYS
 from paceline.config.base import StrictConfig
 from paceline.config.draft import DraftConfig
@@ -292,6 +293,9 @@ class Monitoring(Group):
     """Prometheus URL that KEDA queries."""
     otlp_endpoint: str = ""
     """OTLP endpoint for traces. Defaults to the trial Jaeger, if enabled."""
+    jaeger_url: str = Field("", pattern=JAEGER_URL_PATTERN)
+    """Address of Jaeger's UI as browsers reach it, for the chat page's links. With the trial Jaeger, it defaults to
+    http://localhost:16686, for `kubectl port-forward`."""
 
 
 class NetworkPolicy(Group):

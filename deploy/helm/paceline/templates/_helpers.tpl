@@ -206,9 +206,17 @@ registry: {redis: "${REDIS_URL}", name: "{{ .root.Release.Namespace }}.{{ .root.
 
 {{- define "paceline.telemetry" -}}
 {{- $all := .root.Values -}}
-{{- if or $all.monitoring.otlpEndpoint $all.jaeger.enabled }}
-telemetry:
-  otlp_endpoint: {{ $all.monitoring.otlpEndpoint | default (printf "http://%s-jaeger:4317" (include "paceline.name" .root)) }}
+{{- $endpoint := $all.monitoring.otlpEndpoint -}}
+{{- $jaegerUrl := $all.monitoring.jaegerUrl -}}
+{{- if and $all.jaeger.enabled (not $endpoint) -}}
+{{- $endpoint = printf "http://%s-jaeger:4317" (include "paceline.name" .root) -}}
+{{- $jaegerUrl = $jaegerUrl | default "http://localhost:16686" -}}
+{{- end -}}
+{{- $telemetry := dict -}}
+{{- with $endpoint }}{{ $_ := set $telemetry "otlp_endpoint" . }}{{ end -}}
+{{- if and $jaegerUrl (eq .component "router") }}{{ $_ := set $telemetry "jaeger_url" $jaegerUrl }}{{ end -}}
+{{- with $telemetry }}
+telemetry: {{ toJson . }}
 {{- end }}
 {{- end }}
 
