@@ -7,7 +7,7 @@ lookup    Requests are looked up in one full compressed file, and in a log ten t
           Bar: at most twice the time.
 cost      Two clusters of the demo model take turns on 50 sampled requests. One has the audit log, metrics and traces;
           the other has none of them.
-          Bars: at most 1.05 times the CPU time per token with all services at the default trace level, and 1.03 times
+          Bars: at most 1.05 times the CPU time per token with all services at trace level `step`, and 1.03 times
           with only the router at level `round`; every request replays identically from the log.
 disk      A real disk fills up, the open file is deleted, or the folder becomes read-only, under 16 streams and in both
           modes of `on_write_error`. Needs `unshare` and user namespaces.
@@ -81,7 +81,7 @@ FAKE_PAIR_TOKENS_PER_ROUND = 1.2
 MIN_LOG_RATE_RATIO = 2
 MAX_LOOKUP_RATIO = 2
 MAX_CPU_RATIO = 1.03
-MAX_DEFAULT_CPU_RATIO = 1.05
+MAX_STEP_CPU_RATIO = 1.05
 ROUNDS_PER_SESSION = 80  # of `log` and `lookup`
 MAX_LATENCY_RATIO = 1.02
 OUTPUT_TOKENS = 48  # per request of `cost`
@@ -311,8 +311,8 @@ async def measure_cost(folder: Path, sizes: Sizes) -> bool:
         met = stats.at_most("CPU time per token, with / without", overhead, MAX_CPU_RATIO)
         met &= check_replays(baseline, folder / "round", len(prompts))
     with paceline_up(ROOT, baseline_options) as baseline:  # The first one has the prompts in its prefix cache.
-        overhead = await cpu_overhead(baseline, folder / "default", prompts, Telemetry().level, WORKERS)
-        met &= stats.at_most("CPU time per token at the default level, with / without", overhead, MAX_DEFAULT_CPU_RATIO)
+        overhead = await cpu_overhead(baseline, folder / "step", prompts, "step", WORKERS)
+        met &= stats.at_most("CPU time per token at level step, with / without", overhead, MAX_STEP_CPU_RATIO)
     return met
 
 

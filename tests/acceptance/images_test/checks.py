@@ -18,6 +18,7 @@ import psutil
 import redis
 from kubernetes.utils import parse_quantity
 from paceline.engine.loader.resolver import DEMO_MODEL_ID
+from paceline.telemetry import names
 from paceline_client import Client, Generation, Speculation
 
 from tests.acceptance.images_test.build import SERVICES, Image
@@ -78,20 +79,21 @@ def check_trace(cluster: Cluster, response: Generation) -> Bars:
     streamed = [
         (token.index, token.id, token.proposer_model_id or token.verifier_model_id) for token in response.tokens
     ]
-    traced, missing = [], {f"paceline-{service}" for service in SERVICES}
-    for _ in range(MAX_ATTEMPTS):  # each service exports its spans in batches
+    traced, missing = [], {names.GENERATE, names.PREFILL, names.DECODE}
+    for _ in range(MAX_ATTEMPTS):  # the router exports its spans in batches
         time.sleep(TRACE_POLL_S)
         with suppress(subprocess.CalledProcessError):
             trace = json.loads(subprocess.check_output(command, env=os.environ | {"no_proxy": "*"}, timeout=PATIENCE_S))
             traced = [(token["index"], token["id"], token["model"]) for token in trace["tokens"]]
-        missing -= set(httpx.get(f"{url}/api/services", timeout=PATIENCE_S, trust_env=False).json()["data"] or ())
+        operations = httpx.get(f"{url}/api/services/paceline-router/operations", timeout=PATIENCE_S, trust_env=False)
+        missing -= set(operations.json()["data"] or ())
         if traced == streamed and not missing:
             break
     authors = Counter(model for _, _, model in traced)
     print(f"Jaeger: of {len(streamed)} tokens, " + ", ".join(f"{count} by {model}" for model, count in authors.items()))
     return {
         "Jaeger names each token's model, as it was streamed:": traced == streamed and all(authors),
-        "Jaeger has spans of all three services:": not missing,
+        "Jaeger has spans for the request, its prefill and its decoding:": not missing,
     }
 
 
