@@ -56,7 +56,7 @@ NEEDS_pair := bench-extra
 NEEDS_quantised := bench-extra
 NEEDS_sdk := .tools/grpcurl .tools/node
 NEEDS_start := bench-extra
-NEEDS_traces := .tools/jaeger phoenix-environment
+NEEDS_traces := .tools/jaeger demo-model
 NEEDS_vllm_pace := $(VLLM_STAMP)
 NEEDS_wheel := demo-model
 # Without its downloaded kernels, FlashInfer compiles them, for which it looks for ninja on PATH.
@@ -64,7 +64,6 @@ RUNNER_gpu := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench
 RUNNER_interchange := PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench
 RUNNER_vllm_pace := $(VLLM_PYTHON) -m tests.vllm.on_cpu
 OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
-OPTIONS_traces := --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
 OPTIONS_vocabularies := $(FOLDER)
 
 MAKEFLAGS += --no-print-directory
@@ -120,7 +119,7 @@ gpu: gpu-environment ## Check correctness and measure speed on your GPU
 	$(RUNNER_gpu) gpu --check $(GPU_ARGS)
 
 clean: ## Remove the virtual environments, wheels and caches
-	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm* .venv-gpu \
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-vllm* .venv-gpu \
 	  .venv-openvino site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Running and building
@@ -190,6 +189,9 @@ client-libraries: install clients-environment
 agents: install .tools/agents/.installed ## Test only the coding agents, in a separate network namespace (needs micromamba)
 	$(BIN)/python -m bench agents $(if $(ONLY),,--report) $(addprefix --only ,$(ONLY_AGENTS))
 
+traces: ## Read traces in a real Jaeger with a browser, and measure their cost (needs micromamba and Chromium)
+	$(MAKE) bench NAME=traces
+
 parsers: $(VLLM_STAMP) .tools/helm .tools/llama ## Run Helm's, llama.cpp's and vLLM's parsers on the output of `advise --emit`
 	$(BIN)/python -m pytest tests/deploy/test_advised_settings.py
 	$(VLLM_PYTHON) -m pytest tests/vllm/test_advised_command.py
@@ -235,10 +237,6 @@ anthropic-client: install
 clients-environment:
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
-
-phoenix-environment:
-	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
-	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # Phoenix fails with a newer SDK
 
 speculators-environment: install
 	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
@@ -310,9 +308,6 @@ bench-start:
 
 interchange:
 	$(MAKE) bench NAME=interchange REPORT=
-
-traces:
-	$(MAKE) bench NAME=traces
 
 vllm-bench:
 	$(MAKE) bench NAME=vllm_pace

@@ -84,7 +84,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "tool_scaling": Run("tests.acceptance.tool_scaling", "Parsing a call takes time linear in its length"),
         "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", "clients"),
         "agents": Run("tests.acceptance.agents", "Coding agents edit files, also after a long queue", "agents"),
-        "traces": Run("tests.acceptance.traces", "Jaeger and Phoenix return per-token provenance", "traces"),
+        "traces": Run("tests.acceptance.traces", "Jaeger shows each word's model and why a request was slow", "traces"),
         "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),
         "vocabularies": Run("tests.acceptance.vocabularies", "GGUF vocabularies give llama.cpp's ids", "vocabularies"),
         "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of recent families give llama.cpp's logits"),

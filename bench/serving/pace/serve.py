@@ -22,7 +22,7 @@ OUTPUT_TOKENS = 1000
 MIN_SPEEDUPS = {16: 1.7, 64: 1.4}  # by streams
 
 
-def _chat(seed: int, num_tokens: int) -> Request:
+def short_chat(seed: int, num_tokens: int) -> Request:
     """All chat prompts end alike and so have the same answer, which must not be looked up.
 
     The prompt is short, so that 64 whole chats fit in the default KV cache.
@@ -42,10 +42,10 @@ async def measure(arguments: Namespace) -> bool:
         for side, checkout in checkouts(arguments).items():
             cluster = stack.enter_context(paceline_up(checkout, OPTIONS.split(), subcommand="serve"))
             settings[side] = partial(take_sample, http_chats, endpoint_of(cluster))
-            await settings[side]([_chat(0, num_tokens)])  # warm-up, after which the engines know the logits
+            await settings[side]([short_chat(0, num_tokens)])  # warm-up, after which the engines know the logits
         for streams in arguments.streams:
             label = f"HTTP, {streams} at a time"
-            load = [_chat(seed, num_tokens) for seed in range(streams)]
+            load = [short_chat(seed, num_tokens) for seed in range(streams)]
             for side, samples in (await measure_in_turn(label, settings, [load] * arguments.repeats)).items():
                 speedups = [tokens_per_s(sample) * STEP_S / streams for sample in samples]
                 bar = MIN_SPEEDUPS.get(streams) if side == THIS else None

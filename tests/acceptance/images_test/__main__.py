@@ -84,7 +84,7 @@ def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStac
     log_elapsed("sending requests")
     response = checks.generate(cluster, api_key)
     bars |= checks.check_answers(cluster, api_key, response)
-    bars |= checks.check_trace(cluster, response)
+    bars |= checks.check_trace(cluster, api_key, response)
     bars |= checks.check_redis(cluster, api_key)
     for service, image in images.items():
         bars |= checks.check_container(service, cluster.pod(service), image)

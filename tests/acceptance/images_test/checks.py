@@ -65,7 +65,7 @@ def check_answers(cluster: Cluster, api_key: str, response: Generation) -> Bars:
     }
 
 
-def check_trace(cluster: Cluster, response: Generation) -> Bars:
+def check_trace(cluster: Cluster, api_key: str, response: Generation) -> Bars:
     url = f"http://{cluster.pod('jaeger').address}:{QUERY_PORT}"
     command = [
         sys.executable,
@@ -74,6 +74,8 @@ def check_trace(cluster: Cluster, response: Generation) -> Bars:
         "trace",
         response.started.request_id,
         f"--jaeger={url}",
+        f"--http=http://{cluster.pod('router').address}:8000",
+        f"--api-key={api_key}",
         "--json",
     ]
     streamed = [
