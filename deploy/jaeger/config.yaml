@@ -1,5 +1,5 @@
-# Jaeger 2 for trials, used by the chart and the compose file. One request has hundreds of spans, so max_traces is
-# lower than Jaeger's default.
+# Jaeger 2 for trials, used by the chart and the compose file. A request is one trace, which holds all of its tokens,
+# so max_traces is low enough for a small pod.
 service:
   extensions: [jaeger_storage, jaeger_query]
   pipelines:
