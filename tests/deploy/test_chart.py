@@ -483,7 +483,9 @@ def router_telemetry(values: Object) -> Object:
         (False, {"jaegerUrl": "https://example.com/jaeger"}, "https://example.com/jaeger"),
     ],
 )
-def test_routers_link_to_the_jaeger_with_their_traces(has_trial_jaeger: bool, monitoring: Object, url: str | None) -> None:
+def test_routers_link_to_the_jaeger_with_their_traces(
+    has_trial_jaeger: bool, monitoring: Object, url: str | None
+) -> None:
     telemetry = router_telemetry({"jaeger": {"enabled": has_trial_jaeger}, "monitoring": monitoring})
     assert telemetry.get("jaeger_url") == url
 

@@ -10,9 +10,9 @@ import textwrap
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from paceline.config.common import JAEGER_URL_PATTERN
 from paceline.config.aliases import CONFIG_KEYS
 from paceline.config.base import StrictConfig
+from paceline.config.common import JAEGER_URL_PATTERN
 from paceline.config.draft import DraftConfig
 from paceline.config.learner import LearnerConfig
 from paceline.config.router import RouterConfig

@@ -106,7 +106,9 @@ def _count_whole_traces(jaeger: Jaeger, answers: Mapping[str, Answer]) -> int:
         num_whole += trace.is_whole(answer.num_tokens)
         num_spans += len(trace.spans)
     resident_mb = psutil.Process(jaeger.process.pid).memory_info().rss / 1e6
-    print(f"whole traces: {num_whole:,} of {len(answers):,}, with {num_spans:,} spans; Jaeger uses {resident_mb:.0f} MB")
+    print(
+        f"whole traces: {num_whole:,} of {len(answers):,}, with {num_spans:,} spans; Jaeger uses {resident_mb:.0f} MB"
+    )
     return num_whole
 
 

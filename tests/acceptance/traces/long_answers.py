@@ -39,7 +39,9 @@ async def _printed_by(*command: str) -> Provenance:
     return [(token["index"], token["id"], token["model"], token["source"]) for token in tokens]
 
 
-async def _check_answer(jaeger: Jaeger, hosted: HostedCluster, audit_folder: str, content: str, num_tokens: int) -> bool:
+async def _check_answer(
+    jaeger: Jaeger, hosted: HostedCluster, audit_folder: str, content: str, num_tokens: int
+) -> bool:
     label = f"content {content}, {num_tokens:,} tokens"
     response = await _generate(hosted.address, num_tokens)
     request_id = response.started.request_id
