@@ -489,6 +489,9 @@ start:
 tool_scaling:
   "largest ratio": 11.5
 
+traces_load:
+  "speed, *": 0.95  # the goal, until a report is stored
+
 vllm_pace:
   "1 at a time, *": 0.93
   "16 at a time, *": 0.87

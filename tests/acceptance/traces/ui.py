@@ -20,7 +20,7 @@ WIDTH, HEIGHT = 1680, 768
 # Icons would be empty boxes without their font, and times over a minute would wrap into the first row.
 _SCREENSHOT_STYLE = ".anticon { visibility: hidden } .Ticks--tickLabel { white-space: nowrap }"
 # The screenshots in the guide, and how many of their upper pixels it shows.
-GUIDE_PICTURES = {"answer-early-proposed": ("trace.png", HEIGHT), "silent-verifier": ("trace-failover.png", 480)}
+GUIDE_PICTURES = {"answer-early-proposed": ("trace.png", HEIGHT), "silent-verifier": ("trace-failover.png", 520)}
 
 
 @dataclass(frozen=True, slots=True)
