@@ -293,6 +293,9 @@ monitoring:
   prometheusUrl: ""
   # OTLP endpoint for traces. Defaults to the trial Jaeger, if enabled.
   otlpEndpoint: ""
+  # Address of Jaeger's UI as browsers reach it, for the chat page's links. With the trial Jaeger, it defaults to
+  # http://localhost:16686, for `kubectl port-forward`.
+  jaegerUrl: ""
 
 networkPolicy:
   # Allow only routers to reach workers, verifiers to reach draft workers, and this release to reach Redis and Jaeger.
