@@ -17,9 +17,15 @@ _FOLDERS = (*SOURCE_FOLDERS, "bench")
 _ENGINES = (
     "services/paceline/engine/fake/*.py",
     "services/paceline/sampling/noise.py",
-    "services/paceline/simulation/events.py",
     "services/paceline/simulation/replay.py",
 )
+_CLOCK_FILE = "services/paceline/simulation/events.py"
+# Our engines count their work on the clock. The baseline's simulator needs the other fields of its own.
+_COUNTING_CLOCK = """
+class StepClock(StepClock):
+    num_steps = 0
+    num_rows = 0
+"""
 
 
 def checkouts(arguments: Namespace) -> dict[str, Path]:
@@ -39,8 +45,10 @@ def _with_our_engines(checkout: Path) -> Path:
             shutil.copytree(checkout / folder, staging / "source" / folder)
         for path in engines:
             shutil.copy(path, staging / "source" / path.relative_to(ROOT))
+        with (staging / "source" / _CLOCK_FILE).open("a") as source:
+            source.write(_COUNTING_CLOCK)
         return staging / "source"
 
-    digest = hashlib.sha256(b"".join(map(Path.read_bytes, engines))).hexdigest()[:12]
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, engines)) + _COUNTING_CLOCK.encode()).hexdigest()[:12]
     name = f"pace-{source_digest(checkout)}-{digest}"
     return cache_folder.ensure_built(cache_folder.cache_root().absolute() / "bench" / name, build, log_elapsed)
