@@ -45,7 +45,7 @@ async def watched(
     async with collecting() as collector:
         telemetry_config = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
         tracing = setup(Telemetry.model_validate(telemetry_config), "router", "i")
-        spans = OtelRouterSpans(tracing)
+        spans = OtelRouterSpans(tracing) if tracing.enabled else None
         async with cluster([ScriptedVerifier()], drafts or [ScriptedDraft()], spans, audit=audit, **settings) as router:
             server = grpc_ingress(router, OPEN, "127.0.0.1", 0, max_calls=256, shared=False)
             address = f"127.0.0.1:{await server.start()}"
