@@ -381,7 +381,7 @@ ALTERNATIVES: Object = {
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
     "guardrails": {"version": "1"}, "routes": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
-    "learn.config": {"tenants": ["other"]}, "learn.pool": "ours",
+    "learn.config": {"tenants": ["other"]}, "learn.pool": "ours", "jaegerUrl": "http://other",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 
