@@ -202,7 +202,7 @@ class Generation:
             fact.prompt_cache = prompt.audit_cache
         context.sessions.bind(fact, spec, prompt.codec)
         reader = None
-        if prompt.codec is not None and fact.request.content == "text":
+        if prompt.codec is not None and span.records_words:
             reader = prompt.codec.detokenizer(spec.prompt + spec.committed, special=True)
         context.spans.bind_session(span, spec.session_id, spec.sampling, reader)
         delivery = fact.request.delivery

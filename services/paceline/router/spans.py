@@ -15,6 +15,8 @@ from paceline.types.requests import Completed, Request
 
 
 class RequestSpan(Protocol):
+    records_words: bool  # then ``bind_session`` needs a reader
+
     def trace(self) -> Trace:
         """Return the span's context. It is marked as sampled if workers should record spans under it."""
 
@@ -55,6 +57,7 @@ class RouterSpans(Protocol):
 @dataclass(slots=True)
 class _NoSpan:
     parent: Trace  # the caller's context, which passes through to the workers
+    records_words: bool = False
 
     def trace(self) -> Trace:
         return self.parent

@@ -151,10 +151,11 @@ def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
         sampler = sdk.OverridableSampler(1.0)
     else:
         sampler = sdk.OverridableSampler(config.sample_ratio if service == "router" else None)
+    resource = create_resource(service, incarnation)
     provider = TracerProvider(
         id_generator=sampler,
         sampler=sampler,
-        resource=create_resource(service, incarnation),
+        resource=sdk.SharedResource(resource.attributes, resource.schema_url),
         shutdown_on_exit=False,
         span_limits=SpanLimits(max_span_attributes=128, max_links=MAX_LINKS, max_events=16),
     )

@@ -37,11 +37,15 @@ class OutputSummary:
         self.num_characters = 0
 
     def add(self, stretch: Stretch) -> None:
+        room = MAX_AUTHORS - self.num_tokens
         for run in stretch.runs:
-            if (room := MAX_AUTHORS - self.num_tokens) > 0:
-                self.first_runs.append(run if run.num_tokens <= room else run._replace(num_tokens=room))
-            self.num_tokens += run.num_tokens
-            self.tokens_by_model[run.model] += run.num_tokens
+            if room <= 0:
+                break
+            self.first_runs.append(run if run.num_tokens <= room else run._replace(num_tokens=room))
+            room -= run.num_tokens
+        for run, count in Counter(stretch.runs).items():
+            self.tokens_by_model[run.model] += count * run.num_tokens
+        self.num_tokens += len(stretch.tokens)
         self.model = stretch.target
         self.drafters |= stretch.drafters
         self.is_lossy |= stretch.is_lossy

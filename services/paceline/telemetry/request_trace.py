@@ -43,6 +43,7 @@ class RequestTrace:
 
     def __init__(self, tracing: Tracing, request: Request, versions: Mapping[str, str], sibling: Trace) -> None:
         self.session_id = ""
+        self.records_words = request.content == "text"
         self._tracing = tracing
         self._request = request
         self._start_ns = time.time_ns()
@@ -51,7 +52,7 @@ class RequestTrace:
         self._ids = inject(self._span)
         self.context = set_span_in_context(self._span, Context())  # the parent of its other spans
         self._attributes: dict[str, AnyValue] = {names.VERSIONS + key: text for key, text in versions.items() if text}
-        self._timeline = Timeline(self._start_ns, TEXT_STRETCH_TOKENS if request.content == "text" else STRETCH_TOKENS)
+        self._timeline = Timeline(self._start_ns, TEXT_STRETCH_TOKENS if self.records_words else STRETCH_TOKENS)
         self._output = OutputSummary()
         self._phases: list[Phase] = []  # not exported yet
         self._tool_calls: dict[int, Phase] = {}  # by index
@@ -84,7 +85,7 @@ class RequestTrace:
     def bind_session(self, session_id: str, sampling: SamplingParams, reader: TokenReader | None) -> None:
         self.session_id = session_id
         self._attributes |= {names.SESSION_ID: session_id, **effective_sampling(sampling)}
-        if reader is not None and self._request.content == "text":
+        if reader is not None:
             self._transcriber = Transcriber(reader)
         self.begin_phase(names.PREFILL)
 

@@ -45,6 +45,13 @@ _QUEUE_SHARES = {
 }
 
 
+class SharedResource(Resource):
+    """The exporter groups spans by resource, and the SDK's hash would serialize every attribute for each span."""
+
+    def __hash__(self) -> int:
+        return hash(self.schema_url)
+
+
 class OverridableSampler(RandomIdGenerator, Sampler):
     """Generates ids and makes head-sampling decisions, both at random unless they are overridden.
 

@@ -50,7 +50,8 @@ class Stretch:
             self.is_lossy |= verdict.lossy
         if fact.placement is None:  # the waits of a verifier's first round are phases of their own
             self.draft_wait_us += fact.waits.draft_us
-            self.longest_gap_s = max(self.longest_gap_s, fact.since_s)
+            if fact.since_s > self.longest_gap_s:  # noqa: PLR1730  # max() takes five times as long
+                self.longest_gap_s = fact.since_s
 
     @cached_property
     def runs(self) -> list[AuthorRun]:

@@ -9,7 +9,7 @@ from paceline.telemetry import names
 from paceline.telemetry.stretch import Stretch
 from paceline.types.facts import DRAINING, Placement, RoundFact
 
-MIN_WAIT_NS = 1_000_000  # a shorter wait explains nothing, so it counts only towards the totals
+MIN_WAIT_NS = 20_000_000  # a wait for a step or two explains nothing, so it counts only towards the totals
 _WAITS = frozenset({names.QUEUE, names.VERIFIER_QUEUE, names.CACHE_LOAD, names.DRAFT_WAIT})
 
 

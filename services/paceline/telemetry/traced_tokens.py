@@ -10,7 +10,8 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, groupby, pairwise
+from functools import lru_cache
+from itertools import accumulate, pairwise, starmap
 from typing import Any
 
 from paceline.telemetry import names
@@ -39,8 +40,16 @@ class TracedToken:
 
 def format_authors(runs: Iterable[AuthorRun]) -> str:
     """For example, ``small×3 big×1``."""
-    by_model = groupby(runs, key=lambda run: run.model)
-    return " ".join(f"{_label(model)}×{sum(run.num_tokens for run in group)}" for model, group in by_model)
+    merged: list[tuple[str, int]] = []
+    for model, _, num_tokens in runs:
+        earlier = merged.pop()[1] if merged and merged[-1][0] == model else 0
+        merged.append((model, earlier + num_tokens))
+    return " ".join(starmap(_format_run, merged))
+
+
+@lru_cache(maxsize=1024)
+def _format_run(model: str, num_tokens: int) -> str:
+    return f"{_label(model)}×{num_tokens}"
 
 
 def _label(model: str) -> str:

@@ -440,10 +440,8 @@ def round_trace(trace: Trace, round_id: int) -> Trace:
     The id is derived from the parent and the round, so the span can be created after the round ends, and not at all
     for unsampled requests. Given a round's context and 1, this returns the next round's.
     """
-    if not trace.traceparent:
+    if not trace.is_sampled:
         return trace
     version, trace_id, parent, flags = trace.traceparent.split("-")
-    if not int(flags, 16) & 1:
-        return trace
     span = (int(parent, 16) + round_id * 0x9E3779B97F4A7C15) & (2**64 - 1) or 1
     return Trace(f"{version}-{trace_id}-{span:016x}-{flags}", trace.tracestate)
