@@ -490,7 +490,7 @@ tool_scaling:
   "largest ratio": 11.5
 
 traces_load:
-  "speed, *": 0.85
+  "speed, *": 0.9
 
 vllm_pace:
   "1 at a time, *": 0.93

@@ -35,17 +35,17 @@ def phases(rounds_by_ms, end_ms):
         f"{phase.name.split('.')[1]} {phase.start_ns / MS:.0f}-{phase.end_ns / MS:.0f} {phase.error}".strip()
         for phase in timeline.take_ended()
     ]
-    assert found[:2] == ["queue 0-10", "tokenize 10-20"]
-    return found[2:]
+    assert found[0] == "tokenize 10-20"
+    return found[1:]
 
 
 @pytest.mark.parametrize(
     ("waits", "expected"),
     [
-        ({}, ["verifier_queue 20-25", "prefill 25-125"]),
-        ({"queue_ms": 60}, ["verifier_queue 20-85", "prefill 85-125"]),
-        ({"queue_ms": 60, "cache_ms": 62}, ["verifier_queue 20-25", "cache_load 25-85", "prefill 85-125"]),
-        ({"draft_ms": 30, "cache_ms": 20}, ["verifier_queue 20-25", "draft_wait 25-55", "prefill 55-125"]),
+        ({}, ["prefill 25-125"]),
+        ({"queue_ms": 60}, ["verifier_queue 25-85", "prefill 85-125"]),
+        ({"queue_ms": 60, "cache_ms": 62}, ["cache_load 25-85", "prefill 85-125"]),
+        ({"draft_ms": 30, "cache_ms": 20}, ["draft_wait 25-55", "prefill 55-125"]),
     ],
 )
 def test_the_first_round_is_divided_by_the_verifiers_times(waits, expected):
