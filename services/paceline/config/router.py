@@ -121,6 +121,13 @@ class RouterConfig(ServiceConfig):
     """Maximum running requests per tenant, unless the keys file sets one. Null means no limit."""
     tenant_max_waiting: int | None = Field(None, ge=0)
     """Maximum queued requests per tenant, unless the keys file sets one. Null means no limit."""
+    target_ttft_ms: float | None = Field(None, gt=0)
+    """Target time to first token. With either target, the router holds the requests that the verifiers cannot take,
+    and starts those first that can still meet it."""
+    target_itl_ms: float | None = Field(None, gt=0)
+    """Target inter-token latency, averaged over a request. New requests wait while running ones would miss it."""
+    queue_timeout_s: float = Field(30.0, gt=0)
+    """With a latency target, a request that has been held for this long is refused, with a time to retry."""
     http_origins: tuple[str, ...] = ()
     """Origins allowed by CORS, such as `https://chat.example`. `*` allows any."""
     unknown_fields: UnknownFields = "auto"
