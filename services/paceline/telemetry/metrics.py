@@ -437,6 +437,13 @@ DESIRED_REPLICAS = _gauge(
     ("deployment",),
     services=("autoscaler",),
 )
+READY_REPLICAS = _gauge(
+    "paceline_autoscaler_ready_replicas",
+    "Workers of each pool that are ready to serve. Only the leader reports it.",
+    "max by (deployment) (paceline_autoscaler_ready_replicas)",
+    ("deployment",),
+    services=("autoscaler",),
+)
 
 METRICS: Mapping[str, Metric] = {item.name: item for item in list(globals().values()) if isinstance(item, Metric)}
 """Every Prometheus metric above, by name."""
