@@ -1,7 +1,6 @@
 """Checks the autoscaler on real processes: the load quadruples, the drafter degrades, and then both return to normal.
 
-The engines are fakes that sleep. A launcher stands in for Kubernetes: it starts and stops workers to match the scale
-subresources of a small API server. The real autoscaler reads the workers' real metrics, with its intervals shortened to
+The engines are fakes that sleep. The cluster is that of `paceline serve --autoscale`, with its intervals shortened to
 match their start-up time. --quick shortens the phases, but each must still outlast the autoscaler's reaction.
 
 The bars:
@@ -14,32 +13,23 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import sys
-import tempfile
 import time
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import httpx
-from opentelemetry.trace import NoOpTracer
-from paceline.discovery.kube import connected
-from paceline.local.child import Child, ChildState, ProcessSpec
-from paceline.redis_client.local_server import LocalRedisServer
-from paceline.runtime.process import ReadyLine
+from paceline.local.autoscaling.cluster import AutoscaledCluster
+from paceline.local.spec import ClusterSpec
 from paceline.scaling.autoscaler.scraping import Scrapes
-from paceline.scaling.autoscaler.service import Autoscaler
-from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from paceline.types.workers import Side
 from paceline_client import AsyncClient
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, sdk_sender
-from tests.kube_api import KubeApi, kube_api
+from tests.waiting import until
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,98 +56,57 @@ PHASES = (
     Phase("degraded drafter", requests_per_s=5, draft_quality=0.0, duration_s=66, quick_duration_s=33),
     Phase("back to normal", requests_per_s=1.25, draft_quality=0.9, duration_s=75, quick_duration_s=66),
 )
-CONFIG = AutoscalerConfig.model_validate(
-    {
-        "verifiers": {"deployment": "verifier"},
-        "drafts": {"deployment": "draft"},
-        "profile": {"step_ms": [(1, 61), (256, 316)], "context_ms": 0, "step_tokens": 256, "max_sessions": 8},
-        "goals": {
-            "itl_ms": 150,
-            "headroom": 1.8,  # with less, one verifier serves the low load without drafts, so they need not return
-            "interval_s": 3,
-            "cooldown_s": 6,
-            "scale_down_window_s": 15,
-            "burst_window_s": 45,
-            "probe_s": 30,
-            "verifiers": {"max": 6, "start_s": 20},
-            "drafts": {"min": 0, "max": 2, "gpus": 0.25, "start_s": 20},
-        },
-    }
+INTERVAL_S = 3
+AUTOSCALER_SETTINGS = (
+    "profile.step_ms=[[1, 61], [256, 316]]",
+    "profile.context_ms=0",
+    "profile.max_sessions=8",
+    "goals.itl_ms=150",
+    "goals.ttft_ms=2000",
+    "goals.headroom=1.8",  # with less, one verifier serves the low load without drafts, so they need not return
+    f"goals.interval_s={INTERVAL_S}",
+    "goals.cooldown_s=6",
+    "goals.scale_down_window_s=15",
+    "goals.burst_window_s=45",
+    "goals.probe_s=30",
+    "goals.verifiers.max=6",
+    "goals.verifiers.start_s=20",
+    "goals.drafts.min=0",
+    "goals.drafts.max=2",
+    "goals.drafts.gpus=0.25",
+    "goals.drafts.start_s=20",
+)
+SPEC = ClusterSpec(
+    model=TARGET_MODEL,
+    draft_model=DRAFT_MODEL.format(quality=PHASES[0].draft_quality),
+    threads=1,
+    settings=(
+        "router.default_draft_tokens=4",
+        "draft.drafters=[model]",
+        "draft.default_drafter=model",
+        *(f"autoscaler.{setting}" for setting in AUTOSCALER_SETTINGS),
+    ),
 )
 
 
-class Launcher:
-    """Keeps each pool at the number of processes that the API server specifies."""
+class Fleet(AutoscaledCluster):
+    has_baselines = False  # their requests are not part of the load
+    _draft_quality = PHASES[0].draft_quality
 
-    def __init__(self, folder: Path, redis_url: str, api: KubeApi, tasks: asyncio.TaskGroup) -> None:
-        self.pools: dict[str, list[Child]] = {"router": [], "verifier": [], "draft": []}
-        self._folder = folder
-        self._redis_url = redis_url
-        self._api = api
-        self._tasks = tasks
-        self._draft_quality = PHASES[0].draft_quality
-        self._start_tasks: dict[Child, asyncio.Task[Any]] = {}
-        for pool in self.pools:
-            api.put("deployments", {"metadata": {"name": pool}, "spec": {"replicas": 1}})
+    async def _scrape(self) -> Scrapes:
+        await until(lambda: self.has_baselines, "the baselines")
+        return await super()._scrape()
 
-    def reconcile(self, draft_quality: float) -> None:
-        """Resize the pools. A change of quality replaces all draft workers."""
-        if draft_quality != self._draft_quality:
-            self._draft_quality = draft_quality
-            self._shrink("draft", 0)
-        for pool, children in self.pools.items():
-            size = self._api.objects["deployments"][pool]["spec"]["replicas"]
-            self._shrink(pool, size)
-            children.extend([self._start(pool) for _ in range(size - len(children))])
-
-    def ready(self, pool: str) -> list[ReadyLine]:
-        return [child.ready for child in self.pools[pool] if child.ready and child.state is ChildState.READY]
-
-    async def wait_until_started(self) -> None:
-        await asyncio.gather(*self._start_tasks.values())
-
-    def close(self) -> None:
-        for pool in self.pools:
-            self._shrink(pool, 0)
-
-    async def scrape(self) -> Scrapes:
-        scrapes: dict[str, dict[str, str | None]] = {}
-        async with httpx.AsyncClient(trust_env=False) as http:
-            for pool in self.pools:
-                scrapes[pool] = dict.fromkeys(line.http or line.admin for line in self.ready(pool))
-                for address in scrapes[pool]:
-                    with suppress(httpx.TransportError):
-                        scrapes[pool][address] = (await http.get(f"http://{address}/metrics")).text
-        return scrapes
-
-    def _start(self, pool: str) -> Child:
-        draft_engine = {"model": DRAFT_MODEL.format(quality=self._draft_quality), "threads": 1}
-        settings: dict[str, dict[str, Any]] = {
-            "router": {"http_port": 0, "grpc_port": 0, "default_draft_tokens": CONFIG.profile.k},
-            "verifier": {"admin_port": 0, "engine": {"model": TARGET_MODEL, "threads": 1}},
-            "draft": {"admin_port": 0, "engine": draft_engine, "drafters": ["model"], "default_drafter": "model"},
-        }
-        path = self._folder / f"{len(self._start_tasks)}.yaml"
-        path.write_text(json.dumps(settings[pool] | {"registry": {"redis": self._redis_url}}))
-        spec = ProcessSpec(pool, ("-m", f"paceline.{pool}", "--config", str(path)))
-        child = Child(spec, path.with_suffix(".log"), lambda *_: None)
-        self._start_tasks[child] = self._tasks.create_task(child.start())
-        return child
-
-    def _shrink(self, pool: str, size: int) -> None:
-        while len(self.pools[pool]) > size:
-            child = self.pools[pool].pop()
-            self._start_tasks[child].cancel()
-            self._tasks.create_task(child.stop(30))
+    async def set_draft_quality(self, quality: float) -> None:
+        if quality != self._draft_quality:
+            self._draft_quality = quality
+            self._planner.draft_values = {"engine": {"model": DRAFT_MODEL.format(quality=quality)}}
+            await self._replace_draft_workers()
 
 
-async def run_phases(
-    launcher: Launcher, autoscaler: Autoscaler, clients: list[ProbeClient], *, quick: bool
-) -> list[list[PoolSizes]]:
-    """Print every decision, and return the pool sizes at each decision, by phase."""
-    started = time.monotonic()
+async def run_phases(fleet: Fleet, clients: list[ProbeClient], *, quick: bool) -> list[list[PoolSizes]]:
+    """Return the pool sizes at each interval, by phase."""
     rotation = itertools.cycle(clients)
-    interval_s = CONFIG.goals.interval_s
     history: list[list[PoolSizes]] = []
     async with asyncio.TaskGroup() as tasks:
 
@@ -169,38 +118,28 @@ async def run_phases(
         for phase in PHASES:
             print(f"--- {phase.name}")
             load = tasks.create_task(generate_load(phase.requests_per_s))
+            await fleet.set_draft_quality(phase.draft_quality)
             history.append([])
-            for _ in range(round((phase.quick_duration_s if quick else phase.duration_s) / interval_s)):
-                launcher.reconcile(phase.draft_quality)
-                await asyncio.sleep(interval_s)
-                history[-1].append(PoolSizes(len(launcher.pools["verifier"]), len(launcher.pools["draft"])))
-                ready = f"{len(launcher.ready('verifier'))} + {len(launcher.ready('draft'))} ready"
-                print(f"{time.monotonic() - started:4.0f} s, {ready}: {await autoscaler.run_once()}", flush=True)
+            for _ in range(round((phase.quick_duration_s if quick else phase.duration_s) / INTERVAL_S)):
+                await asyncio.sleep(INTERVAL_S)
+                sizes = await fleet.pool_sizes()
+                history[-1].append(PoolSizes(sizes[Side.VERIFIER].desired, sizes[Side.DRAFT].desired))
             load.cancel()
     return history
 
 
 async def measure(*, quick: bool) -> bool:
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        redis = await enter(await LocalRedisServer.start(max_bytes=1 << 26))
-        launcher = Launcher(folder, redis.url, await enter(kube_api(folder)), await enter(asyncio.TaskGroup()))
-        stack.callback(launcher.close)
-        print("starting the fleet", file=sys.stderr)
-        launcher.reconcile(PHASES[0].draft_quality)
-        await launcher.wait_until_started()
-        sdk = await enter(AsyncClient(launcher.ready("router")[0].address))
+    print("starting the fleet", file=sys.stderr)
+    started = time.monotonic()
+    fleet = Fleet(SPEC, on_decision=lambda made: print(f"{time.monotonic() - started:4.0f} s: {made}", flush=True))
+    async with fleet, AsyncClient(fleet.grpc_address) as sdk:
         clients = [
             ProbeClient(str(index), sdk_sender(sdk, f"Number {index}", {"max_tokens": MAX_TOKENS, "seed": index}))
             for index in range(NUM_CLIENTS)
         ]
         await asyncio.gather(*(client.record_baseline() for client in clients))
-        kube = await enter(connected())
-        autoscaler = Autoscaler(
-            CONFIG, kube, launcher.scrape, is_leader=lambda: True, clock=time.monotonic, tracer=NoOpTracer()
-        )
-        history = await run_phases(launcher, autoscaler, clients, quick=quick)
+        fleet.has_baselines = True
+        history = await run_phases(fleet, clients, quick=quick)
     outcomes = Counter(response.outcome for client in clients for response in client.responses)
     num_identical = outcomes[ResponseOutcome.IDENTICAL]
     low, high, degraded, final = (sizes[-1].verifiers for sizes in history)

@@ -25,7 +25,7 @@ class StartProgress:
     def __call__(self, name: str, state: ChildState, detail: str) -> None:
         if state is ChildState.STARTING and detail:
             if detail.startswith(NOTE):
-                self.note(f"{time.monotonic() - self._began:6.1f} s  {name}: {detail.removeprefix(NOTE)}")
+                self.event(name, detail.removeprefix(NOTE))
             else:
                 self._warn(detail)
             return
@@ -48,6 +48,9 @@ class StartProgress:
                 self._status.start()
         else:
             self.stop()
+
+    def event(self, name: str, text: str) -> None:
+        self.note(f"{time.monotonic() - self._began:6.1f} s  {name}: {text}")
 
     def note(self, text: str) -> None:
         self.reminders.postpone()

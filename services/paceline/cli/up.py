@@ -22,7 +22,7 @@ from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
 from paceline.local.cache import OWN
-from paceline.local.child import NEVER, ChildState, Restart
+from paceline.local.child import NEVER, ChildState, Observer, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
@@ -45,6 +45,12 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option("--drafts", default=1, show_default=True, help="Number of draft workers.")
 @click.option("--verifiers", default=1, show_default=True, help="Number of verifiers (target model workers).")
 @click.option("--routers", default=1, show_default=True, help="Number of router processes.")
+@click.option(
+    "--autoscale",
+    is_flag=True,
+    help="Add and remove workers as the load changes, starting from --verifiers and --drafts. Set targets and limits "
+    "with --set autoscaler.goals.KEY=VALUE.",
+)
 @click.option(
     "--model",
     default="demo",
@@ -132,7 +138,9 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     help="Names of the model in the API. Responses carry the first. [default: derived from MODEL]",
 )
 @click.option(
-    "--config", metavar="FILE", help="YAML configuration file with verifier, draft, router, cache and learner sections."
+    "--config",
+    metavar="FILE",
+    help="YAML configuration file with verifier, draft, router, cache, learner and autoscaler sections.",
 )
 @click.option(
     "--set", "settings", multiple=True, metavar="SECTION.KEY=VALUE", help="Override a configuration key. Repeatable."
@@ -152,7 +160,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option("--no-color", is_flag=True, help="Disable colour in the demo output.")
 @click.argument("engine_args", nargs=-1, metavar="[-- VLLM_ARGS...]")
 @handle_cli_errors
-def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, **fields: Any) -> None:
+def command(*, restart: bool, autoscale: bool, demo: bool, measure: bool | None, no_color: bool, **fields: Any) -> None:
     """Start a local cluster of draft workers, verifiers and a router.
 
     When it is ready, prints one line to stdout: `paceline ready http=URL grpc=HOST:PORT logs=FOLDER`. Ctrl-C shuts it
@@ -168,14 +176,15 @@ def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, 
     if _is_default("grpc_port") and not _is_default("http_port"):
         spec = public_api.with_free_grpc_port(spec)
     measure = sys.stderr.isatty() if measure is None else measure
-    sys.exit(asyncio.run(run(spec, demo=demo, color=stdout_uses_color(not no_color), measure=measure)))
+    color = stdout_uses_color(not no_color)
+    sys.exit(asyncio.run(run(spec, demo=demo, color=color, measure=measure, autoscale=autoscale)))
 
 
 def _is_default(parameter: str) -> bool:
     return click.get_current_context().get_parameter_source(parameter) is ParameterSource.DEFAULT
 
 
-async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = False) -> int:
+async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = False, autoscale: bool = False) -> int:
     """Run a cluster until a signal arrives or the demo ends, and return the exit code."""
     start_s = time.monotonic()
     progress = StartProgress(start_s)
@@ -185,7 +194,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
             progress.note(f"vLLM can take minutes to start; its log is {cluster.log_dir / name}.log")
         progress(name, state, detail)
 
-    cluster: LocalCluster = LocalCluster(spec, observe=observe)
+    cluster: LocalCluster = _cluster(spec, observe, progress, autoscale=autoscale)
     public_api.check_access(spec)
     api_key = next(iter(spec.api_keys), None)
     prepared = ready = False
@@ -220,6 +229,16 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
             return 0 if ready and not demo else INTERRUPTED
     click.echo(f"demo: finished in {time.monotonic() - start_s:.1f} s", err=True)
     return 0
+
+
+def _cluster(spec: ClusterSpec, observe: Observer, progress: StartProgress, *, autoscale: bool) -> LocalCluster:
+    if not autoscale:
+        if any(setting.startswith("autoscaler.") for setting in spec.settings):
+            progress.note("warning: the autoscaler's settings have no effect without --autoscale")
+        return LocalCluster(spec, observe=observe)
+    from paceline.local.autoscaling.cluster import AutoscaledCluster  # noqa: PLC0415  # slow to import
+
+    return AutoscaledCluster(spec, observe=observe, on_decision=lambda made: progress.event("autoscaler", str(made)))
 
 
 async def _welcome(cluster: LocalCluster, api_key: str | None, *, measure: bool) -> None:

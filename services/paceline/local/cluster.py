@@ -14,9 +14,8 @@ import secrets
 import shutil
 import signal
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -66,6 +65,7 @@ class LocalWorkers:
         self._cache: SharedCache | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -110,6 +110,9 @@ class LocalWorkers:
 
     async def stop(self) -> None:
         """Stop the router, then the draft workers, then the verifiers."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._supervisor.stop()
         if self._cache is not None:
             await self._cache.stop()
@@ -133,8 +136,11 @@ class LocalWorkers:
         await self._supervisor.children[name].kill(signum)
 
     async def failed(self) -> str:
-        """Wait until the router or all verifiers have failed permanently, and return an error message."""
+        """Wait until the router, all verifiers or a task of this process have failed for good, and return why."""
         while True:
+            for task in self._tasks:
+                if task.done() and not task.cancelled() and task.exception() is not None:
+                    return f"the {task.get_name()} failed: {task.exception()!r}"
             down = {name for name, info in self.processes.items() if info.state is ChildState.FAILED}
             pools = [{name for name in self.processes if name.startswith(kind)} for kind in ("router", "verifier")]
             for pool in pools:
@@ -199,14 +205,29 @@ class LocalWorkers:
     async def _start_services(self) -> None:
         await self._supervisor.start(*await self._prepare_workers())
 
-    async def _prepare_workers(self) -> list[ProcessSpec]:
-        """Start the shared cache and any workers that must go first, and return the other workers' specifications."""
+    def _run_task(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` until the cluster stops. If it raises, the cluster has failed."""
+        task = asyncio.create_task(work, name=name)
+        task.add_done_callback(lambda _: self._changed.set())
+        self._tasks.append(task)
+        return task
+
+    async def _start_cache(self) -> None:
         section = cast(CacheSection, self._configurations.of("cache", {}))
         free_cpus = self._configurations.free_cpus()
         self._cache = SharedCache(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
         await self._cache.start()
-        verifiers = [self._process_spec(f"verifier-{index}", {}) for index in range(self.spec.verifiers)]
-        drafts = [self._process_spec(f"draft-{index}", self._planner.draft_values) for index in range(self.spec.drafts)]
+
+    @property
+    def _initial_spec(self) -> ClusterSpec:
+        """Gives the numbers of workers that start with the cluster."""
+        return self.spec
+
+    async def _prepare_workers(self) -> list[ProcessSpec]:
+        """Start the shared cache and any workers that must go first, and return the other workers' specifications."""
+        await self._start_cache()
+        verifiers = [self._worker_spec(f"verifier-{index}") for index in range(self._initial_spec.verifiers)]
+        drafts = [self._worker_spec(f"draft-{index}") for index in range(self._initial_spec.drafts)]
         if self._planner.learning:  # first, so that the others never see the tenants of an earlier run
             await self._supervisor.start(self._process_spec("learner", {}))
         if self._planner.drafts_start_first:
@@ -216,19 +237,27 @@ class LocalWorkers:
 
     async def _switch_to_draft_model(self, trial: Trial, speedup: float) -> None:
         """Restart the draft workers with the next candidate. Requests go on meanwhile, without drafts."""
-        if not await asyncio.to_thread(self._planner.replace_drafter, trial, speedup):
-            return
+        if await asyncio.to_thread(self._planner.replace_drafter, trial, speedup):
+            await self._replace_draft_workers()
+
+    async def _replace_draft_workers(self) -> None:
         for name in (f"draft-{index}" for index in range(self.spec.drafts)):
-            process = self._process_spec(name, self._planner.draft_values)
-            await self._supervisor.children[name].replace(process, self.spec.stop_grace_s)
+            await self._supervisor.children[name].replace(self._worker_spec(name), self.spec.stop_grace_s)
+
+    def _defaults(self, service: str) -> dict[str, Any]:
+        """Return the settings that a service gets unless the user has given others."""
+        cache_defaults = {} if self._cache is None else self._cache.defaults(service)
+        defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._planner.memory.get(service, {})}
+        return ({} if service == "learner" else defaults) | self._planner.learning.get(service, {})
+
+    def _worker_spec(self, name: str) -> ProcessSpec:
+        return self._process_spec(name, self._planner.draft_values if name.startswith("draft-") else {})
 
     def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
-        cache_defaults = {} if self._cache is None else self._cache.defaults(service)
-        defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._planner.memory.get(service, {})}
-        defaults = ({} if service == "learner" else defaults) | self._planner.learning.get(service, {})
+        config = self._configurations.of(service, values, self._defaults(service))
         path = self._create_private_file(f"{name}.yaml")  # a Redis URL may contain a password
-        path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
+        path.write_text(yaml.safe_dump(config.model_dump(mode="json")))
         return ProcessSpec(
             name,
             (*self.spec.commands[service], "--config", str(path)),
@@ -273,7 +302,7 @@ class LocalCluster(LocalWorkers):
 
     http_url = ""  # base URL of the HTTP frontend, once started
     router: ReadyLine | None = None  # once started
-    _judging: asyncio.Task[None] | None = None
+    _metrics_token_file = ""
 
     @property
     def grpc_address(self) -> str:
@@ -282,11 +311,9 @@ class LocalCluster(LocalWorkers):
             raise Unavailable("cluster: not started; await start() first")
         return _reachable(self.router.address)
 
-    async def stop(self) -> None:
-        if self._judging is not None:
-            self._judging.cancel()
-            await asyncio.gather(self._judging, return_exceptions=True)
-        await super().stop()
+    @property
+    def _reads_metrics(self) -> bool:
+        return self._planner.trial is not None and self._configurations.router.telemetry.metrics
 
     async def _start_services(self) -> None:
         config = cast(RouterConfig, self._configurations.of("router", {}))
@@ -294,13 +321,19 @@ class LocalCluster(LocalWorkers):
         require_free("http_port", config.http_host, config.http_port)
         require_free("grpc_port", config.grpc_host, config.grpc_port)
         self._supervisor.grace_s = self.spec.stop_grace_s + config.drain_timeout_s
-        trial = self._planner.trial if config.telemetry.metrics else None
-        token_file = config.metrics_token_file or (self._create_token_file("metrics-token") if trial else "")
-        router = partial(self._router_spec, token_file)
-        *_, self.router = await self._supervisor.start(*await self._prepare_workers(), last=router)
+        self._metrics_token_file = config.metrics_token_file
+        if self._reads_metrics and not config.metrics_token_file:
+            self._metrics_token_file = self._create_token_file("metrics-token")
+        self.router = await self._start_with_router(await self._prepare_workers())
         self.http_url = f"http://{_reachable(self.router.http)}"
-        if trial:
-            self._judging = asyncio.create_task(self._judge(trial, trust.read_token(token_file, "metrics_token_file")))
+        if self._planner.trial and self._reads_metrics:
+            token = trust.read_token(self._metrics_token_file, "metrics_token_file")
+            self._run_task("drafter's trial", self._judge(self._planner.trial, token))
+
+    async def _start_with_router(self, workers: Sequence[ProcessSpec]) -> ReadyLine:
+        """The router starts while the workers are still loading their models, and waits for them."""
+        *_, router = await self._supervisor.start(*workers, last=self._router_spec)
+        return router
 
     async def _judge(self, trial: Trial, metrics_token: str) -> None:
         verdicts = await wait_for_verdicts(self.http_url, metrics_token, trial.drafter)
@@ -323,16 +356,15 @@ class LocalCluster(LocalWorkers):
             return
         try:
             await self._switch_to_draft_model(trial, speedup)
-        except PacelineError as error:
+        except (PacelineError, OSError) as error:
             trial.progress(f"warning: cannot switch drafters: {error}")
 
-    def _router_spec(self, metrics_token_file: str, addresses: Mapping[str, str]) -> ProcessSpec:
-        """The router starts while the workers are still loading their models, and waits for them."""
+    def _router_spec(self, addresses: Mapping[str, str]) -> ProcessSpec:
         pools = {
             f"{service}s": [address for name, address in addresses.items() if name.startswith(f"{service}-")]
             for service in ("verifier", "draft")
         }
-        values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": metrics_token_file}
+        values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": self._metrics_token_file}
         if self.spec.api_keys:
             keys_file = self._create_private_file("api-keys.yaml")
             keys_file.write_text(keys_file_text(self.spec.api_keys))

@@ -27,6 +27,7 @@ from paceline.local.child import Restart
 from paceline.local.threads import CpuAllocation, ThreadBudget
 from paceline.local.vllm_launch import LONGEST_THAT_FITS, num_processes
 from paceline.runtime.interpreter import module_arguments
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO
@@ -36,7 +37,13 @@ KINDS: dict[str, type[StrictConfig]] = {
     "draft": DraftConfig,
     "router": RouterConfig,
 }
-SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection, "learner": LearnerConfig}
+SECTIONS: dict[str, type[StrictConfig]] = {
+    **KINDS,
+    "cache": CacheSection,
+    "learner": LearnerConfig,
+    "autoscaler": AutoscalerConfig,
+}
+MAX_PROCESSES = 64  # of each kind
 NO_MODEL = NO_CACHE = "none"
 SELF = "self"
 """As the draft model: a 4-bit copy of the target."""
@@ -80,7 +87,7 @@ class ClusterSpec:
     grpc_port: int = 0
     """0 picks a free port."""
     config: str | None = None
-    """YAML file with the sections verifier, draft, router, cache and learner; wins over the fields above."""
+    """YAML file with any of the ``SECTIONS``; wins over the fields above."""
     settings: tuple[str, ...] = ()
     """SECTION.KEY=VALUE; wins over the file."""
     restart: Restart = field(default_factory=Restart)
@@ -130,8 +137,8 @@ class ClusterSpec:
     def __post_init__(self) -> None:
         for name, minimum in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
             count = getattr(self, name)
-            if not minimum <= count <= 64:
-                raise InvalidRequest(name, expected=f"a whole number, {minimum} to 64", got=count)
+            if not minimum <= count <= MAX_PROCESSES:
+                raise InvalidRequest(name, expected=f"a whole number, {minimum} to {MAX_PROCESSES}", got=count)
         if self.learn and not self.drafts:
             raise InvalidRequest("--drafts", expected="at least 1 with --learn", got=self.drafts)
         if self.engine == VLLM and self.weights:
@@ -178,7 +185,7 @@ class Configurations:
         for setting in self._settings:
             service, dot, _ = setting.partition(".")
             if not dot or service not in SECTIONS:
-                expected = "verifier.KEY=VALUE, draft.…, router.…, cache.… or learner.…"
+                expected = "verifier.KEY=VALUE, draft.…, router.…, cache.…, learner.… or autoscaler.…"
                 raise InvalidRequest("--set", expected=expected, got=setting)
         for service in SECTIONS:
             self.of(service, {})
@@ -221,6 +228,10 @@ class Configurations:
     @property
     def router(self) -> RouterConfig:
         return cast(RouterConfig, self.of("router", {}))
+
+    @property
+    def autoscaler(self) -> AutoscalerConfig:
+        return cast(AutoscalerConfig, self.of("autoscaler", {}))
 
     @property
     def uses_vllm(self) -> bool:
@@ -275,8 +286,8 @@ class Configurations:
         spec = self._spec
         if service == "cache":
             return {"redis": "", "folder": ""} if spec.cache == NO_CACHE else {"redis": spec.cache}
-        if service == "learner":
-            return {}
+        if service in {"learner", "autoscaler"}:
+            return {"port": 0} if service == "autoscaler" else {}
         if service == "router":
             return {
                 "http_host": spec.host,
@@ -380,3 +391,4 @@ class _Sections(StrictConfig):
     router: dict[str, Any] = Field(default_factory=dict)
     cache: dict[str, Any] = Field(default_factory=dict)
     learner: dict[str, Any] = Field(default_factory=dict)
+    autoscaler: dict[str, Any] = Field(default_factory=dict)

@@ -27,7 +27,7 @@ class Supervisor:
 
         If one fails, the others are stopped and its StartFailed is raised.
         """
-        children = [self._add(spec) for spec in specs]
+        children = [self.add(spec) for spec in specs]
         tasks = [asyncio.create_task(child.start()) for child in children]
         if last is not None:
             tasks.append(asyncio.create_task(self._start_last([*self.children.values()], last)))
@@ -42,9 +42,10 @@ class Supervisor:
 
     async def _start_last(self, others: Sequence[Child], last: DependentSpec) -> ReadyLine:
         addresses = {child.spec.name: await child.wait_for_address() for child in others}
-        return await self._add(last(addresses)).start()
+        return await self.add(last(addresses)).start()
 
-    def _add(self, spec: ProcessSpec) -> Child:
+    def add(self, spec: ProcessSpec) -> Child:
+        """Take ownership of a child that the caller starts."""
         assert spec.name not in self.children, spec.name
         self.children[spec.name] = child = Child(spec, self.log_dir / f"{spec.name}.log", self._observe)
         return child

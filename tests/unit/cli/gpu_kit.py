@@ -35,7 +35,7 @@ _QWEN3 = {
 def spec_of(line):
     """Parse the arguments of ``paceline serve``."""
     fields = up.command.make_context("serve", line.split()).params
-    fields = {name: fields[name] for name in fields.keys() - {"restart", "demo", "measure", "no_color"}}
+    fields = {name: fields[name] for name in fields.keys() - {"restart", "autoscale", "demo", "measure", "no_color"}}
     return ClusterSpec(**fields, draft_model_is_default=True)
 
 

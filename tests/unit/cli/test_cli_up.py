@@ -181,7 +181,7 @@ async def test_a_demo_without_a_response_fails(tmp_path: Path) -> None:
     [
         (
             "--set nonsense",
-            "Error: --set: expected verifier.KEY=VALUE, draft.…, router.…, cache.… or learner.…, got 'nonsense'",
+            "Error: --set: expected verifier.KEY=VALUE, draft.…, router.…, cache.…, learner.… or autoscaler.…, got",
         ),
         ("--model fake --draft-weights int8", "Error: draft_weights: expected a draft model"),
         ("--set verifier.engine.dtype=int8 --model fake", "Error: verifier.engine.dtype: expected"),

@@ -20,6 +20,7 @@ from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.scaling.autoscaler import scraping
+from paceline.scaling.autoscaler.deployments import Deployments
 from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, STATE_ANNOTATION, LeaderElector
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper, Scrapes
 from paceline.scaling.autoscaler.service import OTHER_OWNER_HOLD_S, Autoscaler
@@ -66,7 +67,7 @@ class FakeCluster:
         config = AutoscalerConfig.model_validate({"mode": mode, "goals": goals, **pools})
         self.scaler = Autoscaler(
             config,
-            self.kube,
+            Deployments(config, self.kube),
             self.scrape,
             is_leader=is_leader,
             clock=lambda: self.now,
@@ -338,7 +339,8 @@ async def test_the_standby_takes_over_only_after_the_leader_stops_acting(cluster
 
     for _ in range(LEASE_DURATION_S // 5):
         assert await acting(first, second) == [True, False]
-    assert "desired_replicas{" not in scalers[1].render_metrics()
+    assert 'ready_replicas{deployment="verifier"}' in scalers[0].render_metrics()
+    assert "_replicas{" not in scalers[1].render_metrics()
     assert [await acting(second) for _ in range(3)] == [[True, False], [False, False], [False, True]]
     assert await acting(first, second) == [False, True]
     await second.resign()

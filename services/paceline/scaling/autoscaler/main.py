@@ -7,28 +7,23 @@ import logging
 import socket
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-
-from starlette.requests import Request
-from starlette.types import ASGIApp
 
 from paceline.config.loading import load
 from paceline.discovery.kube import KubeError, connected
 from paceline.runtime import command
-from paceline.runtime.http.application import Metrics, application, bearer
-from paceline.runtime.http.errors import Json
-from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import is_loopback, require_free, shared_socket
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import stop_signals
-from paceline.runtime.trust import is_token, read_token
+from paceline.runtime.trust import read_token
+from paceline.scaling.autoscaler.deployments import Deployments
+from paceline.scaling.autoscaler.endpoint import check_endpoint, serving
 from paceline.scaling.autoscaler.leader import RENEW_INTERVAL_S, LeaderElector
 from paceline.scaling.autoscaler.scraping import Scraper
 from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.telemetry.provider import setup
-from paceline.types.errors import InvalidRequest, PacelineError, Unauthenticated
+from paceline.types.errors import InvalidRequest, PacelineError
 
 log = logging.getLogger("paceline.autoscaler")
 
@@ -54,9 +49,7 @@ def _validated(config: AutoscalerConfig) -> AutoscalerConfig:
     for name, url in urls.items():
         if not url.startswith(("http://", "https://")):
             raise InvalidRequest(name, expected="a URL such as http://SERVICE:PORT/metrics", got=url)
-    if not (config.metrics_token_file or is_loopback(config.host)):
-        raise InvalidRequest("metrics_token_file", expected="a token file when host is not a loopback address", got="")
-    require_free("port", config.host, config.port)
+    check_endpoint(config)
     return config
 
 
@@ -70,15 +63,14 @@ async def serve(config: AutoscalerConfig) -> None:
         tracing = setup(config.telemetry, "autoscaler", identity)
         stack.callback(tracing.shutdown)
         elector = LeaderElector(kube, config.lease, identity, time.monotonic)
+        pools = Deployments(config, kube)
         scaler = Autoscaler(
-            config, kube, scrape, is_leader=lambda: elector.is_leader, clock=time.monotonic, tracer=tracing.tracer
+            config, pools, scrape, is_leader=lambda: elector.is_leader, clock=time.monotonic, tracer=tracing.tracer
         )
-        server = HttpServer(_app(scaler, token), shared_socket(config.host, config.port), grace_s=1)
-        await server.start()
-        stack.push_async_callback(server.stop)
+        await stack.enter_async_context(serving(config, scaler.render_metrics))
         async with asyncio.TaskGroup() as group:
-            election = group.create_task(_repeat(RENEW_INTERVAL_S, lambda: elector.campaign(scaler.saved_state())))
-            scaling = group.create_task(_repeat(config.goals.interval_s, scaler.run_once))
+            election = group.create_task(_campaign(elector, scaler))
+            scaling = group.create_task(scaler.run())
             await stop_signals().acquire()
             election.cancel()
             scaling.cancel()
@@ -86,23 +78,11 @@ async def serve(config: AutoscalerConfig) -> None:
             await elector.resign()
 
 
-async def _repeat(interval_s: float, work: Callable[[], Awaitable[object]]) -> None:
+async def _campaign(elector: LeaderElector, scaler: Autoscaler) -> None:
     warn = RateLimitedLogger(log)
     while True:
         try:
-            await work()
+            await elector.campaign(scaler.saved_state())
         except KubeError as error:
             warn("%s", error)
-        await asyncio.sleep(interval_s)
-
-
-def _app(scaler: Autoscaler, token: str) -> ASGIApp:
-    async def metrics(request: Request) -> ASGIApp:
-        if token and not is_token(bearer(request), token):
-            raise Unauthenticated("metrics require the bearer token from metrics_token_file")
-        return Metrics(scaler.render_metrics())
-
-    async def healthz(request: Request) -> ASGIApp:
-        return Json({"status": "ok"})
-
-    return application(("GET", "/metrics", metrics), ("GET", "/healthz", healthz))
+        await asyncio.sleep(RENEW_INTERVAL_S)

@@ -9,6 +9,7 @@ from pydantic import Field
 from paceline.config.base import StrictConfig
 from paceline.config.common import Telemetry
 from paceline.scaling.planning.settings import Goals, Profile
+from paceline.types.workers import Side
 
 
 class ScaledPool(StrictConfig):
@@ -49,3 +50,9 @@ class AutoscalerConfig(StrictConfig):
     profile: Profile = Profile()
     goals: Goals = Goals()
     telemetry: Telemetry = Telemetry()
+
+    @property
+    def deployments(self) -> dict[Side, str]:
+        """The names of the pools to resize."""
+        pools = {Side.VERIFIER: self.verifiers, Side.DRAFT: self.drafts}
+        return {side: pool.deployment for side, pool in pools.items() if pool.deployment}

@@ -1,0 +1,1 @@
+"""Runs the autoscaler on the worker processes of a local cluster."""

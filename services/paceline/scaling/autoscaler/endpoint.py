@@ -1,0 +1,47 @@
+"""The autoscaler's HTTP port, with /metrics and /healthz."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from starlette.requests import Request
+from starlette.types import ASGIApp
+
+from paceline.runtime.http.application import Metrics, application, bearer
+from paceline.runtime.http.errors import Json
+from paceline.runtime.http.server import HttpServer
+from paceline.runtime.ports import authority, is_loopback, require_free, shared_socket
+from paceline.runtime.trust import is_token, read_token
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from paceline.types.errors import InvalidRequest, Unauthenticated
+
+
+def check_endpoint(config: AutoscalerConfig) -> None:
+    """Raise InvalidRequest if the port is taken, or would be open to other machines."""
+    if not (config.metrics_token_file or is_loopback(config.host)):
+        raise InvalidRequest("metrics_token_file", expected="a token file when host is not a loopback address", got="")
+    require_free("port", config.host, config.port)
+
+
+@asynccontextmanager
+async def serving(config: AutoscalerConfig, render_metrics: Callable[[], str]) -> AsyncIterator[str]:
+    """Serve the port, and yield its address."""
+    token = read_token(config.metrics_token_file, "metrics_token_file")
+
+    async def metrics(request: Request) -> ASGIApp:
+        if token and not is_token(bearer(request), token):
+            raise Unauthenticated("metrics require the bearer token from metrics_token_file")
+        return Metrics(render_metrics())
+
+    async def healthz(request: Request) -> ASGIApp:
+        return Json({"status": "ok"})
+
+    listener = shared_socket(config.host, config.port)
+    address = authority(config.host, listener.getsockname()[1])
+    server = HttpServer(application(("GET", "/metrics", metrics), ("GET", "/healthz", healthz)), listener, grace_s=1)
+    await server.start()
+    try:
+        yield address
+    finally:
+        await server.stop()
