@@ -25,6 +25,8 @@ from paceline.config.router import RouterConfig
 from paceline.discovery import rollout
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.guardrails.rules import RuleBook, read_rules
+from paceline.local.pods.__main__ import cli as plan_command
+from paceline.local.pods.settings import PodPlan
 from paceline.router.routes.loading import read_routes_config
 from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
@@ -107,6 +109,9 @@ def test_every_command_line_and_configuration_parses(example: str) -> None:
                     assert_command_parses(arguments)
                 case ["python", "-m", "paceline.registry.rollout", *arguments]:
                     rollout.cli.make_context("rollout", arguments)
+                case ["python", "-m", "paceline.local.pods", *arguments]:
+                    plan_file = Path(plan_command.make_context("plan", arguments).params["plan_file"])
+                    parse(PodPlan, yaml.safe_load(named(objects, "ConfigMap")[name]["data"][plan_file.name]))
                 case ["python", "-m", module, *arguments]:
                     kind = SERVICES[module.removeprefix("paceline.")]
                     path = Path(service_command("", "", kind).run(arguments).config)
@@ -369,6 +374,8 @@ PREREQUISITES = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": 
     f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
 }
 PREREQUISITES |= {
+    "pool.device": ("image.tag", "0.4.0"),  # with `existingSecret`, a newer one would need the engine's name
+    "pool.models.fetch": ("pool.models.claim", "m"),
     "router.auditAnchorsClaim": ("router.auditClaim", "log"),
     "router.auditAccessMode": ("router.auditClaim", "log"),
     "router.ray.redisAddress": ("router.mode", "rayservice"),
@@ -382,6 +389,7 @@ ALTERNATIVES: Object = {
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
     "guardrails": {"version": "1"}, "routes": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
     "learn.config": {"tenants": ["other"]}, "learn.pool": "ours", "jaegerUrl": "http://other",
+    "accessMode": "ReadWriteOnce", "sessions": 7, "draftModel": "other",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 
@@ -440,7 +448,7 @@ def test_defaults_need_no_crds_and_image_tags_match_the_version() -> None:
 @pytest.mark.parametrize(
     ("config", "drafters", "default"),
     [
-        ({}, "ngram continuation auto", "auto"),
+        ({"engine": None}, "ngram continuation auto", "auto"),
         ({"engine": {"model": "small"}}, "ngram continuation model auto", "auto"),
         ({"drafters": ["continuation"]}, "continuation", "continuation"),
         ({"default_drafter": "ngram"}, "ngram continuation auto", "ngram"),

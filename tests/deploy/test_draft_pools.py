@@ -36,7 +36,7 @@ def test_a_pool_with_only_an_engine_is_not_tied_to_the_default_model():
     [
         ({}, "/verifier:1-vllm"),
         ({"config": {"engine": {"name": "native"}}}, "/draft:1-cuda"),
-        ({"draftModel": "none"}, "/draft:1-cuda"),
+        ({"draftModel": "none"}, "/draft:1"),
         ({"digest": DIGEST}, f"/draft:1-cuda@{DIGEST}"),
         ({"digest": DIGEST, "config": {"engine": {"name": "vllm"}}}, f"/verifier:1-vllm@{DIGEST}"),
         ({"device": ""}, "/draft:1"),
@@ -58,7 +58,7 @@ def test_none_leaves_lookups():
     ("draft", "words"),
     [
         ({"draftModel": "demo"}, "one of a/one, a/two"),
-        ({"draftModel": "auto", "model": "a/one"}, "paceline advise"),
+        ({"draftModel": "auto", "model": "a/one", "device": "nvidia.com/gpu"}, "paceline plan"),
         ({"draftModel": "self", "model": "a/one", "device": "nvidia.com/gpu"}, "only on CPUs"),
         ({"draftModel": "demo", "model": "a/one", "config": {"engine": {"model": "a/small"}}}, "got both"),
         ({"config": {"engine": {"name": "vllm"}}}, "drafts.main.device: expected a GPU"),

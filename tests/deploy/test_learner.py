@@ -174,7 +174,7 @@ def test_only_the_pools_of_the_chosen_target_take_part():
         ({"verifiers": TWO_MODELS}, {}, "learn.pool: .* one of main, other"),
         ({}, {"pool": "mian"}, 'one of main; got "mian"'),
         ({"verifiers": TWO_MODELS}, {"pool": "other"}, "a pool with `model: a/two`"),
-        ({"verifiers": {"main": {"model": "/models/a"}}}, {}, "drafts.main.models.claim"),
+        ({"verifiers": {"main": {"model": "/models/a", "models": {"claim": "m"}}}}, {}, "drafts.main.models.claim"),
         (values_of("deepseek-v3"), {}, "without a vLLM head"),
         ({"drafts": {"main": SMALL}}, {"config": {"draft_model": "a/smal"}}, "the draft model of a pool"),
         ({}, {"config": {"max_bytes": 50 << 30}}, "learn.gib: expected more"),

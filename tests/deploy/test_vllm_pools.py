@@ -24,7 +24,8 @@ def pod_and_config(objects: list[Object], name: str) -> tuple[Object, Object]:
 
 
 def test_only_a_vllm_pool_gets_its_image_shared_memory_and_settings() -> None:
-    objects = rendered({"verifiers": {"main": {"device": GPU}, "fast": vllm_pool("-tp=2")}})
+    native = {"device": GPU, "config": {"engine": {"name": "native"}}}
+    objects = rendered({"verifiers": {"main": native, "fast": vllm_pool("-tp=2")}})
 
     pod, config = pod_and_config(objects, "verifier-fast")
     (container,) = pod["containers"]
@@ -39,7 +40,7 @@ def test_only_a_vllm_pool_gets_its_image_shared_memory_and_settings() -> None:
     assert container["image"].endswith("-cuda")
     assert "shm" not in [volume["name"] for volume in pod["volumes"]]
     assert container["resources"]["limits"][GPU] == "1"
-    assert config["engine"] == {"model": "demo", "device": "cuda", "threads": "${CPUS}"}  # older images load these
+    assert config["engine"] == {"model": "demo", "name": "native", "device": "cuda", "threads": "${CPUS}"}
 
 
 def test_compiled_code_is_kept_on_a_writable_claim_unless_the_pool_says_otherwise() -> None:
@@ -56,7 +57,7 @@ def test_compiled_code_is_kept_on_a_writable_claim_unless_the_pool_says_otherwis
 
 
 def test_the_notes_warn_of_too_little_memory_for_context_features() -> None:
-    drafter, small = {"checkpoint": "/models/drafter"}, {"limits": {"memory": "26Gi"}}
+    drafter, small = {"checkpoint": "/drafter"}, {"limits": {"memory": "26Gi"}}
     pools = {
         "main": vllm_pool("-tp=2", resources=small),
         "roomy": vllm_pool("-tp=2", drafter=drafter),
@@ -84,7 +85,7 @@ def test_the_memory_limit_may_have_any_unit(memory: object) -> None:
         (vllm_pool(device=""), "main.device: expected a GPU resource"),
         (vllm_pool("-tp", "two"), "expected a number of GPUs; got -tp two"),
         (vllm_pool("-tp=4", resources={"limits": {GPU: 2}}), f"limits: expected 4 of {GPU}, to match .*; got 2"),
-        (vllm_pool(resources={}), "memory: expected at least 7Gi .*; got 6Gi"),
+        (vllm_pool(resources={"limits": {"memory": "6Gi"}}), "memory: expected at least 7Gi .*; got 6Gi"),
         (vllm_pool("-tp=4", resources={"limits": {"memory": "20G"}}), "expected at least 19Gi"),
         (vllm_pool(config={"engine": {"name": "vllm"}, "cache": {"memory_bytes": 64 << 30}}), "at least 70Gi"),
     ],

@@ -62,8 +62,9 @@ class Scaling(Group):
     """Minimum replicas when autoscaled. `hpa` and `keda` read the pods' metrics, so they need at least 1."""
     max: int = Field(8, ge=1)
     """Maximum replicas when autoscaled."""
-    sessions: int = Field(64, ge=1)
-    """Target sessions per pod for `hpa` and `keda`."""
+    sessions: int | None = Field(None, ge=1)
+    """Target sessions per pod for `hpa` and `keda`. By default 64 for a router, 20 for a verifier and 320 for a draft
+    worker, but at most three quarters of a worker's `max_sessions`, which is 192 unless you raise that."""
 
 
 class Scheduling(Group):
@@ -106,13 +107,16 @@ class Pods(Scheduling):
 class Drafter(Group):
     checkpoint: str = ""
     """Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts."""
-    kind: Literal["dspark", "dflash", "eagle3"] = "dspark"
-    """Architecture of that checkpoint."""
+    kind: Literal["dspark", "dflash", "eagle3", "mtp"] = "dspark"
+    """Architecture of that checkpoint. `mtp` needs none: it is the target's own head."""
 
 
 class Models(Group):
     claim: str = ""
     """Existing PersistentVolumeClaim to mount at /models. Without one, each pod gets an empty folder."""
+    access_mode: Literal["", "ReadWriteMany", "ReadOnlyMany", "ReadWriteOnce", "ReadWriteOncePod"] = ""
+    """Access mode of that claim, looked up by default. `ReadWriteOnce` keeps its pods on one node, and
+    `ReadWriteOncePod` allows one pod."""
     fetch: bool = True
     """Download a missing model in an init container. `false` works offline and mounts the claim read-only."""
     token_secret: str = ""
@@ -121,20 +125,21 @@ class Models(Group):
 
 class Pool(Pods):
     model: str = "demo"
-    """Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
-    `draftModel` if the verifiers serve several models."""
-    draft_model: str = ""
+    """Target model: a Hugging Face id, with :QUANTISATION for GGUF, or a folder or GGUF file under /models. A draft
+    pool needs it for a `drafter`, and for a `draftModel` if the verifiers serve several models."""
+    draft_model: str | None = None
     """Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `general` for the
-    bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one."""
+    bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one. `auto` chooses a head or a
+    draft model as `paceline serve` does, and is the default for a new release that names no drafter."""
     drafter: Drafter = Drafter()
     device: str = ""
-    """Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with
-    vLLM as many as --tensor-parallel-size."""
+    """Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. With one, verifiers run
+    vLLM and get as many as --tensor-parallel-size. A draft pool gets one only for a named draft model or drafter."""
     runtime_class_name: str = ""
     """RuntimeClass of the pods."""
     resources: Native = resources("2", "6Gi")
-    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. vLLM needs
-    more memory than the default."""
+    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. In place of
+    6Gi, a vLLM verifier gets 3Gi and 12Gi per GPU. Without `models.claim`, an ephemeral-storage request is added."""
     models: Models = Models()
 
 
@@ -314,7 +319,7 @@ class Values(Group):
     image: Image = Image()
     verifiers: dict[PoolName, VerifierPool | None] = Field({"main": {}}, json_schema_extra={"minProperties": 1})  # type: ignore[dict-item]
     """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/advanced-settings.md.
-    For GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args."""
+    vLLM's own arguments go in config.engine.vllm.args."""
     drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
     """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
     `draftModel`."""

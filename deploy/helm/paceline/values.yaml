@@ -11,8 +11,8 @@ image:
   # Names of image pull Secrets.
   pullSecrets: []
 
-# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/advanced-settings.md. For
-# GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args.
+# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/advanced-settings.md.
+# vLLM's own arguments go in config.engine.vllm.args.
 verifiers: {"main": {}}
 
 # Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or `draftModel`.
@@ -42,8 +42,9 @@ pool:
     min: 1
     # Maximum replicas when autoscaled.
     max: 8
-    # Target sessions per pod for `hpa` and `keda`.
-    sessions: 64
+    # Target sessions per pod for `hpa` and `keda`. By default 64 for a router, 20 for a verifier and 320 for a draft
+    # worker, but at most three quarters of a worker's `max_sessions`, which is 192 unless you raise that.
+    sessions: null
   # Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1.
   strategy: {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
   # Maximum number of pods that may be evicted at once.
@@ -62,28 +63,32 @@ pool:
   volumes: []
   # Extra volume mounts.
   volumeMounts: []
-  # Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
-  # `draftModel` if the verifiers serve several models.
+  # Target model: a Hugging Face id, with :QUANTISATION for GGUF, or a folder or GGUF file under /models. A draft pool
+  # needs it for a `drafter`, and for a `draftModel` if the verifiers serve several models.
   model: "demo"
   # Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `general` for the
-  # bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one.
-  draftModel: ""
+  # bundled one, or `self` for a 4-bit copy of the target. Empty or `none` runs without one. `auto` chooses a head or a
+  # draft model as `paceline serve` does, and is the default for a new release that names no drafter.
+  draftModel: null
   drafter:
     # Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts.
     checkpoint: ""
-    # Architecture of that checkpoint.
+    # Architecture of that checkpoint. `mtp` needs none: it is the target's own head.
     kind: "dspark"
-  # Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with vLLM
-  # as many as --tensor-parallel-size.
+  # Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. With one, verifiers run vLLM
+  # and get as many as --tensor-parallel-size. A draft pool gets one only for a named draft model or drafter.
   device: ""
   # RuntimeClass of the pods.
   runtimeClassName: ""
-  # Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. vLLM needs more
-  # memory than the default.
+  # Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. In place of 6Gi,
+  # a vLLM verifier gets 3Gi and 12Gi per GPU. Without `models.claim`, an ephemeral-storage request is added.
   resources: {"requests": {"cpu": "2", "memory": "6Gi"}, "limits": {"memory": "6Gi"}}
   models:
     # Existing PersistentVolumeClaim to mount at /models. Without one, each pod gets an empty folder.
     claim: ""
+    # Access mode of that claim, looked up by default. `ReadWriteOnce` keeps its pods on one node, and
+    # `ReadWriteOncePod` allows one pod.
+    accessMode: ""
     # Download a missing model in an init container. `false` works offline and mounts the claim read-only.
     fetch: true
     # Secret with a Hugging Face token under the key `token`.
@@ -112,8 +117,9 @@ router:
     min: 1
     # Maximum replicas when autoscaled.
     max: 8
-    # Target sessions per pod for `hpa` and `keda`.
-    sessions: 64
+    # Target sessions per pod for `hpa` and `keda`. By default 64 for a router, 20 for a verifier and 320 for a draft
+    # worker, but at most three quarters of a worker's `max_sessions`, which is 192 unless you raise that.
+    sessions: null
   # Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1.
   strategy: {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
   # Maximum number of pods that may be evicted at once.

@@ -16,7 +16,6 @@ from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
-from paceline.local.adapted_drafts import find_adapted
 from paceline.local.draft_choice import (
     DESCRIPTIONS,
     DraftChoice,
@@ -91,15 +90,15 @@ def _choose_native(
         return lookups_only(spec, "a draft model is estimated to gain little with the native engine on a GPU")
     if target.layers is not None:
         return lookups_only(spec, "no model predicts a truncated one")
-    hidden = _choose_hidden_drafter(spec, target, available, fetcher, progress)
+    hidden = choose_hidden_drafter(spec, target, available, fetcher, progress)
     if hidden is None:
-        return _best_draft_model(spec, target, available, fetcher, progress)
+        return best_draft_model(spec, target, available, fetcher, progress)
     return replace(hidden, expectation=_expectation(spec, target)) if hidden.on_trial else hidden
 
 
 def choose_draft_model(spec: ClusterSpec, target: LocalModel, available: int, progress: Progress) -> DraftChoice:
     """As ``choose_draft`` on a CPU, but pass over hidden-state drafters."""
-    return _best_draft_model(spec, target, available, _fetcher(spec, progress), progress)
+    return best_draft_model(spec, target, available, _fetcher(spec, progress), progress)
 
 
 def _fetcher(spec: ClusterSpec, progress: Progress) -> Fetcher:
@@ -107,7 +106,7 @@ def _fetcher(spec: ClusterSpec, progress: Progress) -> Fetcher:
     return Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
 
 
-def _choose_hidden_drafter(
+def choose_hidden_drafter(
     spec: ClusterSpec, target: LocalModel, available: int, fetcher: Fetcher, progress: Progress
 ) -> DraftChoice | None:
     configs, plain = Configurations(spec), without_draft_model(spec)
@@ -120,7 +119,8 @@ def _choose_hidden_drafter(
     if spec.learn:  # the learner adapts a draft model instead
         return None
     if has_head(target.folder):
-        return DraftChoice(replace(plain, drafter_checkpoint=target.folder), own_head_summary(MTP), on_trial=MTP)
+        summary = own_head_summary(MTP, fetcher.none_option)
+        return DraftChoice(replace(plain, drafter_checkpoint=target.folder), summary, on_trial=MTP)
     engine = configs.verifier.engine
     for published in catalogue.published_drafters(engine.model):
         if published.kind not in _PUBLISHED_KINDS:
@@ -152,7 +152,7 @@ def _ranking(spec: ClusterSpec, target: LocalModel) -> tuple[Footprint, list[Ran
     return size, rank_drafts(size, _options(engine, target, size, configs.draft), **threads), threads
 
 
-def _best_draft_model(
+def best_draft_model(
     spec: ClusterSpec, target: LocalModel, available: int, fetcher: Fetcher, progress: Progress
 ) -> DraftChoice:
     with_draft = replace(spec, draft_model=resolver.DEMO)
@@ -172,7 +172,7 @@ def _best_draft_model(
             progress(f"draft: skipping {resolver.parse(name).model_id}: {reason}")
             continue
         bundled = merged_adapter(catalogue.bundled_adapter(item.option.kind, target), progress)
-        adapted = merged_adapter(find_adapted(target, model, progress), progress)
+        adapted = merged_adapter(fetcher.adapted(target, model), progress)
         model = adapted or bundled or model
         option = item.option
         if model.adapter and (adapted or catalogue.wrote_bundled_text(engine.model)):

@@ -37,8 +37,8 @@ def without_draft_model(spec: ClusterSpec) -> ClusterSpec:
     return replace(spec, draft_model=NO_MODEL, draft_weights=None, settings=(*spec.settings, "draft.engine=null"))
 
 
-def own_head_summary(method: str) -> str:
-    return f"the checkpoint's own {method} head, and lookups; --draft-model none starts without it"
+def own_head_summary(method: str, none_option: str) -> str:
+    return f"the checkpoint's own {method} head, and lookups; {none_option} starts without it"
 
 
 def with_draft_model(spec: ClusterSpec, model: LocalModel, summary: str, catalogue_model: str) -> DraftChoice:

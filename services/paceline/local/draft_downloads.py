@@ -12,6 +12,7 @@ from paceline.engine.loader.footprint import file_bytes
 from paceline.engine.loader.hub_client import Unreachable
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.local.adapted_drafts import find_adapted
 from paceline.runtime.interpreter import module_command
 from paceline.types.errors import PacelineError
 
@@ -23,9 +24,13 @@ class Unusable(Exception):
 
 
 class Fetcher:
+    # How the user asks for a drafter, and for none.
+    auto_option = "--draft-model auto"
+    none_option = "--draft-model none"
+
     def __init__(self, progress: Progress, *, may_download: bool) -> None:
         self._progress = progress
-        self._obstacle = "" if may_download else "a local target downloads it only with --draft-model auto"
+        self._obstacle = "" if may_download else f"a local target downloads it only with {self.auto_option}"
 
     def fetch(self, name: str, *, has_tokenizer: bool = True) -> LocalModel:
         """Return a catalogue model, without contacting the hub if it is on disk. Raises Unusable."""
@@ -36,13 +41,13 @@ class Fetcher:
             return LocalModel(folder, title)
         if self._obstacle:
             raise Unusable(f"it is not on disk, and {self._obstacle}")
-        self._progress(f"draft: downloading {title}; --draft-model none starts without it")
+        self._progress(f"draft: downloading {title}; {self.none_option} starts without it")
         try:
             return resolver.resolve(name, self._progress)
         except (PacelineError, OSError) as error:
             if isinstance(error, Unreachable):  # each further attempt could wait for a timeout
                 self._obstacle = "the hub cannot be reached"
-            raise Unusable(str(error)) from error
+            raise self._failure(error) from error
 
     def fetch_checkpoint(self, name: str, target: LocalModel, available_bytes: int) -> Path:
         """Return a published hidden-state drafter in our format, bound to the target. Raises Unusable."""
@@ -50,9 +55,7 @@ class Fetcher:
         model_id = name.rpartition("/")[2]  # a checkpoint is named after its folder
 
         def build(staging: Path) -> Path:
-            needed = _IMPORT_MEMORY_FACTOR * file_bytes(published)
-            if needed > available_bytes:
-                raise Unusable(f"importing it needs about {format_bytes(needed)} of memory")
+            self._require_import_memory(published, available_bytes)
             self._progress(f"draft: importing {name}, on its first use only")
             # Another process, so that `up` neither imports torch nor keeps the memory.
             command = module_command("paceline.drafters.hidden", "import", "--model", str(target.folder))
@@ -68,4 +71,18 @@ class Fetcher:
             )
             return folder / model_id
         except (PacelineError, OSError) as error:
-            raise Unusable(str(error)) from error
+            raise self._failure(error) from error
+
+    def adapted(self, target: LocalModel, base: LocalModel) -> Path | None:
+        return find_adapted(target, base, self._progress)
+
+    def _require_import_memory(self, published: LocalModel, available_bytes: int) -> None:
+        if (needed := import_bytes(published)) > available_bytes:
+            raise Unusable(f"importing it needs about {format_bytes(needed)} of memory")
+
+    def _failure(self, error: Exception) -> Exception:
+        return Unusable(str(error))
+
+
+def import_bytes(published: LocalModel) -> int:
+    return _IMPORT_MEMORY_FACTOR * file_bytes(published)

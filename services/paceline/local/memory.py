@@ -98,7 +98,11 @@ def _hold_context(engine: EngineConfig, capacity: int | None) -> dict[str, float
 
 
 def has_room_for_draft(spec: ClusterSpec, target: Footprint, draft: Footprint | None, available: int) -> bool:
-    """Whether all models fit on the host, with KV caches for the configured context length or else a useful one.
+    return needed_bytes(spec, target, draft) <= available
+
+
+def needed_bytes(spec: ClusterSpec, target: Footprint, draft: Footprint | None) -> int:
+    """Return the host memory for all models, with KV caches for the configured context length or else a useful one.
 
     ``draft`` is the draft model's size. A hidden-state drafter is found in ``spec``.
     """
@@ -110,7 +114,7 @@ def has_room_for_draft(spec: ClusterSpec, target: Footprint, draft: Footprint | 
     for pool in _pools(spec, configs, {"verifier": target, **({"draft": draft} if draft else {})}):
         reserved_tokens = pool.engine.kv_tokens or tokens / (pool.engine.kv_memory_fraction or HOST_FRACTION)
         needed += pool.count * (pool.weight_bytes + reserved_tokens * pool.token_bytes)
-    return needed <= available
+    return math.ceil(needed)
 
 
 def _pools(spec: ClusterSpec, configs: Configurations, sizes: Mapping[str, Footprint]) -> list[_Pool]:

@@ -23,17 +23,11 @@ ReadWriteOnce
 {{- end -}}
 {{- end }}
 
-{{/*
-The routers' values as JSON, with an affinity that keeps them on one node if a claim is ReadWriteOnce. The scheduler does
-not consider where such a volume is attached, and a pod on another node would wait for it indefinitely.
-*/}}
+{{/* The routers' values as JSON, with an affinity that keeps them on one node if a claim is ReadWriteOnce. */}}
 {{- define "paceline.audit.colocated" -}}
 {{- $values := deepCopy .values -}}
 {{- if eq .accessMode "ReadWriteOnce" -}}
-{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" -}}
-{{- $routers := dict "matchLabels" (include "paceline.selector" . | fromYaml) -}}
-{{- $terms := append (dig "affinity" "podAffinity" $key list $values) (dict "labelSelector" $routers "topologyKey" "kubernetes.io/hostname") -}}
-{{- $values = mergeOverwrite $values (dict "affinity" (dict "podAffinity" (dict $key $terms))) -}}
+{{- include "paceline.colocate" (list $values (include "paceline.selector" . | fromYaml)) -}}
 {{- end -}}
 {{ toJson $values }}
 {{- end }}

@@ -27,33 +27,15 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{ .Values.router.tlsServerName | default (printf "%s-router" (include "paceline.name" .)) }}
 {{- end }}
 
-{{/* The units of all worker pools, without `root`, as a JSON list. */}}
-{{- define "paceline.pools" -}}
-{{- $units := list -}}
-{{- range $component, $pools := dict "verifier" .Values.verifiers "draft" .Values.drafts -}}
-{{- range $pool, $given := $pools -}}
-{{- if kindIs "map" $given -}}
-{{- $name := printf "%s-%s-%s" (include "paceline.name" $) $component $pool -}}
-{{- $values := mergeOverwrite (dict "config" dict) (deepCopy $.Values.pool) (deepCopy $given) -}}
-{{- $unit := dict "name" $name "component" $component "pool" $pool "values" $values "devices" 1 -}}
-{{- if and (eq $component "verifier") (eq (($values.config.engine).name | default "") "vllm") -}}
-{{- $_ := set $unit "vllm" true -}}
-{{- $_ = set $unit "devices" (include "paceline.vllm.ranks" $unit | atoi) -}}
-{{- include "paceline.vllm.check" $unit -}}
-{{- end -}}
-{{- $units = append $units $unit -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
-{{- range $units -}}
-{{- if and (eq .component "draft") (ne (.values.draftModel | default "none") "none") -}}
-{{- $_ := set .values "config" (mergeOverwrite (include "paceline.draftModel" (list . $units) | fromJson) .values.config) -}}
-{{- end -}}
-{{- if and (eq .component "draft") (include "paceline.draftsWithVllm" .) -}}
-{{- $_ := set . "vllm" true -}}
-{{- end -}}
-{{- end -}}
-{{ toJson $units }}
+{{/*
+Keeps pods on the node of those with some labels. Takes a list of their values, which it changes, and the labels. The
+scheduler does not consider where a ReadWriteOnce volume is attached, and a pod elsewhere would wait for it indefinitely.
+*/}}
+{{- define "paceline.colocate" -}}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" -}}
+{{- $term := dict "labelSelector" (dict "matchLabels" (last .)) "topologyKey" "kubernetes.io/hostname" -}}
+{{- $terms := append (dig "affinity" "podAffinity" $key list (first .)) $term -}}
+{{- $_ := mergeOverwrite (first .) (dict "affinity" (dict "podAffinity" (dict $key $terms))) -}}
 {{- end }}
 
 {{/* A label selector in text form. Takes a list of the chart's context and comma-separated components. */}}
@@ -300,17 +282,33 @@ spec:
   template:
     metadata:
       labels: {{- include "paceline.selector" . | nindent 8 }}
-      annotations: {{ merge (dict "checksum/config" (toYaml .config | sha256sum)) .values.podAnnotations | toJson }}
+      {{- $checksums := dict "checksum/config" (toYaml .config | sha256sum) }}
+      {{- with .plan }}{{ $_ := set $checksums "checksum/plan" (toYaml . | sha256sum) }}{{ end }}
+      annotations: {{ merge $checksums .values.podAnnotations | toJson }}
+{{- end }}
+
+{{/* The benchmarked targets. A worker refuses sessions beyond `max_sessions`, so its pool must grow before that. */}}
+{{- define "paceline.defaultSessions" -}}
+{{- if eq .component "router" -}}
+64
+{{- else -}}
+{{- $reachable := div (mul (.config.max_sessions | default 256) 3) 4 | max 1 -}}
+{{ eq .component "verifier" | ternary 20 320 | min $reachable }}
+{{- end -}}
 {{- end }}
 
 {{/* A unit's ConfigMap, PodDisruptionBudget, and HPA or KEDA ScaledObject, which scales on `metric`. */}}
 {{- define "paceline.supportingObjects" -}}
 {{- $scaling := .values.scaling -}}
+{{- $sessions := $scaling.sessions | default (include "paceline.defaultSessions" .) -}}
 apiVersion: v1
 kind: ConfigMap
 {{ include "paceline.metadata" . }}
 data:
   config.yaml: | {{- toYaml .config | nindent 4 }}
+  {{- with .plan }}
+  plan.yaml: | {{- toYaml . | nindent 4 }}
+  {{- end }}
   {{- with .values.guardrails }}
   guardrails.yaml: | {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -349,7 +347,7 @@ spec:
     - type: Pods
       pods:
         metric: {name: {{ .metric }}}
-        target: {type: AverageValue, averageValue: {{ quote $scaling.sessions }}}
+        target: {type: AverageValue, averageValue: {{ quote $sessions }}}
 {{- else if eq $scaling.owner "keda" }}
 ---
 apiVersion: keda.sh/v1alpha1
@@ -364,7 +362,7 @@ spec:
       metadata:
         serverAddress: {{ required "monitoring.prometheusUrl: expected the Prometheus URL that KEDA queries" .root.Values.monitoring.prometheusUrl }}
         query: sum({{ .metric }}{namespace="{{ .root.Release.Namespace }}",pod=~"{{ .name }}-[^-]+-[^-]+"})
-        threshold: {{ quote $scaling.sessions }}
+        threshold: {{ quote $sessions }}
         ignoreNullValues: "false"  # keep the pool size when metrics are missing, instead of reading them as 0
 {{- end }}
 {{- end }}

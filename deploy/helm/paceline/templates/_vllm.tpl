@@ -27,12 +27,35 @@
 {{ divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil | add 2 (mul 4 .devices) }}
 {{- end }}
 
+{{- define "paceline.vllm.advisedGib" -}}
+{{ include "paceline.vllm.minGib" . | add (mul 8 .devices) }}
+{{- end }}
+
+{{/* Replaces the default memory, in which vLLM cannot start. */}}
+{{- define "paceline.vllm.defaultMemory" -}}
+{{- if and (include "paceline.resources.hasDefaultMemory" .) (eq (toString (.values.resources.requests).memory) "6Gi") -}}
+{{- $memory := dict "memory" (printf "%sGi" (include "paceline.vllm.advisedGib" .)) -}}
+{{- $_ := mergeOverwrite .values.resources (dict "requests" $memory "limits" $memory) -}}
+{{- include "paceline.note" (list . (printf "gets %s of memory, since 6Gi is too little for vLLM." $memory.memory)) -}}
+{{- end -}}
+{{- end }}
+
+{{/* A setting with which vLLM cannot start, if the pool has one. */}}
+{{- define "paceline.vllm.refusedSetting" -}}
+{{- $found := regexMatch "^fake(:|$)|@layers=" .target | ternary (printf "the model %s" .target) "" -}}
+{{- range $key, $value := pick (.values.config.engine | default dict) "weights" "context_length" "kv_tokens" "kv_memory_fraction" -}}
+{{- if $value }}{{ $found = printf "config.engine.%s" $key }}{{ end -}}
+{{- end -}}
+{{- if (.values.config.capture).folder }}{{ $found = "config.capture.folder" }}{{ end -}}
+{{ $found }}
+{{- end }}
+
 {{/* A warning if context features may outgrow the memory limit. Their size depends on the model, so it is not an error. */}}
 {{- define "paceline.vllm.featureWarning" -}}
 {{- $limit := (.values.resources.limits).memory -}}
-{{- $advisedGib := include "paceline.vllm.minGib" . | add (mul 8 .devices) -}}
+{{- $advisedGib := include "paceline.vllm.advisedGib" . | atoi -}}
 {{- if and $limit (or .values.drafter.checkpoint .values.config.projectors .values.config.initial_projector) -}}
-{{- if lt (include "paceline.bytes" $limit | float64) (mulf $advisedGib 1073741824) -}}
+{{- if lt (include "paceline.quantity" $limit | float64) (mulf $advisedGib 1073741824) -}}
 verifiers.{{ .pool }} keeps its drafter's context features in host memory, an estimated 8Gi per GPU once the KV cache is full.
 Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.
 {{- end -}}
@@ -48,11 +71,14 @@ Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.
 {{- end }}
 {{- end }}
 
-{{/* Fails unless the pod's resources can hold vLLM. */}}
+{{/* Fails unless vLLM can start with the pool's settings and resources. */}}
 {{- define "paceline.vllm.check" -}}
 {{- $device := .values.device -}}
 {{- if not $device -}}
 {{- fail (printf "verifiers.%s.device: expected a GPU resource such as nvidia.com/gpu, as the engine is vllm" .pool) -}}
+{{- end -}}
+{{- with include "paceline.vllm.refusedSetting" . -}}
+{{- fail (printf "%s.config.engine.name: expected native for %s; got vllm, whose settings go in config.engine.vllm.args" $.field .) -}}
 {{- end -}}
 {{- range $kind := list "requests" "limits" -}}
 {{- $given := get (get $.values.resources $kind | default dict) $device | toString -}}
@@ -62,15 +88,8 @@ Raise its resources.limits.memory from {{ $limit }} to {{ $advisedGib }}Gi.
 {{- end -}}
 {{- $neededGib := include "paceline.vllm.minGib" . | atoi -}}
 {{- with (.values.resources.limits).memory -}}
-{{- if lt (include "paceline.bytes" . | float64) (mulf $neededGib 1073741824) -}}
+{{- if lt (include "paceline.quantity" . | float64) (mulf $neededGib 1073741824) -}}
 {{- fail (printf "verifiers.%s.resources.limits.memory: expected at least %dGi for vLLM (2Gi, 4Gi per GPU and cache.memory_bytes); got %v" $.pool $neededGib .) -}}
 {{- end -}}
 {{- end -}}
-{{- end }}
-
-{{/* A Kubernetes quantity of memory, in bytes. */}}
-{{- define "paceline.bytes" -}}
-{{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
-{{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
-{{ mulf (toString . | trimSuffix $unit | float64) (get $units $unit | default 1) }}
 {{- end }}

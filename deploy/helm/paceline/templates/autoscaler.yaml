@@ -47,6 +47,7 @@ goals:
 {{- fail "scaling.owner: expected the autoscaler to own a pool of verifiers, optionally one of draft workers, and no routers" }}
 {{- end }}
 {{- if $pools }}
+{{- include "paceline.resources.check" (list "autoscaler" .Values.autoscaler.resources) }}
 {{- with dict "root" $ "name" (printf "%s-autoscaler" (include "paceline.name" $)) "component" "autoscaler" "values" .Values.autoscaler "pools" $pools "otherDrafts" (empty $pools.draft | ternary $otherDrafts list) }}
 {{- $config := mergeOverwrite (include "paceline.autoscaler.config" . | fromYaml) .values.config | toYaml }}
 apiVersion: apps/v1

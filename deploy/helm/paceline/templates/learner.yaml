@@ -28,6 +28,8 @@ volumeMounts:
 {{- $_ := merge $values.resources (dict $kind (pick $amounts "memory")) }}
 {{- end }}
 {{- end }}
+{{- include "paceline.resources.check" (list "learn" $values.resources) }}
+{{- with $values.models.holder }}{{ include "paceline.colocate" (list $values .) }}{{ end }}
 {{- /* A folder has one learner, even during a rollout. */}}
 {{- $_ := merge $values (dict "scaling" (dict "owner" "fixed" "replicas" 1) "strategy" (dict "type" "Recreate")) }}
 {{- with dict "root" $ "name" (printf "%s-learner" (include "paceline.name" $)) "component" "learner" "values" $values }}

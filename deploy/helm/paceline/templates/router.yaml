@@ -27,6 +27,15 @@ routes_state_folder: /tmp/routes  # outlives a container restart; a new pod read
 learn_folder: {{ quote .config.folder }}
 {{- end }}
 budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
+{{- range include "paceline.pools" .root | fromJsonArray }}
+{{- if and (eq .component "verifier") (eq .values.scaling.owner "autoscaler") (not (include "paceline.hasOlderImages" $.root)) }}
+{{- range $goal, $default := dict "ttft_ms" 2000 "itl_ms" 75 }}
+{{- if not (hasKey $.values.config (printf "target_%s" $goal)) }}
+target_{{ $goal }}: {{ dig "goals" $goal $default $.root.Values.autoscaler.config }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- if .values.previousClusterToken }}
 previous_cluster_token_file: /etc/paceline/secrets/previous-cluster-token
 {{- end }}
@@ -106,6 +115,7 @@ containers:
 {{- end }}
 
 {{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" (deepCopy .Values.router) }}
+{{- include "paceline.resources.check" (list "router" .values.resources) }}
 {{- include "paceline.guardrails.check" .values.guardrails }}
 {{- if and .values.routes (not .values.routes.version) }}
 {{- fail "router.routes.version: expected a label for the routes, which responses and audit records will name" }}

@@ -29,7 +29,7 @@ cache:
 {{- else }}
 {{- $models := list (empty .values.config.engine | ternary "" "model") (empty $drafter.checkpoint | ternary "" $drafter.kind) | compact }}
 engine: {{ if .values.config.engine }}{device: {{ $device }}, threads: "${CPUS}"{{ if $skipsWeightCache }}, weight_cache_bytes: 0{{ end }}}{{ else }}null{{ end }}
-{{- if not (.values.config.hidden).checkpoint }}
+{{- if not (or .plan (.values.config.hidden).checkpoint) }}
 drafters: {{ concat (list "ngram" "continuation") $models (list "auto") | toJson }}
 {{- end }}
 continuation: {redis: {{ quote $redis }}}
@@ -76,6 +76,9 @@ env:
   {{- include "paceline.env" . | nindent 2 }}
 volumeMounts:
   - {name: models, mountPath: /models, readOnly: {{ not .values.models.fetch }}}
+  {{- if .plan }}
+  - {name: plan, mountPath: /etc/paceline/planned}
+  {{- end }}
   {{- if .blobs }}
   - {name: blobs, mountPath: /blobs}
   {{- end }}
@@ -108,9 +111,21 @@ storageClassName: {{ quote . }}
       {{- include "paceline.pod" . | nindent 6 }}
       serviceAccountName: {{ include "paceline.name" $ }}
       terminationGracePeriodSeconds: {{ include "paceline.grace" . }}
-      {{- with and .values.models.fetch (list (.config.engine).model (.config.hidden).target | compact) }}
+      {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device (toString .devices))) }}
+      {{- $resources := merge $device .values.resources }}
+      {{- $fetched := list (.config.engine).model (.config.hidden).target | compact }}
+      {{- if .plan }}
       initContainers:
-        {{- range $index, $model := . }}
+        - name: plan
+          command: [python, -m, paceline.local.pods, {{ .component }}, --config, /etc/paceline/config/config.yaml,
+            --plan, /etc/paceline/config/plan.yaml, --output, /etc/paceline/planned/config.yaml,
+            --limit-mib, {{ include "paceline.mib" ($resources.limits).memory | quote }}]
+          resources: {{ toJson $resources }}  # the worker's container then gets the same devices
+          terminationMessagePolicy: FallbackToLogsOnError
+          {{- include "paceline.worker.container" . | nindent 10 }}
+      {{- else if and .values.models.fetch $fetched }}
+      initContainers:
+        {{- range $index, $model := $fetched }}
         - name: fetch-{{ $index }}
           command: [paceline, models, fetch, {{ quote $model }}]
           resources: {{ toJson $unit.values.resources }}
@@ -119,17 +134,19 @@ storageClassName: {{ quote . }}
       {{- end }}
       containers:
         - name: {{ .component }}
-          command: [python, -m, paceline.{{ .component }}, --config, /etc/paceline/config/config.yaml]
+          command: [python, -m, paceline.{{ .component }}, --config, {{ empty .plan | ternary "/etc/paceline/config" "/etc/paceline/planned" }}/config.yaml]
           ports:
             - {name: grpc, containerPort: 9000}
             - {name: admin, containerPort: 9001}
             - {name: health, containerPort: 9002}
-          {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device (toString .devices))) }}
-          resources: {{ merge $device .values.resources | toJson }}
+          resources: {{ toJson $resources }}
           {{- include "paceline.worker.container" . | nindent 10 }}
           {{- include "paceline.probes" . | nindent 10 }}
       volumes:
         {{- include "paceline.worker.modelVolume" . | nindent 8 }}
+        {{- if .plan }}
+        - {name: plan, emptyDir: {}}
+        {{- end }}
         {{- if and .blobs $.Values.blobs.shared }}
         - {name: blobs, persistentVolumeClaim: {claimName: {{ .name }}}}
         {{- else if .blobs }}

@@ -10,7 +10,7 @@ from paceline.advisor.emit.names import absolute, local_path
 from paceline.advisor.emit.settings import Command, Note, Settings, as_yaml
 from paceline.advisor.emit.up import engine_options
 from paceline.engine.loader import resolver
-from paceline.local.spec import SELF, SHIPPED
+from paceline.local.spec import NO_MODEL, SELF, SHIPPED
 from paceline.types.capabilities import VLLM
 
 _CLAIM = "models"
@@ -34,6 +34,8 @@ def write(target: Target, candidate: DrafterOption | None) -> Settings:
         draft["draftModel"] = _in_pod(candidate.model, _DRAFTERS, copies)
     elif candidate and candidate.method == "self":
         draft["draftModel"] = SELF
+    else:
+        draft["draftModel"] = NO_MODEL
 
     notes: list[Note] = ["Install it with:", Command([*_INSTALL, "--values", "FILE"])]
     notes.append("Set each pool's `resources` to fit its model, and pool.models.tokenSecret if a model is gated.")

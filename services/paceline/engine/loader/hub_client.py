@@ -48,6 +48,17 @@ def connected(hub_id: HubId, licence: str = "") -> Iterator[None]:
         raise _explain(hub_id, error, licence) from error
 
 
+def is_lasting(error: BaseException) -> bool:
+    """Whether another attempt would fail alike, because the hub refuses the model or is not to be contacted."""
+    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
+
+    if isinstance(error, errors.HfHubHTTPError):
+        return error.response.status_code in {401, 403, 404}
+    if isinstance(error, errors.OfflineModeIsEnabled):
+        return True
+    return error.__cause__ is not None and is_lasting(error.__cause__)
+
+
 def _httpx() -> ModuleType:
     from huggingface_hub.utils import httpx  # type: ignore[attr-defined]  # noqa: PLC0415  # slow to import
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 from paceline.engine.loader import resolver
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue
-from paceline.local.adapted_drafts import find_adapted
 from paceline.local.draft_choice import (
     DESCRIPTIONS,
     DraftChoice,
@@ -43,18 +42,18 @@ class VllmDraftChooser:
         self._fetcher = fetcher
         self._progress = progress
 
-    def choose(self, *, heads: bool) -> DraftChoice:
+    def choose(self, *, heads: bool, draft_models: bool = True) -> DraftChoice:
         """Download the choice if need be. Blocks."""
         verifier = self._verifier
         if configures_head(verifier.engine.vllm.args):
             return DraftChoice(self._plain, "the head that vLLM's arguments name, and lookups")
         needs_hidden_states = verifier.projectors or verifier.initial_projector or self._spec.learn
         heads = heads and not needs_hidden_states and self._spec.drafter_checkpoint is None
-        if heads and (own := self._own_head()):
+        if heads and (own := self.own_head()):
             return own
         if not self._drafts.is_memory_known:
             return lookups_only(self._spec, "it is not known whether the GPU has room for a draft model")
-        return self._fastest(heads=heads and not self._rules_out_published_heads())
+        return self._fastest(heads=heads and not self._rules_out_published_heads(), draft_models=draft_models)
 
     def _rules_out_published_heads(self) -> bool:
         """The user has settings for a draft model, or for the cache tiers that a verifier with a head lacks."""
@@ -65,24 +64,26 @@ class VllmDraftChooser:
             or configs.overrides("verifier", "cache.redis", "cache.folder", "cache.memory_bytes")
         )
 
-    def _fastest(self, *, heads: bool) -> DraftChoice:
+    def _fastest(self, *, heads: bool, draft_models: bool) -> DraftChoice:
         configs = Configurations(replace(self._spec, draft_model=resolver.DEMO))  # all get the same settings
         runs_on_vllm = configs.draft_model_wants_gpu or configs.drafts_with_vllm
-        for drafter, speedup in self._drafts.ranked(heads=heads, draft_models=runs_on_vllm):
+        for drafter, speedup in self._drafts.ranked(heads=heads, draft_models=draft_models and runs_on_vllm):
             try:
                 if isinstance(drafter, catalogue.PublishedDrafter):
                     return self._published_head(drafter, speedup)
                 return self._draft_model(drafter, speedup)
             except Unusable as reason:
                 self._progress(f"draft: skipping {resolver.parse(drafter.model).model_id}: {reason}")
+        if not draft_models:
+            return lookups_only(self._spec, "no head can be used, and a draft model needs a GPU of its own")
         if runs_on_vllm:
             return lookups_only(self._spec, "no usable head or draft model is expected to pay off on this GPU")
         too_slow = "with these settings a draft model would not run on vLLM, and so be too slow for a GPU"
         return lookups_only(self._spec, too_slow)
 
-    def _own_head(self) -> DraftChoice | None:
+    def own_head(self) -> DraftChoice | None:
         if head := find_own_head(self._target.folder):
-            return self._with_head(self._plain, head, own_head_summary(head.method))
+            return self._with_head(self._plain, head, own_head_summary(head.method, self._fetcher.none_option))
         if (assistant := catalogue.assistant(self._verifier.engine.model)) is None:
             return None
         try:
@@ -92,7 +93,7 @@ class VllmDraftChooser:
             return None
 
     def _published_head(self, head: catalogue.PublishedDrafter, speedup: float) -> DraftChoice:
-        summary = f"{head.model}, a head that was trained for this model, {_estimate(speedup)}"
+        summary = f"{head.model}, a head that was trained for this model, {self._estimate(speedup)}"
         return self._separate_head(head.model, head.kind, summary)
 
     def _separate_head(self, name: str, method: str, summary: str) -> DraftChoice:
@@ -111,15 +112,14 @@ class VllmDraftChooser:
         """Raises Unusable."""
         self._drafts.require_room(replace(self._spec, draft_model=entry.model), entry.model, entry.shape)
         model = self._fetcher.fetch(entry.model)
-        model = merged_adapter(find_adapted(self._target, model, self._progress), self._progress) or model
-        summary = f"{model.model_id}, {DESCRIPTIONS[entry.kind]}, {_estimate(speedup)}"
+        model = merged_adapter(self._fetcher.adapted(self._target, model), self._progress) or model
+        summary = f"{model.model_id}, {DESCRIPTIONS[entry.kind]}, {self._estimate(speedup)}"
         choice = with_draft_model(self._spec, model, summary, entry.model)
         self._drafts.require_room(choice.spec, str(choice.spec.draft_model), model)  # it may be larger than listed
         return choice
 
-
-def _estimate(speedup: float) -> str:
-    return (
-        f"for an estimated {speedup:.1f} times the decoding speed of one request, at an assumed acceptance rate; "
-        "--draft-model none starts without it"
-    )
+    def _estimate(self, speedup: float) -> str:
+        return (
+            f"for an estimated {speedup:.1f} times the decoding speed of one request, at an assumed acceptance rate; "
+            f"{self._fetcher.none_option} starts without it"
+        )

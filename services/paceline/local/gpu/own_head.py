@@ -27,6 +27,7 @@ _MTP_TYPES = (
     "qwen4_exp",
 )
 _DSPARK_TYPES = ("deepseek_v4", "deepseek_v41")
+HEAD_MODEL_TYPES = (*_MTP_TYPES, *_DSPARK_TYPES)
 
 
 class OwnHead(NamedTuple):
@@ -38,7 +39,7 @@ def find_own_head(folder: Path) -> OwnHead | None:
     """The weights decide, because fine-tunes and quantised copies often drop the head but keep its settings."""
     config = read_json(folder / CONFIG)
     model_type, block_size = config.get("model_type"), config.get("dspark_block_size")
-    if model_type not in (*_MTP_TYPES, *_DSPARK_TYPES):
+    if model_type not in HEAD_MODEL_TYPES:
         return None
     parts = {part for name in stored_tensor_names(folder) for part in name.split(".")}
     if "markov_head" in parts:

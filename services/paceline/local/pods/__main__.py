@@ -1,0 +1,65 @@
+"""``python -m paceline.local.pods``: the init container that completes a worker's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+import yaml
+
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import load
+from paceline.config.verifier import VerifierConfig
+from paceline.local.gpu.inventory import find_gpus
+from paceline.local.pods import cpu, gpu
+from paceline.local.pods.settings import PodPlan
+from paceline.runtime import command
+from paceline.runtime.arguments import Command
+from paceline.runtime.process import exit_on_sigterm_as_pid_1
+from paceline.types.capabilities import VLLM
+from paceline.types.errors import PacelineError
+
+
+@click.command("python -m paceline.local.pods", cls=Command)
+@click.argument("service", type=click.Choice(["verifier", "draft"]))
+@click.option("--config", required=True, metavar="FILE", help="The worker's configuration.")
+@click.option("--plan", "plan_file", required=True, metavar="FILE", help="What to choose, and from which inputs.")
+@click.option("--output", required=True, metavar="FILE", help="Where to write the completed configuration.")
+@click.option("--limit-mib", type=click.IntRange(0), default=0, help="The pod's memory limit; 0 means none.")
+def cli(service: str, config: str, plan_file: str, output: str, limit_mib: int) -> None:
+    """Choose a drafter and plan memory as `paceline serve` does, and download the models."""
+    progress = partial(command.log_line, "plan")
+    plan = load(PodPlan, plan_file, option="--plan")
+    if service == "draft":
+        settings = cpu.draft_settings(load(DraftConfig, config).target, plan, progress)
+    elif (verifier := load(VerifierConfig, config)).engine.name == VLLM:
+        settings = gpu.verifier_settings(verifier, plan, find_gpus(), progress)
+    else:
+        settings = cpu.verifier_settings(verifier, plan, limit_mib << 20, progress)
+    _write(Path(config), settings, Path(output))
+
+
+def _write(config: Path, settings: Mapping[str, Any], output: Path) -> None:
+    """Variables stay unexpanded, so that no password reaches the node's disk."""
+    values = yaml.safe_load(config.read_bytes())
+    for key, value in settings.items():
+        section, _, name = key.rpartition(".")
+        group = values.setdefault(section, {}) if section else values
+        group[name] = value
+    output.write_text(yaml.safe_dump(values))
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    try:
+        cli.run(arguments)
+    except (PacelineError, OSError) as error:
+        return command.report_error(error)
+    return 0
+
+
+if __name__ == "__main__":
+    exit_on_sigterm_as_pid_1()
+    raise SystemExit(main())

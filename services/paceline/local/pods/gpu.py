@@ -1,0 +1,90 @@
+"""Completes the settings of a vLLM verifier: its head, and what fits its GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from paceline.config.verifier import VerifierConfig
+from paceline.drafters.hidden.mtp.config import MTP
+from paceline.engine.loader import resolver
+from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.local import vllm_launch
+from paceline.local.checkpoint import Checkpoint
+from paceline.local.context_length import check_context_length
+from paceline.local.gpu.draft_chooser import VllmDraftChooser
+from paceline.local.gpu.engine_choice import gguf_obstacle, require_vllm
+from paceline.local.gpu.inventory import Gpu, Inventory
+from paceline.local.gpu.memory import DoesNotFit
+from paceline.local.gpu.plan import GpuPlan, plan_gpus
+from paceline.local.pods.fetchers import PodFetcher, locate_target
+from paceline.local.pods.settings import PodPlan, as_settings
+from paceline.local.spec import ClusterSpec, Configurations
+from paceline.types.capabilities import VLLM
+from paceline.types.errors import InvalidRequest, Unavailable
+
+_DRIVER_BYTES = 640 << 20  # an allowance for what the driver reserves on an idle GPU
+_PLANNED_SETTINGS = {"engine", "cache", "max_sessions", "max_queue", "share_prefixes"}
+
+
+def verifier_settings(
+    config: VerifierConfig, plan: PodPlan, inventory: Inventory, progress: Progress
+) -> dict[str, Any]:
+    """Download what the verifier needs, and return its further settings by dotted key."""
+    if inventory.failure:
+        raise Unavailable(f"{inventory.failure}; check this node's driver")
+    name = config.engine.model
+    given = config.model_dump(mode="json", include=_PLANNED_SETTINGS, exclude_unset=True)
+    spec = ClusterSpec(model=name, engine=VLLM, settings=tuple(as_settings("verifier", given)))
+    require_vllm(Configurations(spec), inventory, progress)
+    # Free memory varies from one start to the next, and replicas must arrive at the same context length.
+    gpus = [replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES)) for gpu in inventory.gpus]
+    models = locate_models(spec, progress)
+    try:
+        planned = plan_replica(spec, models, gpus)
+        if plan.drafter != "none":
+            fetcher = PodFetcher(progress, may_download=plan.may_download(name))
+            chooser = VllmDraftChooser(spec, models[name], gpus, fetcher, progress)
+            choice = chooser.own_head() if plan.drafter == MTP else chooser.choose(heads=True, draft_models=False)
+            if choice is None:
+                expected = "a model with its own head, as drafter.kind is mtp"
+                raise InvalidRequest("model", expected=expected, got=name, hint="leave drafter.kind out")
+            progress(f"draft: {choice.summary}")
+            planned = plan_replica(choice.spec, {**models, **choice.fetched}, gpus)
+    except DoesNotFit as error:
+        hint = f"`paceline plan {name} --gpu CARD` writes values with enough GPUs"
+        raise DoesNotFit(error.usage, error.context, hint) from None
+    for note in planned.notes:
+        progress(note)
+    for model in models.values():
+        resolver.expanded(resolver.fetch_weights(model, progress), progress)
+    return {"engine.vllm": vllm_settings(planned)}
+
+
+def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel]:
+    """Return the target and any head that the arguments name. Raises InvalidRequest if vLLM cannot run the target."""
+    engine = Configurations(spec).verifier.engine
+    target = locate_target(engine.model, progress)
+    if obstacle := gguf_obstacle(target):
+        raise InvalidRequest("model", expected="a model that vLLM can run", got=engine.model, hint=obstacle)
+    check_context_length(engine, target)
+    models = {engine.model: target}
+    if head := vllm_launch.head_model(engine.vllm.args):
+        models[head] = resolver.locate(head, progress)
+    return models
+
+
+def plan_replica(spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequence[Gpu]) -> GpuPlan:
+    """Plan one of several verifiers, so with a context length that is fixed instead of measured. Raises DoesNotFit."""
+    plan = plan_gpus(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
+    if plan.division is None:
+        return plan
+    measured = f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}"
+    fixed = f"--max-model-len={plan.division.context}"
+    args = tuple(fixed if arg == measured else arg for arg in plan.spec.engine_args)
+    return replace(plan, spec=replace(plan.spec, engine_args=args))
+
+
+def vllm_settings(plan: GpuPlan) -> dict[str, Any]:
+    return Configurations(plan.spec).verifier.engine.vllm.model_dump(mode="json", exclude_none=True)
