@@ -76,6 +76,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "hostile": Run("tests.acceptance.hostile", "Malformed and abusive requests affect no other client"),
         "fleet": Run("tests.acceptance.fleet", "No token is lost while a mutual-TLS fleet changes"),
         "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),
+        "spike": Run("tests.acceptance.spike", "A spike on real processes goes as the simulator predicts"),
         "templates": Run("tests.acceptance.templates", "No text is lost in a folder of real chat templates"),
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),

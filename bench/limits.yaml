@@ -68,47 +68,6 @@ audit:
   "CPU time per token at *": 1.13
   "latency if *": 1.16
 
-autoscale:
-  "a day in two hours: points below the best HPA": 0.9
-  "a day in two hours: cost relative to fixed": 0.88
-  "unmodified load: points below the best HPA": 1.8
-  "unmodified load: cost relative to fixed": 0.88
-  "a day in half an hour: points below the best HPA": 1.3
-  "a day in half an hour: cost relative to fixed": 0.82
-  "a spike, 3 times for 5 minutes: points below the best HPA": 21.8
-  "a spike, 3 times for 5 minutes: cost relative to fixed": 0.94
-  "acceptance 0.1 for 10 minutes: points below the best HPA": -3.2
-  "acceptance 0.1 for 10 minutes: cost relative to fixed": 0.88
-  "no draft pool for 10 minutes: points below the best HPA": -3.3
-  "no draft pool for 10 minutes: cost relative to fixed": 1.04
-  "all of azure-2023-conversation.csv: points below the best HPA": 1.4
-  "all of azure-2023-conversation.csv: cost relative to fixed": 1.1
-  "all of mooncake-synthetic.jsonl: points below the best HPA": -1.2
-  "all of mooncake-synthetic.jsonl: cost relative to fixed": 1.18
-  "equal bursts, seed 3: points below the best HPA": -44.2
-  "equal bursts, seed 3: cost relative to fixed": 1.08
-  "equal bursts, seed 4: points below the best HPA": -48.6
-  "equal bursts, seed 4: cost relative to fixed": 1.17
-  "uneven bursts, seed 3: points below the best HPA": -8.2
-  "uneven bursts, seed 3: cost relative to fixed": 1.24
-  "uneven bursts, seed 4: points below the best HPA": -12.5
-  "uneven bursts, seed 4: cost relative to fixed": 1.17
-  "long bursts, seed 3: points below the best HPA": -65.9
-  "long bursts, seed 3: cost relative to fixed": 1.24
-  "long bursts, seed 4: points below the best HPA": -68
-  "long bursts, seed 4: cost relative to fixed": 1.21
-  # Without --trace. These scenarios are not in the stored report.
-  "unmodified load, no trace: points below the best HPA": 1
-  "unmodified load, no trace: cost relative to fixed": 1.08
-  "a day in half an hour, no trace: points below the best HPA": 0.8
-  "a day in half an hour, no trace: cost relative to fixed": 0.92
-  "a spike, 3 times for 5 minutes, no trace: points below the best HPA": 9.8
-  "a spike, 3 times for 5 minutes, no trace: cost relative to fixed": 0.96
-  "acceptance 0.1 for 10 minutes, no trace: points below the best HPA": -4.5
-  "acceptance 0.1 for 10 minutes, no trace: cost relative to fixed": 0.91
-  "no draft pool for 10 minutes, no trace: points below the best HPA": -5.6
-  "no draft pool for 10 minutes, no trace: cost relative to fixed": 0.9
-
 cache:
   "* 1 MiB, *": 0.66
   "* 4 MiB, paceline, sealed, *": 1.3

@@ -5,155 +5,82 @@ starts with 6 verifiers and 1 draft worker. Paceline uses its defaults throughou
 
 - the second half of the first --trace that lasts an hour, at twice its rate, unmodified and in four variations; without
   such a trace, Poisson arrivals;
-- each --trace in full;
+- each --trace in full, with its prefix reuse in caches that never evict;
 - a daily cycle of Poisson arrivals in two hours;
 - an hour each of generated bursts that peak at 10 to 20 times the mean, with gaps of minutes.
 
-The defaults were tuned on the first half hour of the Azure conversation trace and on other seeds (--tuning). Earlier
-defaults have been run on the second half hour and on the Mooncake trace, so those are not clean hold-outs.
+Results are means of five seeds, and refused requests count as late. The best possible share is that of requests whose
+first token would be in time on an idle verifier that has cached all earlier prompts. `bench/scaling/comparison.py`
+describes the policies.
 
-The baselines are chosen for each scenario with hindsight:
+The defaults were tuned on the first half hour of the Azure conversation trace and on other seeds (--tuning). The second
+half hour and the Mooncake trace have been looked at before, so they are not clean hold-outs.
 
-- fixed: the smallest constant pools that attain as much as Paceline.
-- HPA: Kubernetes' algorithm and defaults, scaling verifiers by requests without a first token and draft workers by
-  busy time. The best setting attains most at no more cost than Paceline; if all cost more, it is the cheapest. The
-  queue target's grid grows until that setting lies inside. A busy target of 1 already keeps the draft pool minimal.
-  Also shown is the cheapest setting that attains as much as Paceline, or else the one that attains most.
-- KEDA: the same algorithm, with both pools scaled by requests in flight.
-- Dynamo: its planner's published latency thresholds. It adds a verifier above 40 % KV usage or a tenth of a context of
-  queued prompts, and removes one below 10 % usage. It has no draft pool, so that pool keeps its size.
+Bars:
+- The spike: at least 93 % in time, at no more cost than the last release.
+- Bursts: at most half as many late requests as the last release, at no more cost.
+- A trace with prefix reuse: at least 0.9 of the best possible share.
+- The unmodified load: at least 99 % with each of the chart's default policies.
+- Every scenario: at most 1 point below the best HPA, and at most 1.15 times the fixed pools' cost, or 0.75 times on a
+  daily cycle. Both baselines have the router's latency targets too.
 
-Bars, in every scenario:
-- Attainment is at most 1 point below the best HPA's.
-- The cost is at most 1.15 times the fixed pools', or 0.75 times on a daily cycle.
-
---quick tries one HPA setting and one seed, and omits KEDA and Dynamo.
+--quick uses one seed and no rival autoscaler.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping
 from concurrent.futures import ProcessPoolExecutor
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
-from statistics import fmean
-from typing import NamedTuple
-
-from paceline.scaling.simulator.simulation import Scaler, simulate
-from paceline.types.workers import Side
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
+from bench.lib.checkout import RELEASE_VERSION
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
-from bench.scaling.baselines import MAX_WORKERS, dynamo_scaler, hpa_scaler, keda_scaler
-from bench.scaling.scenarios import Case, cases
+from bench.scaling.comparison import CHART_AUTOSCALER, CHART_SESSIONS, FIXED, HPA, OURS, RELEASED, Result, Row, compare
+from bench.scaling.scenarios import REPORTED_SEEDS, TUNING_SEEDS, Case, cases
 
 MAX_DEFICIT_POINTS = 1.0
 MAX_COST_RATIO, MAX_DAILY_COST_RATIO = 1.15, 0.75
-HPA_QUEUE_TARGETS = (0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0)
-MAX_GRID_EXTENSIONS = 6  # each by a factor of 3, which reaches targets at which an HPA never or always scales up
-MIN_QUEUE_TARGET = 0.03  # at which one queued request already asks for every verifier
-KEDA_TARGETS = (12, 20)  # requests in flight per verifier; a draft worker takes 16 times as many
+MIN_SPIKE_ATTAINMENT = 93
+MAX_LATE_RATIO = 0.5
+MIN_SHARE_OF_POSSIBLE = 0.9
+MIN_CHART_ATTAINMENT = 99
 
 
-class Result(NamedTuple):
-    setting: str
-    attainment: float  # percent
-    gpu_hours: float
-    mean_verifiers: float
+def print_table(name: str, num_seeds: int, results: Mapping[Row, Result]) -> None:
+    print(f"{name}; seeds: {num_seeds}")
+    print(f"  {'policy':48}{'targets':8}in time %  worst seed  possible %  refused %  GPU-hours")
+    for row, result in results.items():
+        policy = f"{row.policy}, {result.setting}" if result.setting else row.policy
+        shares = f"{result.attainment:9.2f}{result.worst:12.2f}{result.possible:12.2f}{result.refused:11.2f}"
+        print(f"  {policy:48}{'on' if row.has_targets else 'off':8}{shares}{result.gpu_hours:11.2f}")
 
 
-def evaluate(case: Case, setting: str, scaler: Scaler | None = None, **overrides: object) -> Result:
-    run = simulate(case.scenario.model_copy(update=overrides), arrivals=case.arrivals, scaler=scaler)
-    mean_verifiers = fmean(observation.pools[Side.VERIFIER].desired for observation in run.observations)
-    return Result(setting, run.summary()["attainment_%"], run.gpu_hours, mean_verifiers)
-
-
-def best_within_cost(results: Sequence[Result], ours: Result) -> Result:
-    if affordable := [result for result in results if result.gpu_hours <= ours.gpu_hours]:
-        return max(affordable, key=lambda result: result.attainment)
-    return min(results, key=lambda result: result.gpu_hours)
-
-
-def cheapest_that_attains(results: Sequence[Result], ours: Result) -> Result:
-    """Return the one with the highest attainment if none attains as much as ``ours``."""
-    if sufficient := [result for result in results if result.attainment >= ours.attainment]:
-        return min(sufficient, key=lambda result: result.gpu_hours)
-    return max(results, key=lambda result: result.attainment)
-
-
-def search_fixed(run: Callable[[int, int], Result], ours: Result) -> Result:
-    """Walk from the mean pool size of ``ours`` to the smallest that attains as much."""
-
-    def attains(verifiers: int) -> bool:
-        return run(verifiers, 1).attainment >= ours.attainment
-
-    size = start = min(MAX_WORKERS, round(ours.mean_verifiers))
-    while size < min(MAX_WORKERS, 2 * start) and not attains(size):
-        size += 1
-    while size > 1 and attains(size - 1):
-        size -= 1
-    return cheapest_that_attains([run(size, 1), run(size, 0), run(max(1, size - 1), 2)], ours)
-
-
-def search_hpa(run: Callable[[float, float], Result], ours: Result) -> tuple[list[Result], bool]:
-    """Return the results of all settings tried, and whether the best queue target lies inside the grid."""
-    targets = list(HPA_QUEUE_TARGETS)
-
-    def best_index() -> int:
-        results = [run(target, 1.0) for target in targets]
-        best = best_within_cost(results, ours)
-        ties = [index for index, result in enumerate(results) if result[1:] == best[1:]]
-        return min(ties, key=lambda index: abs(2 * index - len(targets) + 1))
-
-    for _ in range(MAX_GRID_EXTENSIONS):
-        matched = any(run(target, 1.0).attainment >= ours.attainment for target in targets)
-        if best_index() == 0 or (not matched and targets[0] > MIN_QUEUE_TARGET):
-            targets.insert(0, targets[0] / 3)
-        elif best_index() == len(targets) - 1:
-            targets.append(targets[-1] * 3)
-    index = best_index()
-    return [*(run(target, 1.0) for target in targets), run(targets[index], 0.9)], 0 < index < len(targets) - 1
-
-
-def compare(case: Case, *, quick: bool) -> tuple[dict[str, Result], bool]:
-    """Return each autoscaler's result, and whether the best HPA lies inside its grid."""
-
-    @cache
-    def fixed(verifiers: int, drafts: int) -> Result:
-        return evaluate(case, f"{verifiers} + {drafts}", verifiers=verifiers, drafts=drafts)
-
-    @cache
-    def hpa(queue: float, busy: float) -> Result:
-        return evaluate(case, f"queue {queue:.3g}, busy {busy:g}", hpa_scaler(queue, busy))
-
-    ours = evaluate(case, "defaults", autoscale=True)
-    hpas, inside = ([hpa(1.5, 1.0)], True) if quick else search_hpa(hpa, ours)
-    results = {
-        "Paceline": ours,
-        "fixed": search_fixed(fixed, ours),
-        "best HPA": best_within_cost(hpas, ours),
-        "HPA, as good": cheapest_that_attains(hpas, ours),
-    }
-    if not quick:
-        kedas = [evaluate(case, f"{target} in flight", keda_scaler(target, 16 * target)) for target in KEDA_TARGETS]
-        results["KEDA"] = cheapest_that_attains(kedas, ours)
-        results["Dynamo"] = evaluate(case, "defaults", dynamo_scaler(case.scenario.profile.max_sessions))
-    return results, inside
-
-
-def report(case: Case, results: dict[str, Result], *, inside: bool) -> bool:
-    print(f"{case.name:42}attained %  GPU-hours")
-    for scaler, result in results.items():
-        print(f"  {scaler:16}{result.setting:24}{result.attainment:10.2f}{result.gpu_hours:11.2f}")
-    ours = results["Paceline"]
-    deficit, cost_ratio = results["best HPA"].attainment - ours.attainment, ours.gpu_hours / results["fixed"].gpu_hours
-    met = stats.at_most("points below the best HPA", deficit, MAX_DEFICIT_POINTS, heading=case.name)
-    cost_goal = MAX_DAILY_COST_RATIO if case.is_daily else MAX_COST_RATIO
-    met &= stats.at_most("cost relative to fixed", cost_ratio, cost_goal, heading=case.name)
-    return met and (inside or stats.bars({"the best HPA lies inside its grid:": False}))
+def judge(case: Case, results: Mapping[Row, Result]) -> bool:
+    at_most = partial(stats.at_most, heading=case.name)
+    at_least = partial(stats.at_least, heading=case.name)
+    ours = results[OURS]
+    released = results[RELEASED]
+    cost_goal = MAX_DAILY_COST_RATIO if case.kind == "daily" else MAX_COST_RATIO
+    met = at_most("cost relative to fixed", ours.gpu_hours / results[FIXED].gpu_hours, cost_goal)
+    if HPA in results:
+        met &= at_most("points below the best HPA", results[HPA].attainment - ours.attainment, MAX_DEFICIT_POINTS)
+    if case.kind == "spike":
+        met &= at_least("percent in time", ours.attainment, MIN_SPIKE_ATTAINMENT)
+    if case.kind == "bursts":
+        late_ratio = (100 - ours.attainment) / (100 - released.attainment)
+        met &= at_most(f"late requests relative to {RELEASE_VERSION}", late_ratio, MAX_LATE_RATIO)
+    if case.kind in {"spike", "bursts"}:
+        met &= at_most(f"GPU-hours relative to {RELEASE_VERSION}", ours.gpu_hours / released.gpu_hours, 1)
+    if case.kind == "prefixes":
+        met &= at_least("fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE)
+    for row in (CHART_AUTOSCALER, CHART_SESSIONS) if case.kind == "steady" else ():
+        met &= at_least(f"percent in time with the {row.policy}", results[row].attainment, MIN_CHART_ATTAINMENT)
+    return met
 
 
 def main() -> int:
@@ -167,13 +94,20 @@ def main() -> int:
         help="a request trace, as for `paceline simulate`; may be repeated",
     )
     options.add_argument("--tuning", action="store_true", help="use the half hour and the seeds that are for tuning")
+    options.add_argument("--short", action="store_true", help="use one seed for the scenarios without their own bar")
     with benchmark_run(options) as arguments, ProcessPoolExecutor() as pool:
-        selected = list(cases(arguments.trace, tuning=arguments.tuning, num_seeds=1 if arguments.quick else 2))
+        seeds = TUNING_SEEDS if arguments.tuning else REPORTED_SEEDS
+        by_seed = [cases(arguments.trace, seed, tuning=arguments.tuning) for seed in seeds]
+        selected = [
+            runs[:1] if arguments.quick or (arguments.short and runs[0].kind in {"daily", "other"}) else runs
+            for runs in zip(*by_seed, strict=True)
+        ]
         comparisons = pool.map(partial(compare, quick=arguments.quick), selected)
         num_met = 0
         with progress("scenarios", len(selected)) as step:
-            for case, (results, inside) in zip(selected, comparisons, strict=True):
-                num_met += report(case, results, inside=inside)
+            for runs, results in zip(selected, comparisons, strict=True):
+                print_table(runs[0].name, len(runs), results)
+                num_met += judge(runs[0], results)
                 step()
         print(f"{num_met} of {len(selected)} scenarios are within their limits")
     return 0 if num_met == len(selected) or not arguments.check else 1

@@ -16,6 +16,8 @@ MAX_WORKERS = 32  # per pool
 HPA_TOLERANCE = 0.1
 HPA_SCALE_DOWN_WINDOW_S = 300
 CONTEXT_TOKENS = 8192
+CHART_MAX_WORKERS = 8
+CHART_SESSIONS = {Side.VERIFIER: 20, Side.DRAFT: 192}  # the chart's targets for `hpa` and `keda`
 
 
 @dataclass
@@ -28,12 +30,13 @@ class Hpa:
 
     side: Side
     target: float  # metric value per worker
+    max_workers: int = MAX_WORKERS
     recommendations: deque[tuple[float, int]] = field(default_factory=deque)  # times and sizes
 
     def decide(self, observation: Observation, metric_total: float) -> Decision:
         pool = observation.pools[self.side]
         hold = not pool.ready or abs(metric_total / self.target / pool.desired - 1) <= HPA_TOLERANCE
-        wanted = pool.desired if hold else min(MAX_WORKERS, max(1, math.ceil(metric_total / self.target)))
+        wanted = pool.desired if hold else min(self.max_workers, max(1, math.ceil(metric_total / self.target)))
         self.recommendations.append((observation.now, wanted if self.recommendations else max(wanted, pool.desired)))
         while self.recommendations[0][0] < observation.now - HPA_SCALE_DOWN_WINDOW_S:
             self.recommendations.popleft()
@@ -64,6 +67,17 @@ def keda_scaler(requests_per_verifier: float, requests_per_draft_worker: float) 
         activity = observation.activity
         assert activity is not None
         return [pool.decide(observation, activity.running + activity.waiting) for pool in pools]
+
+    return decide
+
+
+def chart_scaler() -> Scaler:
+    """Scale both pools by the sessions that the workers report, as the chart's `hpa` and `keda` do by default."""
+    pools = [Hpa(side, sessions, CHART_MAX_WORKERS) for side, sessions in CHART_SESSIONS.items()]
+
+    def decide(observation: Observation, prefilling: float) -> list[Decision]:
+        assert observation.activity is not None
+        return [pool.decide(observation, observation.activity.running) for pool in pools]
 
     return decide
 

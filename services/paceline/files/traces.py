@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import zlib
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -37,6 +38,8 @@ _MOONCAKE = ("timestamp", "inputlength", "outputlength")
 _BURSTGPT = ("timestamp", "requesttokens", "responsetokens")
 _REQUEST = "a time, prompt tokens and output tokens"
 _UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, h or days"
+_BLOCK_ID = re.compile(r"[-\w/+]+", re.ASCII)
+_NO_BLOCKS = frozenset({"-", "n/a", "na", "nan", "none", "null"})
 _NUMERIC = re.compile(r"[-+]?(\d+([.,]\d{3})*([.,]\d*)?|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 
 
@@ -78,6 +81,7 @@ class Trace:
     name: str
     columns: tuple[str, ...]  # empty if the file has no header
     time_unit: str  # and how it was determined
+    block_ids: Sequence[Sequence[int]] = ()  # of each prompt's blocks, if the file has any
 
     @property
     def duration_s(self) -> float:
@@ -87,9 +91,10 @@ class Trace:
         """Say how the file was read, so that the user can notice a wrong unit or column."""
         columns = ", ".join(map(quoted, self.columns)) or "columns without a header"
         requests = f"{len(self.times):,} request{'s' * (len(self.times) > 1)}"
+        reuse = "; prefix reuse from 'hash_ids'" if self.block_ids else ""
         return (
             f"{self.name}: {requests} in {round(self.duration_s, 3):,.12g} s; "
-            f"time, prompt and output tokens from {columns}; times in {self.time_unit}"
+            f"time, prompt and output tokens from {columns}; times in {self.time_unit}{reuse}"
         )
 
 
@@ -97,7 +102,7 @@ class Trace:
 class _Source:
     columns: tuple[str, ...]
     parser: ValueParser
-    requests: Iterator[tuple[int, Sequence[object]]]  # a line, and its value for each role
+    requests: Iterator[tuple[int, Sequence[object]]]  # a line, and its value for each role and for `hash_ids`
     in_mooncake_format: bool = False
 
 
@@ -116,7 +121,10 @@ def read_trace(path: Path, file_format: TraceFormat = AUTO) -> Trace:
 def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
     raw_times, prompts, outputs = array("d"), array("q"), array("q")
     parser = source.parser
+    block_ids: dict[int, Sequence[int]] = {}
     for line, values in source.requests:
+        if values[3] and (ids := _block_ids(values[3])):
+            block_ids[len(raw_times)] = ids
         try:
             raw_times.append(parser.time(values[0]))
             prompts.append(parser.tokens(values[1]))
@@ -138,7 +146,21 @@ def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
         expected = f"times that span at most {MAX_DURATION_DAYS} days"
         got = f"{times[-1] / 86400:.6g} days, from {min(raw_times):.15g} to {max(raw_times):.15g} {unit}"
         raise InvalidRequest(file.name, expected=expected, got=got, hint=f"remove stray times, or {_UNIT_HINT}")
-    return Trace(times, np.asarray(prompts)[order], np.asarray(outputs)[order], file.name, source.columns, description)
+    return Trace(
+        times,
+        np.asarray(prompts)[order],
+        np.asarray(outputs)[order],
+        file.name,
+        source.columns,
+        description,
+        [block_ids.get(index, ()) for index in order.tolist()] if block_ids else (),
+    )
+
+
+def _block_ids(value: object) -> Sequence[int]:
+    """Read a list of numbers or hashes, or a table's cell with one. Only their equality matters."""
+    words = _BLOCK_ID.findall(str(value))
+    return array("I", (zlib.crc32(word.encode()) for word in words if word.lower() not in _NO_BLOCKS))
 
 
 def _time_unit(
@@ -195,7 +217,7 @@ def _json_source(file: TextFile, file_format: TraceFormat) -> _Source:
     def requests() -> Iterator[tuple[int, Sequence[object]]]:
         for line, fields in chain([first], records):
             try:
-                yield line, [fields[name] for name in columns]
+                yield line, [*(fields[name] for name in columns), fields.get("hash_ids")]
             except KeyError:
                 expected = f"a JSON object with {', '.join(map(quoted, columns))}"
                 raise file.error(line, expected=expected, got=list(fields)) from None
@@ -249,6 +271,7 @@ def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:
         indices = tuple(_column_number(file, role, choice) for role, choice in enumerate(file_format.columns))
     time, prompt, output = indices
     width = max(indices) + 1
+    blocks = next((index for index, name in enumerate(header) if normalise_name(name) == "hashids"), None)
 
     def requests() -> Iterator[tuple[int, Sequence[object]]]:
         for line, cells, lines in read_rows(file, separator, first_line, strict=False):
@@ -261,11 +284,12 @@ def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:
                 hint = "put numbers that contain the separator in quotation marks"
                 raise file.error(line, expected=f"{len(header)} cells, as in the header", got=lines[0], hint=hint)
             if not header or cells[prompt].strip() != header[prompt]:  # concatenated files repeat the header
-                yield line, (cells[time], cells[prompt], cells[output])
+                block_ids = cells[blocks] if blocks is not None and blocks < len(cells) else ""
+                yield line, (cells[time], cells[prompt], cells[output], block_ids)
 
     columns = tuple(header[index] for index in indices) if header else ()
     parser = ValueParser(file_format.time_format, file_format.decimal_mark, separator)
-    return _Source(columns, parser, requests(), "hashids" in map(normalise_name, header))
+    return _Source(columns, parser, requests(), blocks is not None)
 
 
 def _column_number(file: TextFile, role: int, choice: str) -> int:

@@ -65,7 +65,6 @@ class Driver:
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: tuple[float, asyncio.TimerHandle] | None = None
         self._changed = asyncio.Event()  # a worker connected or disconnected
-        self._caches: dict[str, tuple[CacheTier, ...]] = {}  # the latest report of each verifier
         self._continuations: dict[str, CacheTier] = {}  # the latest report of each draft worker
         self._registry_state: CacheTier | None = None
         self._config = config
@@ -113,7 +112,6 @@ class Driver:
             link = self._links.pop((side, address))
             link.cancel()
             self._spawn(link.close())
-            self._caches.pop(address, None)
             self._continuations.pop(address, None)
             self._rounds.forget(side, address)
         for side, address in change.connect:
@@ -132,7 +130,7 @@ class Driver:
 
     def _make_adapter(self, side: Side) -> WorkerAdapter[Any]:
         if side is Side.VERIFIER:
-            return VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
+            return VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._on_cache_tiers, self.codecs)
         return DraftAdapter(self._on_drafts, self._continuations.__setitem__, self._on_versions, self._on_trees)
 
     async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
@@ -248,6 +246,10 @@ class Driver:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)
         self.flush()
 
+    def _on_cache_tiers(self, address: str, tiers: tuple[CacheTier, ...]) -> None:
+        if (verifier := self._rounds.workers.verifiers.get(address)) is not None:
+            verifier.record_cache_tiers(tiers)
+
     def _on_timer(self) -> None:
         self._timer = None
         self._rounds.tick(self._clock())
@@ -346,7 +348,7 @@ class Driver:
             preemptions=step.preemptions,
             recomputed_tokens=step.recomputed_tokens,
             kv_usage=known.kv_usage if up and isinstance(known, KnownVerifier) else 0.0,
-            cache=self._caches.get(address, ()) if up else (),
+            cache=known.cache_tiers if up and isinstance(known, KnownVerifier) else (),
             unused_drafters=self._rounds.workers.unused_drafters(address, self._config.default_drafter),
             engine=known.info.capabilities.engine if isinstance(known, KnownVerifier) else "",
         )

@@ -189,6 +189,8 @@ class Generation:
             progress_timeout_s=deadline.progress_timeout_s,
             trace=fact.trace if fact.trace.is_sampled else NO_TRACE,
             arrived_at=arrived_at,
+            quota=fact.request.quota,
+            has_begun=bool(self._last_opening_s),
         )
         turn = prompt.turn
         if prompt.codec is not None:

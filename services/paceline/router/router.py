@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
@@ -14,6 +15,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from paceline.config.router import RouterConfig
+from paceline.placement.start import LatencyTargets
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
 from paceline.router.chat.formats import format_status
@@ -60,6 +62,17 @@ MAX_REPORTED_TENANTS = 16
 _SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
 
 
+def _latency_targets(config: RouterConfig) -> LatencyTargets | None:
+    if not config.has_latency_target:
+        return None
+    return LatencyTargets(
+        ttft_s=(config.target_ttft_ms or math.inf) / 1e3,
+        itl_s=(config.target_itl_ms or math.inf) / 1e3,
+        queue_timeout_s=config.queue_timeout_s,
+        max_late=config.max_waiting,
+    )
+
+
 def _round_policy(config: RouterConfig) -> RoundPolicy:
     return RoundPolicy(
         draft_deadline_s=None if config.draft_deadline_ms is None else config.draft_deadline_ms / 1e3,
@@ -73,6 +86,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         cohorts=config.cohorts,
         affinity=config.affinity,
         draft_ahead=config.draft_ahead,
+        targets=_latency_targets(config),
     )
 
 
@@ -125,13 +139,13 @@ class Router:
         self._texts = texts or TextPool()
         self._owns_texts = texts is None
         self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
-        self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting)
+        self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting, policy.targets)
         pacer = Pacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
         self._sessions = Sessions(self._rounds, self._monitors, self._affinity, pacer, flush=self._flush, clock=clock)
         self._driver = Driver(
             config, self._rounds, self._sessions.deliver, router_id=self.router_id, clock=clock, rng=self._rng
         )
-        admission = Admission(self._slots, clock)
+        admission = Admission(self._slots, clock, self._sessions.refuse_late_request)
         self._metering = Metering(admission, self._storage.ledger, self._storage.receipts, config.max_waiting)
         preparation = PreparationContext(
             config=config,
@@ -320,10 +334,11 @@ class Router:
         return stats | self._storage.stats()
 
     def snapshot(self) -> RouterStats:
+        held = self._rounds.held_by_tenant()  # these have a slot, but are not running
         return RouterStats(
-            under_way=self._slots.num_running,
-            waiting=self._slots.num_waiting,
-            tenants=self._slots.busiest_tenants(MAX_REPORTED_TENANTS),
+            under_way=self._slots.num_running - held.total(),
+            waiting=self._slots.num_waiting + held.total(),
+            tenants=self._slots.busiest_tenants(MAX_REPORTED_TENANTS, held),
             rounds=replace(self._rounds.counters),
             workers=self._driver.workers(),
             leases=self._rounds.leases(),

@@ -16,7 +16,7 @@ from paceline.text.codec import TextCodec
 from paceline.types.errors import NotFound, PacelineError, StaleLease
 from paceline.types.facts import RequestFact
 from paceline.types.messages import Finish
-from paceline.types.requests import Committed, Delivery, Event
+from paceline.types.requests import Committed, Delivery, Event, Started
 from paceline.types.workers import VerifierInfo
 
 
@@ -72,9 +72,6 @@ class Sessions:
             return queue
         self._queues[session_id] = queue
         self._rounds.submit(spec, model, now)
-        session = self._rounds.sessions.get(session_id)
-        if self._affinity is not None and session is not None and session.verifier is not None:
-            self._affinity.record(spec.cache_scope, spec.prompt, session.verifier.worker)
         self._flush()
         return queue
 
@@ -92,8 +89,19 @@ class Sessions:
                 queue.fail(event)
             else:
                 queue.put(event)
+                if isinstance(event, Started):
+                    self._share_placement(session_id)
         if num_rounds:
             self._pacer.step_ended(num_rounds)
+
+    def _share_placement(self, session_id: str) -> None:
+        session = self._rounds.sessions.get(session_id)
+        if self._affinity is not None and session is not None and session.verifier is not None:
+            self._affinity.record(session.spec.cache_scope, session.spec.prompt, session.verifier.worker)
+
+    def refuse_late_request(self, tenant: str | None) -> None:
+        self._rounds.refuse_late_request(tenant)
+        self._flush()
 
     def end(self, fact: RequestFact, queue: EventQueue | None) -> None:
         """Release the session on both workers if it is still running and was not resumed on another stream."""

@@ -87,7 +87,7 @@ def test_the_upgrade_is_in_the_first_half_and_every_other_fault_in_both():
 
 GROWING = """
 import gc, os, sys
-from paceline.router.rounds.affinity import Affinity
+from paceline.placement.affinity import Affinity
 
 gc.disable()
 table, leak = Affinity(), []

@@ -8,6 +8,7 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from paceline.placement.start import LatencyTargets
 from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work
 from paceline.types.errors import DeadlineExceeded, Overloaded
 from paceline.types.requests import Quota
@@ -112,3 +113,22 @@ async def test_no_slot_is_leaked_or_granted_twice(steps: list[str], max_running:
     ends = await bounded(asyncio.gather(*requests, return_exceptions=True))
     assert all(isinstance(end, None | DeadlineExceeded | Overloaded | asyncio.CancelledError) for end in ends), ends
     assert (slots.num_running, slots.num_waiting) == (0, 0)
+
+
+def test_with_a_target_a_slot_goes_to_a_request_that_can_still_meet_it() -> None:
+    slots = ConcurrencySlots(1, 5, LatencyTargets(ttft_s=2))
+    running, late, timely = ticket(), ticket(), ticket()
+    for arriving, now in ((running, 0), (late, 0), (timely, 3)):
+        slots.arrive(arriving, now)
+    assert slots.release(running, Work(), 3.5) == [timely]
+    assert slots.release(timely, Work(), 4) == [late]
+
+
+async def test_with_a_target_a_request_asks_for_a_late_ones_slot_and_is_refused_after_the_timeout() -> None:
+    slots = ConcurrencySlots(1, 5, LatencyTargets(ttft_s=2, queue_timeout_s=0.01))
+    asked = []
+    admission = Admission(slots, time.monotonic, asked.append)
+    await admission.acquire(ticket(), PATIENCE_S)
+    with pytest.raises(Overloaded, match="queue limit"):
+        await admission.acquire(ticket(), PATIENCE_S)
+    assert (asked, slots.num_waiting) == ([None], 0)

@@ -29,6 +29,8 @@ from paceline.terminal.table import table
 
 COLUMNS = {
     "attainment_%": "met %",
+    "best_possible_%": "possible %",
+    "refused_%": "refused %",
     "ttft_p50_ms": "TTFT p50",
     "ttft_p95_ms": "p95",
     "itl_p50_ms": "ITL p50",

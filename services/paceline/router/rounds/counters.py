@@ -43,6 +43,18 @@ class RoundCounters:
     draft_wait_us: int = 0
     verify_wait_us: int = 0
     network_us: int = 0
+    offered: int = 0  # sessions that entered an overload queue
+    offered_tokens: int = 0  # their expected prefill
+    placed: int = 0  # sessions that left it for a verifier
+    placed_tokens: int = 0
+
+    def count_offered(self, num_tokens: int) -> None:
+        self.offered += 1
+        self.offered_tokens += num_tokens
+
+    def count_placed(self, num_tokens: int) -> None:
+        self.placed += 1
+        self.placed_tokens += num_tokens
 
     def count_rounds(self, facts: Iterable[RoundFact]) -> None:
         outcomes = []

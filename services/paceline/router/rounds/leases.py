@@ -76,6 +76,7 @@ class Leases:
             verifier = self._state.workers.verifiers.get(lease.worker)
             if verifier is not None:
                 verifier.sessions.discard(session.session_id)
+                verifier.load.cancel_prefill(session.session_id)
             self._state.cohorts[lease.worker].remove(session.session_id)
         else:
             worker = self._state.workers.draft_workers.get(lease.worker)

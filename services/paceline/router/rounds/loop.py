@@ -75,6 +75,7 @@ class RoundLoop:
         cohorts = self._state.cohorts[session.verifier.worker]
         if session.backpressured:
             cohorts.remove(session.session_id)
+            self._state.workers.verifiers[session.verifier.worker].load.cancel_prefill(session.session_id)
             session.enter(Phase.PAUSED)
             return
         session.begin_round(now, traced=self._records.traced)
@@ -108,7 +109,7 @@ class RoundLoop:
                     session.slot.dispatch(drafting_share)
                     self._grants.start(session, cohorts)
 
-    def commit_step(self, results: Sequence[VerifyResult], now: float) -> None:  # noqa: C901, PLR0912, PLR0915
+    def commit_step(self, results: Sequence[VerifyResult], now: float) -> list[RoundFact]:  # noqa: C901, PLR0912, PLR0915
         """Commit one step of a verifier. An ordinary round takes no other path through the router's core."""
         state = self._state
         events = state.actions.events
@@ -175,6 +176,9 @@ class RoundLoop:
                     ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
                 lasted_s, since_s, waits = session.times.commit(now)
                 is_first = session.rounds_on_verifier == 1
+                if is_first:
+                    computed = None if index else len(session.spec.prompt) - verdict.cached
+                    state.workers.verifiers[verifier.worker].load.end_prefill(session.session_id, computed, now)
                 facts.append(
                     RoundFact(
                         session.session_id,
@@ -212,6 +216,7 @@ class RoundLoop:
             except Exception:  # noqa: BLE001  # it must not affect the step's other sessions
                 self._leases.fail_unexpectedly(session.session_id)
         self._records.report(self._leases.fail_unexpectedly)
+        return facts
 
     def _on_other_round(self, session: Session, verifier: Lease, fence: Fence, now: float) -> None:
         self._state.counters.ignored_messages += 1

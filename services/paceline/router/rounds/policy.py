@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from paceline.placement.start import LatencyTargets
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
 
@@ -22,3 +23,4 @@ class RoundPolicy:
     draft_ahead: AheadMode = "auto"
     max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups
     modes: tuple[Mode, ...] = tuple(Mode)  # that the router chooses from; benchmarks fix one
+    targets: LatencyTargets | None = None  # without them, no session is held

@@ -1,7 +1,7 @@
 """The router's sans-I/O state machine. It takes events with their time and produces ``Actions``.
 
 Each input goes to the part that handles it: ``verifier_placement``, ``draft_placement``, ``drafting``, ``relay``,
-``loop`` or ``expiry``.
+``loop``, ``holding`` or ``expiry``.
 
 The package never blocks, reads a clock or uses randomness, and an input takes time proportional to the sessions in it.
 The drivers are ``router.driver`` (asyncio) and ``tests.sim`` (virtual time).
@@ -18,6 +18,7 @@ from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.drafting import Drafting
 from paceline.router.rounds.expiry import Expiry
+from paceline.router.rounds.holding import Holding
 from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.loop import RoundLoop
 from paceline.router.rounds.policy import RoundPolicy
@@ -75,6 +76,16 @@ class Rounds:
         self._loop = RoundLoop(
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )
+        self._holding: Holding | None = None
+        if policy.targets is not None:
+            self._holding = Holding(state, policy.targets, self._verifiers, self._start_session)
+
+    def held_by_tenant(self) -> Counter[str]:
+        return Counter(request.tenant for request in self._holding.held.values()) if self._holding else Counter()
+
+    def refuse_late_request(self, tenant: str | None) -> None:
+        if self._holding is not None:
+            self._holding.refuse_one(tenant)
 
     def calibration_errors(self) -> tuple[tuple[str, float], ...]:
         return self._drafting.calibration_errors()
@@ -141,10 +152,21 @@ class Rounds:
 
     def submit(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
         """Start a session. Its events, or the error that ends it, appear in ``Actions.events``."""
-        session = self.sessions[spec.session_id] = Session(spec, model, now, self._state.router_us_per_session)
+        session = Session(spec, model, now, self._state.router_us_per_session)
         self.counters.answers_started += 1
+        if self._holding is None:
+            self._start_session(session, now, "")
+        else:
+            self._holding.submit(session, now)
+
+    def _start_session(self, session: Session, now: float, verifier: str) -> None:
+        self.sessions[session.session_id] = session
+        session.times.advance(now)
         self._expiry.watch(session)
-        self._verifiers.place(session, now)
+        if verifier:
+            self._verifiers.open_on(self.workers.verifiers[verifier], session, now)
+        else:
+            self._verifiers.place(session, now)
         if session.phase is not Phase.DONE:
             self._drafts.place(session, now)
 
@@ -155,6 +177,8 @@ class Rounds:
             self._records.round_lost(session)
             self._leases.end(session)
             self._loop.dispatch(now)  # its cohort may have been waiting only for this session
+        elif self._holding is not None and self._holding.remove(session_id):
+            self.counters.answers_cancelled += 1
 
     def set_backpressure(self, session_id: str, now: float, backpressured: bool) -> None:
         """Pause or resume a session. It gets no more credit while its client has too much unread output."""
@@ -240,7 +264,9 @@ class Rounds:
         if cohorts is not None and step.duration_us:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
             self._state.modes[address].observe_step(self.sessions, results, step, now)
-        self._loop.commit_step(results, now)
+        facts = self._loop.commit_step(results, now)
+        if self._holding is not None:
+            self._holding.step_ended(address, facts, now)
         self._loop.dispatch(now)
 
     def tick(self, now: float) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from paceline.router.rounds.affinity import prefix_hashes
+from paceline.placement.affinity import prefix_hashes
 from paceline.router.rounds.attempts import Attempts
 from paceline.router.rounds.draft_slot import DraftSlot
 from paceline.router.rounds.lease import Lease
@@ -20,6 +20,7 @@ from paceline.types.facts import UNPAIRED, Pairing
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
 from paceline.types.moving_average import Ema
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.requests import UNRESTRICTED, Quota
 from paceline.types.workers import Side, VerifierInfo
 
 
@@ -67,6 +68,8 @@ class SessionSpec:
     prediction: tuple[int, ...] = ()  # the output that the client expects
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
+    quota: Quota = UNRESTRICTED
+    has_begun: bool = False  # another choice of its request has started
 
     @property
     def cache_scope(self) -> str:

@@ -20,7 +20,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from paceline.router.rounds.affinity import Affinity
+from paceline.placement.affinity import Affinity
+from paceline.placement.load import Prefill
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.leases import Leases, Place
@@ -28,7 +29,7 @@ from paceline.router.rounds.modes import VerifierModes
 from paceline.router.rounds.records import RoundRecords
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.workers import KnownVerifier
+from paceline.router.rounds.workers import KnownVerifier, least_loaded
 from paceline.speculation.cost import CostCurve
 from paceline.types.errors import (
     InvalidRequest,
@@ -126,14 +127,21 @@ class VerifierPlacement:
                 self._resume(session, now)
 
     def _select(self, session: Session, now: float) -> KnownVerifier | None:
-        return self._state.workers.select_verifier(
+        return least_loaded(self.candidates(session, now), self.expected_prefill(session), now)
+
+    def expected_prefill(self, session: Session) -> Prefill:
+        cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)
+        is_shared = all(verifier.has_shared_cache for verifier in self._state.workers.serving(session.model.model_id))
+        return Prefill(len(session.tokens), cached_tokens, max(cached_tokens.values(), default=0) if is_shared else 0)
+
+    def candidates(self, session: Session, now: float) -> list[KnownVerifier]:
+        return self._state.workers.available_verifiers(
             session.model.model_id,
             session.numerics_class,
             session.max_seq_len,
             options=session.required_options,
             exclude=session.attempts.refused_by | session.attempts.failed_on,
             suspect_since=now - self._state.policy.heartbeat_timeout_s,
-            cached_tokens=self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens),
         )
 
     def place(self, session: Session, now: float) -> None:
@@ -153,12 +161,22 @@ class VerifierPlacement:
         verifier = self._select(session, now)
         if verifier is None:
             self._on_no_verifier(session, now)
-            return
-        cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)
+        else:
+            self.open_on(verifier, session, now)
+
+    def place_waiting(self, now: float) -> None:
+        """Give free capacity to running sessions at once. Those that a verifier refused keep backing off."""
+        for session in [session for session in self._state.sessions.values() if session.verifier is None]:
+            if not isinstance(session.attempts.error, Overloaded) and self.candidates(session, now):
+                self.place(session, now)
+
+    def open_on(self, verifier: KnownVerifier, session: Session, now: float) -> None:
+        prefill = self.expected_prefill(session)
         if self._state.policy.affinity:
             self._affinity.record(session.prefix_hashes, verifier.address)
         lease = self._leases.open(session, verifier, "")
-        lease.expect_cached(cached_tokens.get(verifier.address, 0))
+        lease.expect_cached(prefill.cached_tokens.get(verifier.address, 0))
+        verifier.load.begin_prefill(session.session_id, prefill.tokens_on(verifier.address), now)
 
     def opened(self, session: Session, info: VerifierInfo) -> None:
         """Record that a verifier opened the session. Emits ``Started`` at first and on a numerics class change."""
@@ -218,8 +236,10 @@ class VerifierPlacement:
         running = session.started or session.spec.lease_epoch > 0
         error = session.attempts.error
         grace_ends_at = session.attempts.mark_unplaced(now) + self._state.policy.grace_s
-        fail_fast = not running and (error is None or isinstance(error, Overloaded))
-        waits_for_capacity = running and model_is_up
+        targets = self._state.policy.targets  # other routers may have filled the verifier for which it was held
+        may_queue = targets is not None and now < session.times.last_commit_at + targets.queue_timeout_s
+        waits_for_capacity = model_is_up and (running or (may_queue and isinstance(error, Overloaded)))
+        fail_fast = not (running or waits_for_capacity) and (error is None or isinstance(error, Overloaded))
         if fail_fast or (not waits_for_capacity and now >= grace_ends_at):
             if error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
                 error = Unavailable(DRAINING)
@@ -256,7 +276,7 @@ class VerifierPlacement:
         self._leases.drop(session, Side.VERIFIER, release=False)
         session.attempts.record_failover(DRAINING)
         session.begin_migration(lease)
-        self._leases.open(session, target, "")
+        self.open_on(target, session, now)
         return True
 
     def _abort_migration(self, session: Session, lease: Lease, now: float) -> None:

@@ -7,18 +7,19 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
+from paceline.placement.load import Prefill, VerifierLoad
 from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.router.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.speculation.cost import CostCurve
 from paceline.speculation.processors import may_draft_ahead
+from paceline.types.capabilities import NATIVE
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model
-from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
+from paceline.types.workers import AUTO, CacheTier, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 
-PREFILL_TOKENS_PER_SESSION = 512  # a prefill of this length costs a verifier about as much as one more session
 MAX_DEPARTED_MODELS = 64
-NO_CACHED_TOKENS: Mapping[str, int] = {}
 NO_OPTIONS: Mapping[str, object] = {}
 
 InfoT = TypeVar("InfoT", VerifierInfo, DraftInfo)
@@ -61,8 +62,21 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
     last_step_at: float = -math.inf  # when it last reported a step that computed tokens
     step: StepReport = field(default_factory=StepReport)  # its latest report
     kv_held: int = 0  # KV cache tokens in use at the last heartbeat
+    cache_tiers: tuple[CacheTier, ...] = ()
+    load: VerifierLoad = field(init=False)
 
     side = Side.VERIFIER
+
+    def __post_init__(self) -> None:
+        is_native = self.info.capabilities.engine == NATIVE
+        self.load = VerifierLoad(self.address, self.sessions, CostCurve(self.info.cost_curve), interleaves=is_native)
+
+    @property
+    def has_shared_cache(self) -> bool:
+        return any(tier.name == "redis" and not tier.trouble for tier in self.cache_tiers)
+
+    def record_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
+        self.cache_tiers = tiers
 
     @property
     def kv_usage(self) -> float:
@@ -91,6 +105,14 @@ class KnownDraftWorker(_KnownWorker[DraftInfo]):
         unloaded = set(self.info.versions) - set(versions)
         self.info = replace(self.info, versions=versions)
         return unloaded
+
+
+def least_loaded(verifiers: Iterable[KnownVerifier], prefill: Prefill, now: float) -> KnownVerifier | None:
+    def preference(verifier: KnownVerifier) -> tuple[float, float]:
+        cost = verifier.load.cost(prefill, now)
+        return cost / (verifier.info.max_sessions or 1_000_000), cost
+
+    return min(verifiers, key=preference, default=None)
 
 
 class Workers:
@@ -167,7 +189,7 @@ class Workers:
 
     # Load balancing ---------------------------------------------------------------------------------------------------
 
-    def select_verifier(
+    def available_verifiers(
         self,
         model_id: str,
         numerics_class: str,
@@ -176,9 +198,8 @@ class Workers:
         options: Collection[str] = (),
         exclude: Collection[str] = (),
         suspect_since: float = -math.inf,
-        cached_tokens: Mapping[str, int] = NO_CACHED_TOKENS,
-    ) -> KnownVerifier | None:
-        """Pick the least loaded verifier with capacity, counting a cached prefix as reduced load.
+    ) -> list[KnownVerifier]:
+        """Return the healthiest of the verifiers that have capacity for a session.
 
         Args:
             numerics_class: the class to stay in while any verifier of it is serving; empty accepts any.
@@ -186,26 +207,24 @@ class Workers:
             options: the session's options that not every engine supports.
             exclude: addresses of verifiers that refused or failed the session.
             suspect_since: verifiers not heard from after this time are a last resort.
-            cached_tokens: the session's estimated cached prefix length, by address.
         """
-        serving = self._serving(model_id, max_seq_len, options)
+        serving = self.serving(model_id, max_seq_len, options)
         available = [verifier for verifier in serving if verifier.has_capacity and verifier.address not in exclude]
         same_class = [verifier for verifier in available if numerics_class in {"", verifier.info.numerics_class}]
         if not same_class and any(verifier.info.numerics_class == numerics_class for verifier in serving):
-            return None  # wait for capacity in this class: switching classes would change the output
+            return []  # wait for capacity in this class: switching classes would change the output
 
-        def preference(verifier: KnownVerifier) -> tuple[float, ...]:
-            load = len(verifier.sessions) - cached_tokens.get(verifier.address, 0) / PREFILL_TOKENS_PER_SESSION
-            suspect, cordoned = verifier.last_seen_at <= suspect_since, verifier.address in self.membership.cordoned
-            return suspect, cordoned, load / (verifier.info.max_sessions or 1_000_000), load
+        def trouble(verifier: KnownVerifier) -> tuple[bool, bool]:
+            return verifier.last_seen_at <= suspect_since, verifier.address in self.membership.cordoned
 
-        return min(same_class or available, key=preference, default=None)
+        least = min(map(trouble, same_class or available), default=None)
+        return [verifier for verifier in same_class or available if trouble(verifier) == least]
 
     def has_other_verifier(
         self, model_id: str, numerics_class: str, max_seq_len: int, options: Collection[str], exclude: set[str]
     ) -> bool:
         """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
-        serving = self._serving(model_id, max_seq_len, options)
+        serving = self.serving(model_id, max_seq_len, options)
         same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
         return any(verifier.address not in exclude for verifier in same_class or serving)
 
@@ -253,13 +272,13 @@ class Workers:
 
     def serves(self, model_id: str, options: Collection[str]) -> bool:
         """Return whether any verifier of the model that supports the options is up and not draining."""
-        return bool(self._serving(model_id, options=options))
+        return bool(self.serving(model_id, options=options))
 
     def all_support(self, model_id: str, option: str) -> bool:
         """Return whether every verifier to which a session of the model could move supports the option."""
-        return all(verifier.info.capabilities.supports([option]) for verifier in self._serving(model_id))
+        return all(verifier.info.capabilities.supports([option]) for verifier in self.serving(model_id))
 
-    def _serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
+    def serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
         verifiers = self._known(model_id, options)
         return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
 
@@ -330,7 +349,7 @@ class Workers:
             numerics_class=info.numerics_class,
             context_length=info.context_length,
             drafters=self.drafters(info),
-            verifiers=len(self._serving(name)),
+            verifiers=len(self.serving(name)),
             drafts=len({address for address, _ in compatible}),
             cost_curve=info.cost_curve,
             engines=tuple(sorted({capabilities.engine for capabilities in declared})),

@@ -18,6 +18,9 @@ other, and a tenant that gets too far ahead through them waits again.
 **Queueing.** A request is queued or rejected on arrival, and never evicted. Queue capacity is shared by weight too. A
 lone tenant may fill the queue; later tenants still get their share, so the queue can briefly reach twice its size.
 The later choices of a large batch take the places of its finished ones, and are never rejected.
+
+**With latency targets**, a tenant's requests that can still be in time go first, and the others are refused after the
+queue timeout. A request that finds no slot takes that of a late one which is being held for a verifier.
 """
 
 from __future__ import annotations
@@ -25,10 +28,12 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from paceline.placement.start import LatencyTargets
 from paceline.router.rounds.counters import TenantState
 from paceline.text.encoding import RequestTexts
 from paceline.types.errors import DeadlineExceeded, Overloaded
@@ -83,6 +88,7 @@ class Ticket:
     state: TicketState = TicketState.WAITING
     rejection: Overloaded | None = None
     charged_tokens: float = 0.0
+    arrived_at: float = 0.0
     admitted_at: float = 0.0
 
     @property
@@ -116,7 +122,8 @@ class ConcurrencySlots:
     ``max_waiting`` bounds one tenant's queue. All tenants together may queue twice as many requests.
     """
 
-    def __init__(self, max_running: int, max_waiting: int) -> None:
+    def __init__(self, max_running: int, max_waiting: int, targets: LatencyTargets | None = None) -> None:
+        self.targets = targets
         self.num_running = self.num_waiting = self._num_long_running = 0
         self._max_running = max_running
         self._max_waiting = max_waiting
@@ -132,6 +139,7 @@ class ConcurrencySlots:
         tenant.quota = ticket.quota  # the keys file may have changed
         if not tenant.waiting:
             self._drop_idle_credit(tenant)
+        ticket.arrived_at = now
         tenant.waiting[ticket] = None
         self.num_waiting += 1
         admitted = self._fill_slots(now)
@@ -165,19 +173,26 @@ class ConcurrencySlots:
         tenant = self._active.get(name)
         return 0 if tenant is None else tenant.num_running + len(tenant.waiting)
 
-    def busiest_tenants(self, count: int) -> tuple[TenantState, ...]:
+    def is_at_limit(self, name: str) -> bool:
+        return self._tenants[name].at_limit
+
+    def busiest_tenants(self, count: int, held: Mapping[str, int] | None = None) -> tuple[TenantState, ...]:
+        """``held`` counts each tenant's requests that have a slot but still wait for a verifier."""
         busiest = heapq.nlargest(count, self._active.items(), lambda item: item[1].num_running + len(item[1].waiting))
-        return tuple(
-            TenantState(name, tenant.quota.weight, tenant.num_running, len(tenant.waiting), tenant.num_rejected)
-            for name, tenant in busiest
-        )
+        states = []
+        for name, tenant in busiest:
+            num_held = held.get(name, 0) if held else 0
+            num_running = tenant.num_running - num_held
+            num_waiting = len(tenant.waiting) + num_held
+            states.append(TenantState(name, tenant.quota.weight, num_running, num_waiting, tenant.num_rejected))
+        return tuple(states)
 
     def _drop_idle_credit(self, tenant: _Tenant) -> None:
         tenant.start_tag = max(tenant.start_tag, self._virtual_time)
 
     def _fill_slots(self, now: float) -> list[Ticket]:
         admitted = []
-        while (ticket := self._next_ticket()) is not None:
+        while (ticket := self._next_ticket(now)) is not None:
             tenant = self._tenants[ticket.tenant]
             mean_output = tenant.averages.output_tokens.get(self._averages.output_tokens.get(INITIAL_OUTPUT_TOKENS))
             ticket.admitted_at = now
@@ -187,7 +202,7 @@ class ConcurrencySlots:
             admitted.append(ticket)
         return admitted
 
-    def _next_ticket(self) -> Ticket | None:
+    def _next_ticket(self, now: float) -> Ticket | None:
         if self.num_running >= self._max_running:
             return None
         competing = [tenant for tenant in self._active.values() if tenant.waiting and not tenant.at_limit]
@@ -197,9 +212,18 @@ class ConcurrencySlots:
         min_tag = competing[0].start_tag
         self._virtual_time = max(self._virtual_time, min_tag)
         if self._num_long_running < self._max_long_running:
-            return next(iter(competing[0].waiting))
+            return self._first_in_line(competing[0], now)
         near = (tenant for tenant in competing if (tenant.start_tag - min_tag) * tenant.quota.weight <= MAX_LEAD_TOKENS)
         return next((ticket for tenant in near for ticket in tenant.waiting if ticket.is_short), None)
+
+    def _first_in_line(self, tenant: _Tenant, now: float) -> Ticket:
+        oldest = next(iter(tenant.waiting))
+        if self.targets is None:
+            return oldest
+        timely_since = now - self.targets.ttft_s / 2  # the other half is left for the prefill
+        return next(
+            (ticket for ticket in tenant.waiting if ticket.has_begun or ticket.arrived_at >= timely_since), oldest
+        )
 
     def _share(self, tenant: _Tenant) -> float:
         return tenant.quota.weight / sum(active.quota.weight for active in self._active.values())
@@ -232,9 +256,18 @@ class ConcurrencySlots:
 
 
 class Admission:
-    """Lets requests await a slot. Nothing else may modify ``slots``."""
+    """Lets requests await a slot. Nothing else may modify ``slots``.
 
-    def __init__(self, slots: ConcurrencySlots, clock: Callable[[], float]) -> None:
+    ``refuse_late`` ends a late request that has a slot, of the given tenant or of any, if there is one.
+    """
+
+    def __init__(
+        self,
+        slots: ConcurrencySlots,
+        clock: Callable[[], float],
+        refuse_late: Callable[[str | None], None] = lambda _: None,
+    ) -> None:
+        self._refuse_late = refuse_late
         self._slots = slots
         self._clock = clock
         self._waiters: dict[Ticket, asyncio.Future[None]] = {}
@@ -247,9 +280,13 @@ class Admission:
         self._wake(self._slots.arrive(ticket, self._clock()))
         if ticket.state is TicketState.WAITING:
             waiter = self._waiters[ticket] = asyncio.get_running_loop().create_future()
+            targets = None if ticket.has_begun else self._slots.targets
+            if targets is not None:
+                self._refuse_late(ticket.tenant if self._slots.is_at_limit(ticket.tenant) else None)
             try:
-                await _wait_for_slot(waiter, timeout_s, extension_s)
-            except (DeadlineExceeded, asyncio.CancelledError):
+                async with _within_queue_timeout(targets):
+                    await _wait_for_slot(waiter, timeout_s, extension_s)
+            except (DeadlineExceeded, Overloaded, asyncio.CancelledError):
                 self.release(ticket, Work())  # it may have been admitted in the same loop iteration
                 raise
             finally:
@@ -265,6 +302,18 @@ class Admission:
             waiter = self._waiters.get(ticket)  # None if it has just arrived
             if waiter is not None and not waiter.done():
                 waiter.set_result(None)
+
+
+@asynccontextmanager
+async def _within_queue_timeout(targets: LatencyTargets | None) -> AsyncIterator[None]:
+    if targets is None:
+        yield
+        return
+    try:
+        async with asyncio.timeout(targets.queue_timeout_s):
+            yield
+    except TimeoutError:
+        raise targets.refusal() from None
 
 
 async def _wait_for_slot(admitted: asyncio.Future[None], timeout_s: float, extension_s: Callable[[], float]) -> None:

@@ -29,32 +29,62 @@ class Interval(NamedTuple):
     burst_rate: float  # the smoothed requests per second during a burst, and otherwise 0
 
 
+class _Recent(NamedTuple):
+    duration_s: float
+    requests: float
+    forecast: float  # made at its end
+
+
 class ArrivalForecast:
     def __init__(self, goals: Goals) -> None:
         self.current_rate = 0.0  # requests per second, extrapolated by one start-up time
+        self.is_burst_start = False
         self.history: list[Interval] = []  # oldest first
         self._goals = goals
-        start_intervals = goals.verifiers.start_s / goals.interval_s
-        self._recent_rates: deque[float] = deque(maxlen=max(1, round(SMOOTHING * start_intervals)))
-        self._recent_forecasts: deque[float] = deque(maxlen=math.ceil(start_intervals))
-        self._trend_weight = min(1.0, 1 / (TREND_LAG * start_intervals))
+        self._recent: deque[_Recent] = deque(maxlen=MAX_INTERVALS)  # newest first
         self._queue_s = QUEUE_TTFTS * goals.ttft_ms / 1e3
         self._slow_rate = 0.0
         self._num_intervals = 0
 
-    def add(self, requests: float, duration_s: float) -> None:
+    def add(self, requests: float, duration_s: float, start_s: float) -> None:
         self._num_intervals += 1
-        self._recent_rates.append(requests / duration_s)
-        rate = max(sum(self._recent_rates) / len(self._recent_rates), requests / (duration_s + self._queue_s))
         # Only workers that were wanted throughout the last start-up time are ready now.
-        expected = min(self._recent_forecasts, default=math.inf) * duration_s
+        expected = min((recent.forecast for recent in self._within(start_s)), default=math.inf) * duration_s
         is_burst = requests > BURST_FACTOR * expected + NOISE_SIGMAS * math.sqrt(1 + expected)
-        weight = 1.0 if is_burst else max(self._trend_weight, 1 / self._num_intervals)  # a jump is not a trend
+        self._recent.appendleft(_Recent(duration_s, requests, 0.0))
+        rate = self._smoothed_rate(SMOOTHING * start_s)
+        trend_weight = min(1.0, duration_s / (TREND_LAG * start_s))
+        weight = 1.0 if is_burst else max(trend_weight, 1 / self._num_intervals)  # a jump is not a trend
         self._slow_rate += weight * (rate - self._slow_rate)
         self.current_rate = rate + max(0.0, rate - self._slow_rate) / TREND_LAG
-        self._recent_forecasts.append(self.current_rate)
+        # A burst may have covered only a part of its first interval.
+        self.is_burst_start = is_burst and not all(interval.burst_rate for interval in self.history[-2:])
+        if self.is_burst_start:  # smoothing would delay the new workers
+            self.current_rate = max(rate, requests / duration_s)
+        self._recent[0] = _Recent(duration_s, requests, self.current_rate)
         self.advance(duration_s)
         self.history.append(Interval(0.0, requests, rate if is_burst else 0.0))
+
+    def _smoothed_rate(self, window_s: float) -> float:
+        """Return the window's mean, or the rate of a shorter peak at its end."""
+        requests = 0.0
+        span_s = 0.0
+        peak_rate = 0.0
+        for recent in self._within(window_s):
+            requests += recent.requests
+            span_s += recent.duration_s
+            peak_rate = max(peak_rate, requests / (span_s + self._queue_s))
+        return max(peak_rate, requests / span_s)
+
+    def _within(self, span_s: float) -> list[_Recent]:
+        """Return the latest intervals that cover a span."""
+        found = []
+        for recent in self._recent:
+            if span_s <= 0:
+                break
+            found.append(recent)
+            span_s -= recent.duration_s
+        return found
 
     def advance(self, elapsed_s: float) -> None:
         """Age the history, and drop what has left the window."""

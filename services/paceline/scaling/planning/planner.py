@@ -9,8 +9,8 @@ scale-ups come first. When a recommendation is held back, the decision gives the
     cooldown        the pool was resized recently                  cooldown_s
     settling        a larger size was recommended recently,        scale_down_window_s
                     or there is no history yet
-    in_flight       the change relies on workers still starting    twice their start_s
-    unschedulable   requested workers never became ready           twice their start_s; then one more is requested
+    in_flight       the change relies on workers still starting    twice their longest start-up time
+    unschedulable   requested workers never became ready           the same; then one more is requested
     budget          the GPU budget does not cover the change       one interval; it is checked again each time
 
 Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window. Workers
@@ -29,11 +29,14 @@ from enum import StrEnum
 from paceline.scaling.planning.policies import POLICIES, PolicyInput, Recommendation
 from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
 from paceline.scaling.planning.signals import Activity, Forecast, Observation, PoolSize, ratio, validate_metrics
+from paceline.scaling.planning.start_time import StartTime
 from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
 
 MAX_GROWTH_FACTOR = 4  # per decision; bounds the cost of a metric that is wrong but plausible
 URGENT_GROWTH_FACTOR = 1.1  # a scale-up by this factor, and by at least two workers, skips the cooldown
+FIRST_START_PATIENCE_S = 900.0  # for verifiers whose start-up time is unknown; they may be downloading their model
+FIRST_BURST_WAIT = 0.25  # of burst_window_s
 MAX_SAVED_HOURS = 12  # of unused GPU budget
 _POOL_NAMES = {Side.VERIFIER: "verifiers", Side.DRAFT: "draft workers"}
 
@@ -72,6 +75,7 @@ class Decision:
 @dataclass(slots=True)
 class _Pool:
     limits: PoolLimits
+    start_time: StartTime
     size: PoolSize
     recommended: deque[tuple[float, int]]  # times and sizes within the scale-down window
     established: int  # the workers that have been ready or were inherited; the others are still starting
@@ -79,6 +83,7 @@ class _Pool:
     ready_deadline: float = math.inf  # for missing workers; infinite while none is missing
 
     def update(self, size: PoolSize, now: float, previous_time: float) -> None:
+        self.start_time.update(self.size, size, previous_time, now)
         if size.desired != self.size.desired:
             self.changed_at = previous_time
         if size.ready >= size.desired:
@@ -86,7 +91,7 @@ class _Pool:
         elif not size.ready and self.size.ready:  # losing all workers at once is an outage, not a pod being replaced
             self.ready_deadline = now
         elif self.ready_deadline == math.inf or size.ready > self.size.ready:
-            self.ready_deadline = now + 2 * self.limits.start_s
+            self.ready_deadline = now + self.start_time.patience_s
         self.established = min(size.desired, max(self.established, size.ready))
         self.size = size
 
@@ -106,19 +111,31 @@ class Planner:
         self._profile = profile
         self._goals = goals
         self._forecast = Forecast(profile, goals)
+        is_known = "start_s" in goals.verifiers.model_fields_set
+        self._start_times = {
+            Side.VERIFIER: StartTime(goals.verifiers.start_s, 0.0 if is_known else FIRST_START_PATIENCE_S),
+            Side.DRAFT: StartTime(goals.drafts.start_s),
+        }
         self._pools: dict[Side, _Pool] = {}
         self._now = self._metrics_valid_at = self._drafts_ready_at = 0.0
         self._saved_gpu_hours = 0.0
         self._restored = False
+        self._inherited: Mapping[Side, PoolSize] = {}  # at the first observation
+        self._inherited_reserve_until = -math.inf
 
     def save(self, unix_time: float) -> PlannerState | None:
         """Return the state that a restart needs, or None before the first observation."""
-        return self._forecast.save(unix_time, self._saved_gpu_hours) if self._pools else None
+        if not self._pools:
+            return None
+        start_times_s = {side.value: tuple(start.samples_s) for side, start in self._start_times.items()}
+        return self._forecast.save(unix_time, self._saved_gpu_hours).model_copy(update={"start_times_s": start_times_s})
 
     def restore(self, state: PlannerState, unix_time: float) -> None:
         """Continue from another planner's state. Call this before ``decide``."""
         self._forecast.restore(state, unix_time)
         self._saved_gpu_hours = state.saved_gpu_hours
+        for side, start_time in self._start_times.items():
+            start_time.samples_s.extend(state.start_times_s.get(side.value, ()))
         self._restored = True
 
     def decide(self, observation: Observation) -> Decision:
@@ -132,22 +149,30 @@ class Planner:
         if problem := validate_metrics(activity, num_verifiers, self._profile):
             return self._decide_without_metrics(Reason.IMPLAUSIBLE, problem)
         self._metrics_valid_at = observation.now
-        self._forecast.add(activity)
-        recommended = self._recommend(observation)
+        start_time = self._start_times[Side.VERIFIER]
+        self._forecast.add(activity, start_time.typical_s)
+        recommended = self._keep_inherited_reserve(self._recommend(observation), observation)
         decision = self._constrain({Side.VERIFIER: max(1, recommended.verifiers), Side.DRAFT: recommended.drafts})
         reserve = "provisioning for recent bursts" if self._forecast.is_burst_reserve else ""
-        messages = decision.message, reserve, recommended.message, _describe(observation, activity)
+        start = f"verifiers start in {start_time.typical_s:.0f} s" if start_time.samples_s else ""
+        messages = decision.message, reserve, recommended.message, _describe(observation, activity), start
         return replace(decision, message="; ".join(filter(None, messages)))
 
     def _observe(self, observation: Observation) -> None:
         now = observation.now
         if not self._pools:
             self._now = self._metrics_valid_at = self._drafts_ready_at = now
+            self._inherited = observation.pools
             for side in self._sides:
                 size = observation.pools[side]
-                self._pools[side] = _Pool(self._goals.limits(side), size, deque([(now, size.desired)]), size.desired)
+                history = deque([(now, size.desired)])
+                self._pools[side] = _Pool(
+                    self._goals.limits(side), self._start_times[side], size, history, size.desired
+                )
             if not self._restored:  # pools that already exceed the budget may run for an hour before they are cut
                 self._saved_gpu_hours = max(0.0, -self._spare_gpus())
+            if not self._restored and self._goals.burst_quantile and self._goals.policy == "joint":
+                self._inherited_reserve_until = now + FIRST_BURST_WAIT * self._goals.burst_window_s
         if self._goals.gpu_hours_per_day is not None:
             hourly = self._goals.gpu_hours_per_day / 24
             unused = (hourly - self._gpus()) * (now - self._now) / 3600
@@ -190,6 +215,16 @@ class Planner:
         degraded = recommend(drafts.limits.min, ready)
         return Recommendation(degraded.verifiers, ideal.drafts, f"draft workers are unavailable; {degraded.message}")
 
+    def _keep_inherited_reserve(self, needed: Recommendation, observation: Observation) -> Recommendation:
+        """A new autoscaler has seen no burst yet. Pools that are far too large for the load were sized for one."""
+        remaining_s = self._inherited_reserve_until - self._now
+        verifiers = min(self._inherited[Side.VERIFIER].desired, observation.pools[Side.VERIFIER].desired)
+        if remaining_s <= 0 or 2 * needed.verifiers > verifiers:
+            return needed
+        drafts = max(needed.drafts, self._inherited[Side.DRAFT].desired)
+        message = f"keeping the initial pools for {remaining_s:.0f} s more, in case of a burst; {needed.message}"
+        return Recommendation(verifiers, drafts, message)
+
     def _constrain(self, recommended: Mapping[Side, int]) -> Decision:
         """Return the first change that is allowed, or else the first hold. The order is up, down, budget cut."""
         scale_ups, scale_downs = [], []
@@ -213,7 +248,8 @@ class Planner:
         side, size = decision.change
         remaining_s = self._pools[side].changed_at + self._goals.cooldown_s - self._now
         desired = self._pools[side].size.desired
-        if remaining_s <= 0 or size >= max(URGENT_GROWTH_FACTOR * desired, desired + 2):
+        urgent_size = desired + 1 if self._forecast.is_burst_start else max(URGENT_GROWTH_FACTOR * desired, desired + 2)
+        if remaining_s <= 0 or size >= urgent_size:
             return decision
         return Decision(Reason.COOLDOWN, f"waiting to scale {_POOL_NAMES[side]} to {size}", hold_s=remaining_s)
 
@@ -221,7 +257,7 @@ class Planner:
         pool = self._pools[side]
         desired = pool.size.desired
         if pool.ready_deadline <= self._now:
-            remaining_s = max(pool.ready_deadline, pool.changed_at) + 2 * pool.limits.start_s - self._now
+            remaining_s = max(pool.ready_deadline, pool.changed_at) + pool.start_time.patience_s - self._now
             if remaining_s > 0:
                 message = f"only {pool.size.ready} of {desired} {_POOL_NAMES[side]} became ready"
                 return Decision(Reason.UNSCHEDULABLE, message, hold_s=remaining_s)

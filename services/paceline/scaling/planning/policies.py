@@ -135,11 +135,19 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
 
     nearby = (*_geometric_range(4 * max(1, current_drafts)), current_drafts)
     candidates = {min(max(size, inputs.min_drafts), inputs.max_drafts) for size in nearby}
-    missed, _, verifiers, drafts = min(map(evaluate, candidates))
+    nearest, *others = sorted(candidates, key=lambda size: abs(size - current_drafts))
+    best = evaluate(nearest)
+    for size in others:
+        # One solution of the model shows whether this size can be cheaper. A search takes about ten.
+        affordable = (best[1] - size * goals.drafts.gpus) / goals.verifiers.gpus
+        if best[0] or (affordable >= 1 and overshoot(affordable, size) <= 1):
+            best = min(best, evaluate(size))
+    missed, _, verifiers, drafts = best
     state = best_state(verifiers, drafts)
     message = (
         f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} prefill + {demand.output_tokens:.0f}"
-        f" output tokens) need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers;"
+        f" output tokens, {demand.cached_share:.0%} cached)"
+        f" need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers;"
         f" predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
         f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"
     )

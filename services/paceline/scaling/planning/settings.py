@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import accumulate
 from operator import mul
 from typing import Annotated, Literal, Self
@@ -61,7 +62,7 @@ class PoolLimits(StrictConfig):
     gpus: float = Field(1.0, gt=0)
     """Cost of one worker in GPUs. Use a fraction for cheaper hardware."""
     start_s: float = Field(90.0, gt=0)
-    """Start-up time of a worker. One that is not ready after twice this time is considered unschedulable."""
+    """Start-up time of a worker, until the autoscaler has measured it. In the simulator, workers take this long."""
     fallback: int = Field(0, ge=0)
     """Minimum number of workers once metrics have been missing or implausible for `metrics_timeout_s`."""
 
@@ -92,10 +93,11 @@ class Goals(StrictConfig):
     """The `threshold` policy's target utilisation of verifier concurrency slots and of draft worker time."""
     verifiers: PoolLimits = PoolLimits()
     drafts: PoolLimits = PoolLimits()
-    interval_s: float = Field(10.0, gt=0)
+    interval_s: float = Field(5.0, gt=0)
     """Time between decisions."""
     cooldown_s: float = Field(30.0, ge=0)
-    """Minimum time between changes to a pool. A scale-up by at least two workers and 10 % is exempt."""
+    """Minimum time between changes to a pool. A scale-up by at least two workers and 10 %, or at the start of a
+    burst, is exempt."""
     scale_down_window_s: float = Field(120.0, ge=0)
     """Stabilisation window: a pool shrinks only to the largest size recommended within this time."""
     metrics_timeout_s: float = Field(600.0, gt=0)
@@ -114,7 +116,8 @@ class PerfModel:
 
     def __init__(self, profile: Profile, step_slowdown: float = 1.0, draft_slowdown: float = 1.0) -> None:
         self.profile = profile
-        self._step_s = CostCurve([(tokens, step_slowdown * ms / 1e3) for tokens, ms in profile.step_ms]).seconds
+        self.curve = CostCurve([(tokens, step_slowdown * ms / 1e3) for tokens, ms in profile.step_ms])
+        self._step_s = lru_cache(maxsize=4096)(self.curve.seconds)  # the simulator asks for every step
         self._context_token_s = step_slowdown * profile.context_ms / 1e6
         self._draft_scale = draft_slowdown / 1e3
         rates = (*profile.acceptance, *[profile.acceptance[-1]] * profile.k)[: profile.k]

@@ -12,11 +12,24 @@ from paceline.scaling.planning.state import PlannerState
 from paceline.types.moving_average import Ema
 from paceline.types.workers import Side
 
-TOTALS_DECAY = 1 / 12  # per interval at the provisioned rate, of the totals that give the mean request
-BACKLOG_DECAY = 1 / 6  # per interval, of the arrivals that may still be queued
+TOTALS_WINDOW_S = 120.0  # at the provisioned rate, of the totals that give the mean request
+BACKLOG_WINDOW_S = 60.0  # of the arrivals that may still be queued
 ACCEPTANCE_PRIOR_TOKENS = 100  # an interval with fewer evaluated draft tokens moves the acceptance rate little
+HELD_BURST_SHARE = 0.85  # a burst needs less headroom if routers hold the excess, which then delays no other request
 MAX_UTILISATION = 1.5  # above 1 because a step is counted in the interval in which it ends
-_REQUEST_FIELDS = ("started", "finished", "prompt_tokens", "output_tokens", "rounds", "verified_tokens", "step_tokens")
+_REQUEST_FIELDS = (
+    "started",
+    "finished",
+    "prompt_tokens",
+    "output_tokens",
+    "rounds",
+    "verified_tokens",
+    "step_tokens",
+    "offered",
+    "offered_tokens",
+    "placed",
+    "placed_tokens",
+)
 
 
 @dataclass(slots=True)
@@ -41,6 +54,10 @@ class Activity:
     ahead_hits: float = 0.0  # rounds that took their drafts from a tree
     ttft_sum_s: float = 0.0  # over started requests
     itl_sum_s: float = 0.0  # over output tokens
+    offered: float = 0.0  # requests that entered the routers' overload queues
+    offered_tokens: float = 0.0  # their expected prefill
+    placed: float = 0.0  # requests that left those queues for a verifier
+    placed_tokens: float = 0.0
     running: float = 0.0  # sessions on verifiers at the end of the interval
     waiting: float = 0.0  # requests awaiting admission at the end of the interval
 
@@ -96,6 +113,11 @@ class Demand:
     output_tokens: float
     context_tokens: float  # averaged over its decode phase
 
+    @property
+    def cached_share(self) -> float:
+        prompt_tokens = self.context_tokens - self.output_tokens / 2
+        return max(0.0, ratio(prompt_tokens - self.prefill_tokens, prompt_tokens))
+
 
 class Forecast:
     """Tracks demand and performance. Demand is based on arrivals, because throughput understates it under overload."""
@@ -105,6 +127,7 @@ class Forecast:
         self._goals = goals
         self._acceptance: float | None = None  # of a draft token whose predecessors were accepted
         self._arrivals = ArrivalForecast(goals)
+        self._start_s = goals.verifiers.start_s
         self._burst_rate = 0.0
         self._backlog = self._recent_arrivals = 0.0  # requests
         self._totals = dict.fromkeys(_REQUEST_FIELDS, 0.0)
@@ -116,13 +139,18 @@ class Forecast:
         """Whether the demand comes from earlier bursts rather than from the current load."""
         return self._burst_rate > self._current_rate()
 
-    def add(self, activity: Activity) -> None:
-        """Record an interval that has passed ``validate_metrics``."""
-        self._arrivals.add(activity.arrived, activity.duration_s)
-        self._burst_rate = self._arrivals.burst_rate()
+    @property
+    def is_burst_start(self) -> bool:
+        return self._arrivals.is_burst_start
+
+    def add(self, activity: Activity, start_s: float) -> None:
+        """Record an interval that has passed ``validate_metrics``. ``start_s`` is the verifiers' start-up time."""
+        self._start_s = start_s
+        self._arrivals.add(activity.arrived, activity.duration_s, start_s)
+        self._burst_rate = self._arrivals.burst_rate() * (HELD_BURST_SHARE if self._totals["offered"] >= 1 else 1)
         # The few requests between bursts must not displace what is known about those in the bursts.
         provisioned = max(self._burst_rate, self._arrivals.current_rate) * activity.duration_s
-        kept = 1 - TOTALS_DECAY * min(1.0, ratio(activity.arrived, provisioned))
+        kept = math.exp(-activity.duration_s / TOTALS_WINDOW_S * min(1.0, ratio(activity.arrived, provisioned)))
         if activity.output_tokens:
             self._totals = {name: kept * total + getattr(activity, name) for name, total in self._totals.items()}
         if evaluated := activity.evaluated_tokens:
@@ -132,7 +160,8 @@ class Forecast:
                 previous + (acceptance - previous) * evaluated / (evaluated + ACCEPTANCE_PRIOR_TOKENS) / 2
             )
         # A gauge may keep counting aborted requests, so the backlog is capped at the number of recent arrivals.
-        self._recent_arrivals = (1 - BACKLOG_DECAY) * self._recent_arrivals + activity.arrived
+        self._recent_arrivals *= math.exp(-activity.duration_s / BACKLOG_WINDOW_S)
+        self._recent_arrivals += activity.arrived
         # Most of the backlog waits inside verifiers, where it counts as running. Little's law gives its size.
         excess_ttft_s = ratio(activity.ttft_sum_s, activity.started) - self._goals.ttft_ms / 2e3
         self._backlog = min(max(activity.waiting, self._arrivals.current_rate * excess_ttft_s), self._recent_arrivals)
@@ -170,11 +199,13 @@ class Forecast:
     def _current_rate(self) -> float:
         """Return the forecast rate, plus what clears the backlog within one start-up time."""
         rate = self._arrivals.current_rate
-        return rate + min(rate, self._backlog / self._goals.verifiers.start_s)
+        return rate + min(rate, self._backlog / self._start_s)
 
     def demand(self) -> Demand:
         totals = Activity(**self._totals)
         prefill = ratio(max(0.0, totals.step_tokens - totals.rounds - totals.verified_tokens), totals.started)
+        if totals.placed:  # an overloaded router starts the short prompts, but the pool must be sized for all
+            prefill += max(0.0, ratio(totals.offered_tokens, totals.offered) - totals.placed_tokens / totals.placed)
         output = ratio(2 * totals.output_tokens, totals.started + totals.finished)
         context = max(prefill, ratio(totals.prompt_tokens, totals.finished)) + output / 2
         return Demand(max(self._burst_rate, self._current_rate()), prefill, output, context)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict, Field, NonNegativeFloat
+from pydantic import BaseModel, ConfigDict, Field, NonNegativeFloat, PositiveFloat
 
 
 class PlannerState(BaseModel):
@@ -18,3 +18,4 @@ class PlannerState(BaseModel):
     history: tuple[tuple[NonNegativeFloat, NonNegativeFloat, NonNegativeFloat], ...]  # of ``arrivals.Interval``
     totals: dict[str, NonNegativeFloat]  # recent totals of ``Activity``, which give the mean request
     acceptance: float | None = Field(ge=0, le=1)
+    start_times_s: dict[str, tuple[PositiveFloat, ...]] = {}  # the latest measurements, by pool

@@ -1,14 +1,15 @@
 """Discrete-event simulation of every request, every step and every round's acceptance outcome.
 
-    request  ─▶ the verifier with the fewest sessions, or the queue, until it is admitted or times out
+    request  ─▶ the router's queue ─▶ a verifier, or a refusal
     verifier ─▶ requests drafts ─▶ waits for the draft pool's run ─▶ runs a step ─▶ requests drafts …
 
 A verifier's sessions are spread over all draft workers, so the pool acts as one batch server whose work is divided.
 The token budget is assigned as by a native verifier: decode tokens, drafts, then prefills. K is chosen per step.
 While the pool has time to draft ahead, no batch waits, and the rounds that miss in their tree decode one token.
 
-Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), prefill pacing, and
-preemption. The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
+Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), short prefills
+overtaking long ones, prefill pacing, and preemption.
+The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
 """
 
 from __future__ import annotations
@@ -22,8 +23,12 @@ from operator import sub
 
 import numpy as np
 
+from paceline.placement.load import Prefill, VerifierLoad
+from paceline.placement.overload_queue import HeldRequest
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity
+from paceline.scaling.simulator.prefixes import PrefixCaches
+from paceline.scaling.simulator.router import SimulatedRouter
 from paceline.scaling.simulator.scenario import Latencies, Scenario, best_k
 from paceline.scaling.simulator.workload import Arrivals
 
@@ -33,10 +38,11 @@ DRAW_BATCH = 1 << 15  # acceptance outcomes drawn at a time
 
 @dataclass(slots=True, eq=False)
 class _Verifier:
+    load: VerifierLoad
+    sessions: set[int]
     decoding: list[int] = field(default_factory=list)  # request indices
     remaining: list[int] = field(default_factory=list)  # output tokens remaining for each of them
-    prefills: deque[list[int]] = field(default_factory=deque)  # request index and prompt tokens remaining
-    sessions: int = 0
+    prefills: deque[list[int]] = field(default_factory=deque)  # request index, tokens remaining, tokens in all
     context_tokens: int = 0
     idle: bool = True
     removed: bool = False
@@ -53,7 +59,9 @@ class _Verifier:
 
 
 class ExactCluster:
-    def __init__(self, scenario: Scenario, arrivals: Arrivals, rng: np.random.Generator) -> None:
+    def __init__(
+        self, scenario: Scenario, arrivals: Arrivals, rng: np.random.Generator, load_type: type[VerifierLoad]
+    ) -> None:
         self.activity = Activity()
         self.draft_stall_s = 0.0
         self._scenario = scenario
@@ -67,8 +75,10 @@ class ExactCluster:
         self._finished_at = self._first_token_at.copy()
         self._now = 0.0
         self._next_request = 0
-        self._queue: deque[int] = deque()
-        self._verifiers: list[_Verifier] = []
+        self._load_type = load_type
+        self._router = SimulatedRouter(scenario)
+        self._caches = PrefixCaches(scenario, arrivals)
+        self._verifiers: dict[VerifierLoad, _Verifier] = {}
         self._events: list[tuple[float, int, _Verifier | None]] = []  # ends of steps; None for a draft run
         self._order = count()
         self._drafts = 0
@@ -82,18 +92,25 @@ class ExactCluster:
             self._outcomes.clear()
         self._drafts = drafts
         self._perf = perf
-        self._verifiers += [_Verifier() for _ in range(verifiers - len(self._verifiers))]
-        removed = self._verifiers[verifiers:]
-        del self._verifiers[verifiers:]
+        while len(self._verifiers) < verifiers:
+            sessions: set[int] = set()
+            load = self._load_type(str(next(self._order)), sessions, perf.curve)
+            self._verifiers[load] = _Verifier(load, sessions)
+        removed = [self._verifiers.popitem()[1] for _ in range(len(self._verifiers) - verifiers)]
+        self._router.verifiers = list(self._verifiers)
         for verifier in removed:
-            verifier.removed = True
-            for request, remaining in zip(verifier.decoding, verifier.remaining, strict=True):
-                self._start_decode(other := self._assign(request), request, remaining)
-                self._wake(other)
-            for prefill in verifier.prefills:
-                (other := self._assign(prefill[0])).prefills.append(prefill)
-                self._wake(other)
+            self._evacuate(verifier)
         self._admit()
+
+    def _evacuate(self, verifier: _Verifier) -> None:
+        verifier.removed = True
+        for request, remaining in zip(verifier.decoding, verifier.remaining, strict=True):
+            other = self._assign(request, self._router.least_loaded(Prefill(0, {}), self._now))
+            self._start_decode(other, request, remaining)
+            self._wake(other)
+        for request, remaining, _ in verifier.prefills:
+            other = self._assign(request, self._router.least_loaded(Prefill(remaining, {}), self._now))
+            self._start_prefill(other, request, remaining, remaining)
 
     def run(self, until: float) -> None:
         events = self._events
@@ -103,38 +120,48 @@ class ExactCluster:
             if self._now >= until:
                 break
             if self._now < step_at:
-                self._queue.append(self._next_request)
+                self._arrive(self._next_request)
                 self._next_request += 1
-                self.activity.arrived += 1
-                self._admit()
             elif (verifier := heapq.heappop(events)[2]) is None:
                 self._advance_draft_pool()
             elif not verifier.removed:
                 self._finish_step(verifier)
-        self.activity.running = sum(verifier.sessions for verifier in self._verifiers)
-        self.activity.waiting = len(self._queue)
+        self.activity.running = sum(len(load.sessions) for load in self._verifiers)
+        self.activity.waiting = self._router.num_waiting
 
     @property
     def prefilling(self) -> float:
-        return sum(len(verifier.prefills) for verifier in self._verifiers)
+        return sum(len(verifier.prefills) for verifier in self._verifiers.values())
 
     def latencies(self) -> Latencies:
         return Latencies.from_times(self._arrivals, np.array(self._first_token_at), np.array(self._finished_at))
 
-    def _admit(self) -> None:
-        queue = self._queue
-        scenario = self._scenario
-        while queue and self._now - self._times[queue[0]] > scenario.queue_timeout_s:
-            queue.popleft()
-        while queue and any(verifier.sessions < scenario.profile.max_sessions for verifier in self._verifiers):
-            verifier = self._assign(request := queue.popleft())
-            uncached = round(self._prompt_tokens[request] * (1 - scenario.workload.cached))
-            verifier.prefills.append([request, max(1, uncached)])
-            self._wake(verifier)
+    def _arrive(self, request: int) -> None:
+        held = HeldRequest(request, self._caches.expected_prefill(request), self._now)
+        self._router.add(held)
+        self.activity.arrived += 1
+        if self._scenario.holds_requests:
+            self.activity.offered += 1
+            self.activity.offered_tokens += held.expected_tokens
+        self._admit()
 
-    def _assign(self, request: int) -> _Verifier:
-        verifier = min(self._verifiers, key=lambda verifier: verifier.sessions)
-        verifier.sessions += 1
+    def _admit(self) -> None:
+        for held, load in self._router.take_startable(self._now):
+            if self._scenario.holds_requests:
+                self.activity.placed += 1
+                self.activity.placed_tokens += held.expected_tokens
+            verifier = self._assign(held.key, load)
+            num_tokens = self._caches.place(held.key, load.address)
+            self._start_prefill(verifier, held.key, num_tokens, held.prefill.tokens_on(load.address))
+
+    def _start_prefill(self, verifier: _Verifier, request: int, num_tokens: int, expected_tokens: int) -> None:
+        verifier.prefills.append([request, num_tokens, num_tokens])
+        verifier.load.begin_prefill(request, expected_tokens, self._now)
+        self._wake(verifier)
+
+    def _assign(self, request: int, load: VerifierLoad) -> _Verifier:
+        verifier = self._verifiers[load]
+        verifier.sessions.add(request)
         verifier.context_tokens += self._prompt_tokens[request] + self._output_tokens[request] // 2
         return verifier
 
@@ -143,7 +170,7 @@ class ExactCluster:
         verifier.remaining.append(remaining)
 
     def _finish(self, verifier: _Verifier, request: int) -> None:
-        verifier.sessions -= 1
+        verifier.sessions.remove(request)
         verifier.context_tokens -= self._prompt_tokens[request] + self._output_tokens[request] // 2
         self._finished_at[request] = self._now
         self.activity.finished += 1
@@ -180,7 +207,7 @@ class ExactCluster:
             return 0.0
         step_s = self._perf.step_s(verifier.batch_size * (1 + k), verifier.context_tokens)
         return self._perf.ahead_hit_rate(
-            k, sum(len(other.decoding) for other in self._verifiers) / self._drafts, step_s
+            k, sum(len(other.decoding) for other in self._verifiers.values()) / self._drafts, step_s
         )
 
     def _choose_k(self, verifier: _Verifier) -> int:
@@ -222,7 +249,7 @@ class ExactCluster:
         perf = self._perf
         activity = self.activity
         num_tokens = verifier.batch_size + verifier.num_drafting * verifier.k
-        pending = sum(remaining for _, remaining in verifier.prefills)
+        pending = sum(remaining for _, remaining, _ in verifier.prefills) if verifier.prefills else 0
         verifier.prefill_chunk = min(perf.profile.step_tokens - num_tokens, pending)
         verifier.prefill_tokens += verifier.prefill_chunk
         step_s = perf.step_s(num_tokens + verifier.prefill_chunk, verifier.context_tokens)
@@ -248,12 +275,15 @@ class ExactCluster:
         activity.output_tokens += tokens
         activity.verified_tokens += verifier.num_drafting * verifier.k
         activity.accepted_tokens += tokens - batch_size
-        activity.itl_sum_s += len(remaining) * (self._now - verifier.round_start)
+        gaps_s = len(remaining) * (self._now - verifier.round_start)
+        activity.itl_sum_s += gaps_s
+        if batch_size:
+            verifier.load.record_rounds(batch_size, tokens, gaps_s, self._now)
         self._advance_prefills(verifier)
         while remaining and (lowest := min(remaining)) <= 0:
             activity.output_tokens += remaining.pop(index := remaining.index(lowest))  # subtracts the overshoot
             self._finish(verifier, verifier.decoding.pop(index))
-        if self._queue:
+        if self._router.num_waiting and self._router.has_room(verifier.load, self._now):
             self._admit()
         self._start_round(verifier)
 
@@ -261,7 +291,9 @@ class ExactCluster:
         prefill_chunk = verifier.prefill_chunk
         prefills = verifier.prefills
         while prefills and prefills[0][1] <= prefill_chunk:
-            request, num_tokens = prefills.popleft()
+            request, num_tokens, total_tokens = prefills.popleft()
+            verifier.load.end_prefill(request, total_tokens, self._now)
+            self._caches.store(request, verifier.load.address)
             prefill_chunk -= num_tokens
             self._first_token_at[request] = self._now
             self.activity.started += 1

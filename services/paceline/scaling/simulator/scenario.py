@@ -38,6 +38,11 @@ class Scenario(StrictConfig):
     """Initial number of draft workers."""
     autoscale: bool = False
     """Run the autoscaler, configured by `goals`."""
+    latency_targets: bool | None = None
+    """Give the router the targets in `goals`, so that it holds what the verifiers cannot take. Null follows
+    `autoscale`, as the Helm chart does."""
+    shared_cache: bool = False
+    """The verifiers share a prefix cache tier, such as Redis. Otherwise each reuses only what it has computed."""
     fixed_k: bool = False
     """Always draft `profile.k` tokens, instead of the number that maximises throughput."""
     queue_timeout_s: float = Field(30.0, gt=0)
@@ -47,9 +52,14 @@ class Scenario(StrictConfig):
     price: float = Field(0.0, ge=0)
     """Price of one GPU-hour."""
     fluid: bool = False
-    """Use the fluid approximation. It simulates any cluster size in seconds; means are good, but tails optimistic."""
+    """Use the fluid approximation. It simulates any cluster size in seconds; means are good, but tails optimistic.
+    It ignores `latency_targets` and the prefixes of a trace."""
     seed: int = Field(0, ge=0)
     """Random seed. The same seed gives the same result."""
+
+    @property
+    def holds_requests(self) -> bool:
+        return self.autoscale if self.latency_targets is None else self.latency_targets
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 
 from paceline.files.traces import read_trace
+from paceline.placement.load import VerifierLoad
 from paceline.scaling.planning.planner import Decision, Planner
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity, Observation, PoolSize, ratio
+from paceline.scaling.simulator.ceiling import best_possible_share
 from paceline.scaling.simulator.exact import ExactCluster
 from paceline.scaling.simulator.fluid import FluidCluster
 from paceline.scaling.simulator.scenario import Latencies, Scenario, SimulatedCluster
@@ -24,7 +27,7 @@ Scaler = Callable[[Observation, float], Iterable[Decision]]
 """Takes an observation and the number of admitted requests without a token, which other engines report as queued."""
 
 
-@dataclass(slots=True)
+@dataclass
 class SimulationResult:
     """Observations and GPU-hours cover only the period in which requests arrive."""
 
@@ -34,6 +37,10 @@ class SimulationResult:
     decisions: list[tuple[float, Decision]] = field(default_factory=list)
     gpu_hours: float = 0.0
     draft_stall_s: float = 0.0
+
+    @cached_property
+    def best_possible_share(self) -> float:
+        return best_possible_share(self.scenario, self.latencies.arrivals)
 
     def total(self, name: str) -> float:
         """Sum a field of ``Activity`` over all observations."""
@@ -56,6 +63,8 @@ class SimulationResult:
         named = {"ttft": latencies.ttft_s, "itl": latencies.itl_s}
         return {
             "attainment_%": 100 * ratio(float(good.sum()), float(arrivals.weights.sum())),
+            "best_possible_%": 100 * self.best_possible_share,
+            "refused_%": 100 * ratio(float(arrivals.weights @ np.isinf(latencies.ttft_s)), arrivals.weights.sum()),
             **{f"{name}_p{p}_ms": self._percentile_ms(times, p) for name, times in named.items() for p in (50, 95, 99)},
             "tokens_per_s": tokens / seconds,
             "goodput_tokens_per_s": float(good @ arrivals.output_tokens) / seconds,
@@ -80,15 +89,19 @@ def simulate(
     *,
     arrivals: Arrivals | None = None,
     scaler: Scaler | None = None,
+    load_type: type[VerifierLoad] = VerifierLoad,
     read: TraceReader = read_trace,
     progress: Callable[[float], object] = lambda share: None,
 ) -> SimulationResult:
-    """``arrivals`` and ``scaler`` override the scenario's. Raises InvalidRequest for an invalid workload."""
+    """Raises InvalidRequest for an invalid workload.
+
+    ``arrivals`` and ``scaler`` override the scenario's, and ``load_type`` the router's placement.
+    """
     goals = scenario.goals
     rng = np.random.default_rng(scenario.seed)
     arrivals = arrivals or build_arrivals(scenario.workload, rng, read)
     cluster: SimulatedCluster = (
-        FluidCluster(scenario, arrivals) if scenario.fluid else ExactCluster(scenario, arrivals, rng)
+        FluidCluster(scenario, arrivals) if scenario.fluid else ExactCluster(scenario, arrivals, rng, load_type)
     )
     planner = Planner(scenario.profile, goals)
     pools = _Pools(scenario)

@@ -69,6 +69,10 @@ def helm_values(scenario: Scenario, verifier_pool: str = "main", draft_pool: str
         "drafts": {draft_pool: scaling(scenario.drafts, goals.drafts) | {"config": {"max_sessions": max_sessions}}},
     }
     values["router"] = {"config": {"default_draft_tokens": profile.k, "max_sessions": max_sessions}}
+    if scenario.holds_requests or scenario.autoscale:
+        targets = {"target_ttft_ms": goals.ttft_ms, "target_itl_ms": goals.itl_ms}
+        values["router"]["config"] |= targets if scenario.holds_requests else dict.fromkeys(targets)
+        values["router"]["config"]["queue_timeout_s"] = scenario.queue_timeout_s
     if scenario.autoscale:
         values["autoscaler"] = {"config": scenario.model_dump(mode="json", include={"profile", "goals"})}
     return values

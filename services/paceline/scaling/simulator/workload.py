@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, compress
 from pathlib import Path
 
 import numpy as np
@@ -42,7 +43,7 @@ class Workload(StrictConfig, TraceFormat):
     shape: tuple[tuple[NonNegativeFloat, NonNegativeFloat], ...] = Field(((0, 1),), min_length=1)
     """Pairs of a time in seconds and a further multiplier of the request rate, interpolated linearly."""
     cached: float = Field(0.0, ge=0, le=1)
-    """Fraction of each prompt that hits the prefix cache."""
+    """Fraction of each prompt that hits the prefix cache, at least. A trace's `hash_ids` can add to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,7 @@ class Arrivals:
     output_tokens: Integers
     weights: Floats
     duration_s: float
+    prefixes: Sequence[Sequence[int]] = ()  # a hash for each prefix of each prompt, shortest first; or none at all
 
     def unweighted(self, rng: np.random.Generator) -> Arrivals:
         """Expand the entries into individual requests. Raises InvalidRequest if there would be too many."""
@@ -63,17 +65,25 @@ class Arrivals:
         is_copy = np.diff(source, prepend=-1) == 0
         times = np.abs(self.times[source] + is_copy * rng.uniform(-SPREAD_S / 2, SPREAD_S / 2, len(source)))
         times = self.duration_s - np.abs(self.duration_s - times)
-        source = source[order := np.argsort(times, kind="stable")]
-        weights = np.ones(len(source))
-        return Arrivals(times[order], self.prompt_tokens[source], self.output_tokens[source], weights, self.duration_s)
+        copy_number = np.arange(len(source)) - np.searchsorted(source, source)
+        order = np.argsort(times, kind="stable")
+        source = source[order]
+        prefixes = []
+        if self.prefixes:  # a copy stands for another user, who shares no prefix with the original
+            for index, number in zip(source.tolist(), copy_number[order].tolist(), strict=True):
+                prefixes.append([prefix + number for prefix in self.prefixes[index]])
+        tokens = self.prompt_tokens[source], self.output_tokens[source]
+        return Arrivals(times[order], *tokens, np.ones(len(source)), self.duration_s, prefixes)
 
 
 def build_arrivals(workload: Workload, rng: np.random.Generator, read: TraceReader = read_trace) -> Arrivals:
     """Raises InvalidRequest if the trace is unreadable, or has no request in the selected period."""
+    block_ids: Sequence[Sequence[int]] = ()
     if workload.trace:
         file_format = TraceFormat(**workload.model_dump(include=set(TraceFormat.model_fields)))
         trace = read(Path(workload.trace), file_format)
         times, prompt_tokens, output_tokens = trace.times - workload.start_s, trace.prompt_tokens, trace.output_tokens
+        block_ids = trace.block_ids
     else:
         length_s = workload.duration_s or 600.0
         _check_request_count(workload.rate * length_s)
@@ -86,7 +96,13 @@ def build_arrivals(workload: Workload, rng: np.random.Generator, read: TraceRead
         raise InvalidRequest("workload", expected="requests within start_s and duration_s", got=0)
     shape_times, factors = np.array(sorted(workload.shape)).T
     weights = workload.scale * np.interp(times[kept], shape_times, factors)
-    return Arrivals(times[kept], prompt_tokens[kept], output_tokens[kept], weights, duration_s)
+    prefixes = [_prefix_hashes(ids) for ids in compress(block_ids, kept)]
+    return Arrivals(times[kept], prompt_tokens[kept], output_tokens[kept], weights, duration_s, prefixes)
+
+
+def _prefix_hashes(block_ids: Sequence[int]) -> list[int]:
+    """A block can be reused only after the same earlier blocks."""
+    return list(accumulate(block_ids, lambda prefix, block: hash((prefix, block)), initial=0))[1:]
 
 
 def _check_request_count(requests: float) -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from paceline.router.rounds import affinity
-from paceline.router.rounds.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
-from paceline.router.rounds.workers import PREFILL_TOKENS_PER_SESSION
+from paceline.placement import affinity
+from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity, prefix_hashes
+from paceline.placement.load import PREFILL_TOKENS_PER_SESSION
 
-from tests.unit.router.rounds.test_workers import registry, target
+from tests.unit.router.rounds.test_workers import registry, select, target
 
 LONG = tuple(range(2 * PREFILL_TOKENS_PER_SESSION))
 
@@ -39,7 +39,15 @@ def test_a_long_prefix_outweighs_one_extra_session_but_not_three() -> None:
     known.verifier_up("t1", target(), "r", 0.0)
     cached_tokens = {"t0": len(LONG)}
     for busy, expected in ((("x",), "t0"), (("x", "y", "z"), "t1")):
-        known.verifiers["t0"].sessions = set(busy)
-        placed = known.select_verifier("m", "a", 1, cached_tokens=cached_tokens)
+        known.verifiers["t0"].sessions |= set(busy)
+        placed = select(known, "m", "a", 1, cached_tokens=cached_tokens)
         assert placed is not None
         assert placed.address == expected
+
+
+def test_a_long_prompt_is_remembered_in_coarser_steps() -> None:
+    known = Affinity()
+    prompt = tuple(range(40_000))
+    known.record(prefix_hashes("a", prompt), "t0")
+    lengths = [known.cached_tokens(prefix_hashes("a", prompt[:end]))["t0"] for end in (2000, 2500, 2560, 40_000)]
+    assert lengths == [1984, 2048, 2560, 39_936]

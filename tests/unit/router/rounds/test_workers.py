@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from paceline.router.rounds.workers import Workers
+from paceline.placement.load import Prefill
+from paceline.router.rounds.workers import Workers, least_loaded
 from paceline.types.errors import NotFound
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
@@ -17,6 +18,10 @@ def draft(*names: str, tokenizer: str = "tok", **fields: object) -> DraftInfo:
     return DraftInfo("i", tuple(DrafterInfo(name, tokenizer) for name in names), names[0], **fields)  # type: ignore[arg-type]
 
 
+def select(workers, *arguments, cached_tokens=None, **options):
+    return least_loaded(workers.available_verifiers(*arguments, **options), Prefill(1, cached_tokens or {}), 0.0)
+
+
 def registry() -> Workers:
     return Workers(draft_deadline_s=0.1, breaker_max_s=2.0)
 
@@ -27,7 +32,7 @@ def test_a_session_goes_to_the_least_loaded_verifier_of_its_class() -> None:
         workers.verifier_up(address, target(numerics=numerics), "r", 0.0)
     workers.verifiers["t0"].sessions |= {"x", "y"}
     workers.verifiers["t1"].sessions |= {"z"}
-    placed = workers.select_verifier("m", "a", 1)
+    placed = select(workers, "m", "a", 1)
     assert placed is not None
     assert placed.address == "t1"
 
@@ -37,12 +42,12 @@ def test_another_class_is_used_only_when_none_of_its_own_is_left() -> None:
     workers.verifier_up("t0", target(numerics="a", max_sessions=1), "r", 0.0)
     workers.verifier_up("t1", target(numerics="b"), "r", 0.0)
     workers.verifiers["t0"].sessions.add("x")
-    assert workers.select_verifier("m", "a", 1) is None  # full, but there
+    assert select(workers, "m", "a", 1) is None  # full, but there
     workers.down(Side.VERIFIER, "t0", 0.0)
-    placed = workers.select_verifier("m", "a", 1)
+    placed = select(workers, "m", "a", 1)
     assert placed is not None
     assert placed.info.numerics_class == "b"
-    assert workers.select_verifier("other", "a", 1) is None
+    assert select(workers, "other", "a", 1) is None
 
 
 def test_a_suspect_verifier_is_taken_only_if_no_other_is_there() -> None:
@@ -50,10 +55,10 @@ def test_a_suspect_verifier_is_taken_only_if_no_other_is_there() -> None:
     workers.verifier_up("t0", target(), "r", 0.0)
     workers.verifier_up("t1", target(), "r", 4.0)
     workers.verifiers["t1"].sessions |= {"x", "y"}
-    found = workers.select_verifier("m", "a", 1, suspect_since=3.0)
+    found = select(workers, "m", "a", 1, suspect_since=3.0)
     assert found is not None
     assert found.address == "t1"
-    found = workers.select_verifier("m", "a", 1, exclude={"t1"}, suspect_since=3.0)
+    found = select(workers, "m", "a", 1, exclude={"t1"}, suspect_since=3.0)
     assert found is not None
     assert found.address == "t0"
 
@@ -61,7 +66,7 @@ def test_a_suspect_verifier_is_taken_only_if_no_other_is_there() -> None:
 def test_a_verifier_that_just_refused_is_avoided() -> None:
     workers = registry()
     workers.verifier_up("t0", target(), "r", 0.0)
-    assert workers.select_verifier("m", "a", 1, exclude={"t0"}) is None
+    assert select(workers, "m", "a", 1, exclude={"t0"}) is None
 
 
 @pytest.mark.parametrize(
@@ -150,7 +155,7 @@ def test_a_session_goes_to_a_verifier_with_enough_context() -> None:
     workers.verifier_up("small", target(context_length=100), "r", 0.0)
     workers.verifier_up("large", target(context_length=1000), "r", 0.0)
     workers.verifiers["large"].sessions |= {"x", "y"}
-    assert [workers.select_verifier("m", "a", length) for length in (100, 101, 1001)] == [
+    assert [select(workers, "m", "a", length) for length in (100, 101, 1001)] == [
         workers.verifiers["small"],
         workers.verifiers["large"],
         None,

@@ -1,8 +1,8 @@
 """Prefix-aware routing: estimates which verifiers have a prompt's prefix in their prefix cache.
 
 The router remembers where it placed each prefix, keyed by a hash chained over blocks of the prompt, and shares this
-with other routers through ``router.placements``. Evictions are not tracked: a wrong guess only costs the prefill that
-any other verifier would also have needed.
+with other routers through ``router.affinity_index``. Evictions are not tracked: a wrong guess only costs the prefill
+that any other verifier would also have needed.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from functools import lru_cache
 from itertools import takewhile
-
-from paceline.router.rounds.workers import NO_CACHED_TOKENS
 
 HASH_BLOCK_TOKENS = 64
 MAX_PREFIXES = 65_536
 MAX_VERIFIERS_PER_PREFIX = 4
+DENSE_BLOCKS = 32
+SPARSE_STRIDE = 8
+NO_CACHED_TOKENS: Mapping[str, int] = {}
 
 
 @lru_cache(maxsize=8)  # the choices of a request share their prompt
@@ -37,14 +38,22 @@ def _with_newest(addresses: tuple[str, ...], newest: str) -> tuple[str, ...]:
     return (*(address for address in addresses if address != newest), newest)[-MAX_VERIFIERS_PER_PREFIX:]
 
 
+def _thinned(keys: Sequence[bytes]) -> list[bytes]:
+    """Keep only every few hashes of a long prompt, or some hundred such prompts would displace all others."""
+    return [*keys[:DENSE_BLOCKS], *keys[DENSE_BLOCKS + SPARSE_STRIDE - 1 :: SPARSE_STRIDE]]
+
+
 class Affinity:
     """An LRU map from prefix hash to the verifiers that recently received the prefix."""
 
     def __init__(self) -> None:
-        self._verifiers: OrderedDict[bytes, tuple[str, ...]] = OrderedDict()  # addresses, newest last
+        self._verifiers: OrderedDict[Hashable, tuple[str, ...]] = OrderedDict()  # addresses, newest last
 
     def record(self, keys: Sequence[bytes], address: str) -> None:
         """Record that a session with these prefix hashes was placed on a verifier."""
+        self.record_blocks(_thinned(keys), address)
+
+    def record_blocks(self, keys: Sequence[Hashable], address: str) -> None:
         for key in keys:
             self._verifiers[key] = _with_newest(self._verifiers.get(key, ()), address)
             self._verifiers.move_to_end(key)
@@ -54,6 +63,14 @@ class Affinity:
     def cached_tokens(self, keys: Sequence[bytes], remote: Mapping[str, int] = NO_CACHED_TOKENS) -> dict[str, int]:
         """Estimate the cached prefix length on each verifier, merged with other routers' estimates in ``remote``."""
         lengths: dict[str, int] = {}
-        for count, key in enumerate(takewhile(self._verifiers.__contains__, keys), 1):
-            lengths |= dict.fromkeys(self._verifiers[key], count * HASH_BLOCK_TOKENS)
+        for address, count in self.cached_blocks(_thinned(keys)).items():
+            num_skipped = max(0, count - DENSE_BLOCKS) * (SPARSE_STRIDE - 1)
+            lengths[address] = (count + num_skipped) * HASH_BLOCK_TOKENS
         return lengths | {address: tokens for address, tokens in remote.items() if tokens > lengths.get(address, 0)}
+
+    def cached_blocks(self, keys: Sequence[Hashable]) -> dict[str, int]:
+        """Return how many of the leading keys each verifier has received."""
+        counts: dict[str, int] = {}
+        for count, key in enumerate(takewhile(self._verifiers.__contains__, keys), 1):
+            counts |= dict.fromkeys(self._verifiers[key], count)
+        return counts

@@ -1,0 +1,83 @@
+"""The rounds state machine with a latency target."""
+
+import pytest
+from paceline.placement.start import LatencyTargets
+from paceline.router.rounds.policy import RoundPolicy
+from paceline.router.rounds.rounds import Rounds
+
+from tests.scripts.test_rounds import Router
+from tests.unit.router.rounds.test_rounds import played
+
+
+@pytest.fixture
+def router():
+    """Its only verifier is full, and `held` waits."""
+    router = Router()
+    router.rounds = Rounds(RoundPolicy(targets=LatencyTargets(ttft_s=1, queue_timeout_s=3)), router.rounds.workers)
+    for command in ("verifier v max_sessions=1 step=0.01", "drafter d", "submit first mode=off", "opened first"):
+        router.play(command)
+    assert router.play("submit held") == []
+    return router
+
+
+def said(router, *commands):
+    return "\n".join(line for command in commands for line in router.play(command))
+
+
+def test_a_held_session_opens_on_both_workers_in_the_step_that_makes_room(router):
+    lines = said(router, "verdict first 4 end")
+    assert "open held on v" in lines
+    assert "open held on d" in lines
+
+
+def test_a_newer_request_overtakes_a_late_one(router):
+    assert "open new on v" in said(router, "wait 2", "submit new", "verdict first 4 end")
+    assert router.rounds.held_by_tenant().total() == 1
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        (["verifier w", "wait 0.1"], "open held on w"),
+        (["wait 3.1"], "held: Overloaded: the service is overloaded"),
+        (["lost v", "wait 0.1"], "held: Unavailable: no verifier of model 'm' is up"),
+        (["cancel held", "submit hurried deadline=0.5", "wait 0.6"], "hurried: DeadlineExceeded"),
+    ],
+)
+def test_every_held_session_leaves_the_queue(router, commands, expected):
+    assert expected in said(router, *commands)
+    assert not router.rounds.held_by_tenant()
+
+
+def test_a_resumed_session_is_never_refused(router):
+    assert "resumed:" not in said(router, "submit resumed committed=8 epoch=2", "wait 3.5")
+    assert "open resumed on w" in said(router, "verifier w")
+
+
+def test_only_a_late_session_gives_up_its_slot(router):
+    router.rounds.refuse_late_request(None)
+    assert said(router, "wait 1.1") == ""
+    router.rounds.refuse_late_request("another tenant")
+    assert router.drain_actions() == []
+    router.rounds.refuse_late_request(None)
+    assert "held: Overloaded" in router.drain_actions()[0]
+
+
+@pytest.mark.parametrize(("commands", "chosen"), [([], "w"), (["opened long", "verdict long 4"], "v")])
+def test_placement_counts_queued_prefill_even_without_a_target(commands, chosen):
+    prompt = ",".join(["7"] * 60)
+    router = played("verifier v", "verifier w", f"submit long mode=off prompt={prompt}", "submit short", *commands)
+    assert f"open next on {chosen}" in said(router, "submit next")
+
+
+def test_a_verifier_that_other_routers_have_filled_is_asked_again(router):
+    said(router, "verdict first 4 end")
+    assert "held: Overloaded" not in said(router, "refused held full")
+    assert "open held on v" in said(router, "wait 0.1")
+    assert "held: Overloaded" in said(router, "wait 3", "refused held full")
+
+
+def test_a_resumed_session_gets_the_next_free_place(router):
+    lines = said(router, "submit resumed committed=8 epoch=2", "verdict first 4 end")
+    assert "open resumed on v" in lines
+    assert "open held" not in lines
