@@ -29,6 +29,8 @@ SMALL: Object = {
     "router": {"preStopSeconds": 1, "drainSeconds": 1},
 }
 UPGRADED = "--set=router.config.grpc_port=9100", "--set=image.tag=next"
+ON_GPU = "--set=pool.model=Qwen/Qwen3-8B,pool.device=nvidia.com/gpu"
+RELEASE_0_4 = "72f6b428"
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +59,52 @@ def test_the_api_server_accepts_every_example() -> None:
         core = [o for o in helm.objects_of(example) if not o["apiVersion"].startswith(CUSTOM) and o["kind"] != "Pod"]
         options = "--dry-run=server", "--validate=strict", "--warnings-as-errors"
         helm.run("kubectl", "create", *options, "--filename=-", stdin="\n".join(map(json.dumps, core)))
+
+
+@pytest.fixture
+def apply_idle(kubelet: Kubelet) -> Iterator[Callable[..., str]]:
+    """Install or upgrade a release without pods, and return Helm's notes and the verifiers' pod spec."""
+
+    def apply(chart: Path, *options: str) -> str:
+        idle = "--set=pool.scaling.replicas=0,router.scaling.replicas=0"
+        notes = helm.run("helm", "upgrade", "--install", "idle", chart, idle, *options)
+        path = "/apis/apps/v1/namespaces/llm/deployments/idle-paceline-verifier-main"
+        return notes + json.dumps(kubelet.api.get(path).json()["spec"]["template"]["spec"])
+
+    yield apply
+    helm.run("helm", "uninstall", "idle")
+
+
+def test_an_upgrade_from_0_4_keeps_the_engine_and_the_drafters(apply_idle: Callable[..., str], tmp_path: Path) -> None:
+    archive = subprocess.check_output(["git", "archive", f"{RELEASE_0_4}:deploy/helm/paceline"], cwd=helm.ROOT)
+    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
+    assert "-cuda" in apply_idle(tmp_path, ON_GPU)
+    for option in ("--reuse-values", ON_GPU, ON_GPU):
+        kept = apply_idle(CHART, option)
+        assert "-cuda" in kept
+        assert "it already runs that engine" in kept
+    for options in ((ON_GPU, "--set=verifiers.main.config.engine.name=vllm"), (ON_GPU,)):
+        changed = apply_idle(CHART, *options)
+        assert "-vllm" in changed
+        assert "set pool.draftModel=auto" in changed
+    assert "chooses its drafter" in apply_idle(CHART, ON_GPU, "--set=pool.draftModel=auto")
+
+
+def test_a_new_release_keeps_vllm_and_its_automatic_drafter(apply_idle: Callable[..., str]) -> None:
+    for option in ("--set=existingSecret=keys", "--reuse-values", f"--set=pool.digest={MISSING_DIGEST}"):
+        applied = apply_idle(CHART, ON_GPU, option)
+        assert "-vllm" in applied
+        assert "chooses its drafter" in applied
+    with pytest.raises(ToolError, match=r"expected native for config\.engine\.weights"):
+        apply_idle(CHART, ON_GPU, "--set=verifiers.main.config.engine.weights=int8")
+
+
+def test_the_access_mode_of_the_models_claim_is_looked_up(kubelet: Kubelet, apply_idle: Callable[..., str]) -> None:
+    for mode in ("ReadWriteMany", "ReadWriteOnce"):
+        name = f"models-{mode.lower()}"
+        spec = {"accessModes": [mode], "resources": {"requests": {"storage": "1Gi"}}}
+        kubelet.call("POST", "persistentvolumeclaims", {"metadata": {"name": name}, "spec": spec})
+        assert ("podAffinity" in apply_idle(CHART, f"--set=pool.models.claim={name}")) == (mode == "ReadWriteOnce")
 
 
 async def test_an_upgrade_rolls_workers_then_routers_and_loses_no_token(

@@ -1,6 +1,6 @@
 # KEDA scales each pool independently, by its number of sessions.
 pool:
-  scaling: {owner: keda, max: 16, sessions: 32}
+  scaling: {owner: keda, max: 16}
 router:
   scaling: {owner: keda, min: 2, max: 4, sessions: 150}
 monitoring:

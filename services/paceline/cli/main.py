@@ -40,12 +40,13 @@ COMMANDS = {
     "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
     "routes": "Validate model routes and train their classifiers.",
     "usage": "Report tokens and cost by tenant, model, query type and prompt version.",
+    "plan": "Write Helm values for a model and a kind of GPU.",
     "simulate": "Estimate latency and cost on a simulated cluster.",
     "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
     "models": "Fetch, list and remove models on this machine.",
     "doctor": "Check that this machine can run Paceline.",
 }
-_PACKAGES = dict.fromkeys(("simulate", "autoscale"), "planning.")
+_PACKAGES = dict.fromkeys(("plan", "simulate", "autoscale"), "planning.")
 _PACKAGES |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails", "usage"), "provenance.")
 
 

@@ -261,7 +261,7 @@ def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
     if resolver.is_fake(target):
         return fake_tokenizer_files()
     try:
-        return tokenizer_files(resolver.locate(target, progress).folder)
+        return tokenizer_files(resolver.tokenizer_folder(target, progress))
     except InvalidRequest as error:
         raise InvalidRequest("target", expected=error.expected, got=error.got, hint=error.hint) from error
 

@@ -122,9 +122,7 @@ def choose_hidden_drafter(
         summary = own_head_summary(MTP, fetcher.none_option)
         return DraftChoice(replace(plain, drafter_checkpoint=target.folder), summary, on_trial=MTP)
     engine = configs.verifier.engine
-    for published in catalogue.published_drafters(engine.model):
-        if published.kind not in _PUBLISHED_KINDS:
-            continue
+    for published in importable_drafters(engine.model):
         try:
             chosen = replace(plain, drafter_checkpoint=fetcher.fetch_checkpoint(published.model, target, available))
             if not has_room_for_draft(chosen, footprint(target, engine.dtype, engine.weights), None, available):
@@ -135,6 +133,10 @@ def choose_hidden_drafter(
         summary = f"{published.model}, which was trained for this model, and lookups"
         return DraftChoice(chosen, summary, on_trial=published.kind)
     return None
+
+
+def importable_drafters(model: str) -> list[catalogue.PublishedDrafter]:
+    return [published for published in catalogue.published_drafters(model) if published.kind in _PUBLISHED_KINDS]
 
 
 def _expectation(spec: ClusterSpec, target: LocalModel) -> Expectation:

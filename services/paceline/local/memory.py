@@ -153,7 +153,7 @@ def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> Memor
 def hidden_drafter_bytes(hidden: HiddenDrafterConfig) -> int:
     folder = Path(os.path.expanduser(hidden.checkpoint))
     if mtp.has_head(folder):
-        return mtp.memory_bytes(folder, hidden.dtype, hidden.context_tokens)
+        return mtp.memory_bytes(LocalModel(folder, ""), hidden.dtype, hidden.context_tokens)
     size = footprint(LocalModel(folder, ""), hidden.dtype)
     return size.weights + hidden.context_tokens * size.kv_per_token
 

@@ -21,7 +21,7 @@
 {{- define "paceline.models.gibByName" -}}
 {{- $name := lower . -}}
 {{- $billions := regexFind `[-_/][0-9]+(\.[0-9]+)?b([-_.:@]|$)` $name | regexFind `[0-9]+(\.[0-9]+)?` | float64 -}}
-{{- $isQuantised := regexMatch `gguf|:|awq|gptq|gpt-oss|bit|(fp|int|w|q)[2-8]` $name -}}
+{{- $isQuantised := regexMatch `gguf|:[^/]|awq|gptq|gpt-oss|bit|(fp|int|w|q)[2-8]` $name -}}
 {{ mulf $billions (ternary 0.5 1.86 $isQuantised) }}
 {{- end }}
 
@@ -42,9 +42,10 @@
 {{- $loadsWholeModel := and (eq .component "verifier") (not (or .values.device (.values.config.engine).weights (regexMatch "^/|@layers=" .target))) -}}
 {{- if and $loadsWholeModel (include "paceline.resources.hasDefaultMemory" .) -}}
   {{- $gib := include "paceline.models.gibByName" .target | float64 -}}
-  {{- if gt $gib 6.0 -}}
+  {{- $cacheGib := or .values.config.cache (.values.config.engine).kv_tokens | empty | ternary 1 0 -}}
+  {{- if gt (addf $gib $cacheGib) 6.0 -}}
     {{- $remedy := printf "set it, set a device, or write values with `paceline plan %s`" .target -}}
-    {{- fail (printf "%s.resources.limits.memory: expected room for about %.0fGi of weights; got the default, 6Gi; %s" .field $gib $remedy) -}}
+    {{- fail (printf "%s.resources.limits.memory: expected room for about %.0fGi of weights and the caches; got the default, 6Gi; %s" .field $gib $remedy) -}}
   {{- end -}}
 {{- end -}}
 {{- end }}
@@ -55,7 +56,7 @@
 {{- $isSet := or (get ($resources.requests | default dict) "ephemeral-storage") (get ($resources.limits | default dict) "ephemeral-storage") -}}
 {{- $gib := 0.0 -}}
 {{- range include "paceline.models.names" . | fromJsonArray -}}
-  {{- $isGguf := regexMatch "(?i)gguf|:" . -}}
+  {{- $isGguf := regexMatch "(?i)gguf|:[^/]" . -}}
   {{- $config := $.values.config -}}
   {{- $needsOnlyTokenizer := and (eq . (get $config "target")) (not (or $.plan $isGguf $.values.drafter.checkpoint (eq . (toString ($config.engine).model)))) -}}
   {{- if not (or (hasPrefix "/" .) $needsOnlyTokenizer) -}}

@@ -17,7 +17,6 @@ _CLAIM = "models"
 _TARGETS, _DRAFTERS = "/models", "/models/drafters"  # apart, since two folders may have the same name
 _SHIPPED_IN_IMAGES = "/opt/paceline/drafters"
 _GPU = "nvidia.com/gpu"
-_VLLM_MEMORY = "32Gi"  # the chart's default is too little for vLLM
 _INSTALL = ("helm", "install", "paceline", "deploy/helm/paceline", "--set", "image.repository=REPOSITORY")
 
 
@@ -38,10 +37,9 @@ def write(target: Target, candidate: DrafterOption | None) -> Settings:
         draft["draftModel"] = NO_MODEL
 
     notes: list[Note] = ["Install it with:", Command([*_INSTALL, "--values", "FILE"])]
-    notes.append("Set each pool's `resources` to fit its model, and pool.models.tokenSecret if a model is gated.")
+    notes.append("Take each pool's `resources` from `paceline plan`. For a gated model, set pool.models.tokenSecret.")
     if target.engine == VLLM:
-        resources = {kind: {"memory": _VLLM_MEMORY} for kind in ("requests", "limits")}
-        verifier |= {"device": _GPU, "resources": resources}
+        verifier["device"] = _GPU
         if candidate and candidate.method != "ngram":
             draft["device"] = _GPU
             notes.append("Pods do not share a GPU, so the draft pool takes a second one. A MIG slice also works.")

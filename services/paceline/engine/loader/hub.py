@@ -27,6 +27,7 @@ from paceline.types.errors import InvalidRequest, Unavailable
 Progress = Callable[[str], None]
 
 _UPDATE_CHECK_TIMEOUT_S = 5.0  # of the look-up if there is a cached copy to fall back on
+_VOCABULARY_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
 # Low estimates of how much a file grows in memory, where its smallest types need a wider format.
 _MIN_GROWTH = {"IQ1_": 1.6, "TQ1_": 1.6, "TQ2_": 1.4, "IQ2_": 1.4, "IQ3_": 1.1, "Q2_K": 1.1, "NVFP4": 2.0}
 
@@ -68,7 +69,7 @@ class _Commit:
 
     def can_link(self, blob: _Blob) -> bool:
         """Whether another commit has left this content in the cache, so that it needs no download."""
-        folder = Path(hf.constants.HF_HUB_CACHE, f"models--{self.hub_id.repository.replace('/', '--')}", "blobs")
+        folder = _repository_folder(self.hub_id.repository) / "blobs"
         return self.local_dir is None and (folder / blob.name).is_file()
 
     def remember_revision(self, name: str) -> None:
@@ -164,6 +165,23 @@ def cached_model(hub_id: HubId) -> Path | None:
         return folder if _has_weights(folder) else None
     names = _select_gguf(hub_id, [name for name in files if _has_all_shards(folder / name)])
     return folder / names[0] if names else None
+
+
+def cached_tokenizer(hub_id: HubId) -> Path | None:
+    """Return a cached folder with a model's tokenizer, with or without weights. Never contacts the hub."""
+    # A download without weights records no branch, so the latest one stands in for it.
+    snapshots = _repository_folder(hub_id.repository).glob("snapshots/*/")
+    latest_first = sorted(snapshots, key=lambda folder: folder.stat().st_mtime_ns, reverse=True)
+    folders = filter(None, (_cached_folder(hub_id.repository, hub_id.revision), *latest_first))
+    return next((folder for folder in folders if _has_vocabulary(folder)), None)
+
+
+def _has_vocabulary(folder: Path) -> bool:
+    return any((folder / name).is_file() for name in _VOCABULARY_FILES)
+
+
+def _repository_folder(repository: str) -> Path:
+    return Path(hf.constants.HF_HUB_CACHE, f"models--{repository.replace('/', '--')}")
 
 
 def _fall_back(hub_id: HubId, local_dir: Path | None, error: Unavailable, progress: Progress) -> Path:

@@ -43,7 +43,7 @@ from paceline.engine.loader.names import parse as parse
 from paceline.engine.loader.names import quantised_model_id as quantised_model_id
 from paceline.engine.loader.subprocesses import run_reader
 from paceline.engine.loader.weight_links import has_links, read_links
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest, Unavailable
 
 Progress = Callable[[str], None]
 
@@ -97,6 +97,19 @@ def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | N
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=path)
     folder = path if pending else _with_safetensors(path, progress)
     return LocalModel(folder, parsed.model_id, parsed.layers, sampling, pending)
+
+
+def tokenizer_folder(name: str, progress: Progress | None = None) -> Path:
+    """Return a folder with a model's tokenizer. Unlike ``locate``, this needs no weights offline."""
+    parsed = parse(name)
+    if (path := parsed.local_path) and (path / "tokenizer.json").is_file():
+        return path
+    try:
+        return locate(name, progress).folder
+    except Unavailable:
+        if parsed.hub_id and (cached := hub.cached_tokenizer(parsed.hub_id)):
+            return cached
+        raise
 
 
 def _announce_growth(gguf: Path, folder: Path, progress: Progress) -> None:

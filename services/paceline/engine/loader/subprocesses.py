@@ -14,6 +14,10 @@ _EXIT_INVALID_MODEL = 3
 _TOOL_TIMEOUT_S = 1800.0
 
 
+class ToolFailed(Unavailable):
+    """A tool ended with an error of its own, rather than by a signal or a timeout."""
+
+
 def run_reader(module: str, source: Path | str, arguments: list[str], expected: str = "a fully loadable model") -> None:
     """Run an engine module that needs transformers in a subprocess. The module must exit with ``exit_code``.
 
@@ -42,7 +46,8 @@ def run_tool(command: list[str], failure: str) -> None:
     """Run a command with a timeout. Raises Unavailable with the end of its output if it fails."""
     done = _run(command, failure)
     if done.returncode != 0:
-        raise Unavailable(f"{failure}\n{_last_lines(done)}")
+        kind = ToolFailed if done.returncode > 0 else Unavailable
+        raise kind(f"{failure}\n{_last_lines(done)}")
 
 
 def _run(command: list[str], failure: str) -> subprocess.CompletedProcess[str]:

@@ -18,7 +18,7 @@ from paceline.vllm_adapter import release
 _INSTALL = "in the Paceline checkout, run pip install '.[all,vllm]'"
 _MIN_BFLOAT16_CAPABILITY = 8.0
 # Verifier settings that vLLM refuses or ignores.
-_NATIVE_SETTINGS = (
+NATIVE_SETTINGS = (
     "capture.folder",
     "engine.context_length",
     "engine.deterministic",
@@ -107,6 +107,6 @@ def _native_option(spec: ClusterSpec) -> str:
         "--weights": bool(spec.weights),
         "--draft-weights": bool(spec.draft_weights),
         f"--draft-model {SELF}": draft_model == SELF and not os.path.isdir(SELF),
-        **{f"verifier.{key}": configs.override("verifier", key) not in (None, "") for key in _NATIVE_SETTINGS},
+        **{f"verifier.{key}": configs.override("verifier", key) not in (None, "") for key in NATIVE_SETTINGS},
     }
     return next((option for option, is_given in given.items() if is_given), "")

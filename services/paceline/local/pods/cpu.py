@@ -29,8 +29,9 @@ def verifier_settings(config: VerifierConfig, plan: PodPlan, limit_bytes: int, p
     target = locate_target(engine.model, progress)
     check_context_length(engine, target)
     chooser = _Chooser(plan, target, progress)
-    if 0 < limit_bytes < footprint(target, engine.dtype, engine.weights).weights:
-        expected = f"about {math.ceil(chooser.verifier_bytes / 2**30)}Gi for {target.model_id}"
+    reserved_bytes = 0 if engine.kv_tokens else config.host_cache_bytes
+    if 0 < limit_bytes < footprint(target, engine.dtype, engine.weights).weights + reserved_bytes:
+        expected = f"about {math.ceil((chooser.verifier_bytes + reserved_bytes) / 2**30)}Gi for {target.model_id}"
         hint = f"`paceline plan {engine.model}` writes values that fit"
         raise InvalidRequest("resources.limits.memory", expected=expected, got=f"{limit_bytes >> 20}Mi", hint=hint)
     fetch_weights({engine.model: target}, [engine.model], progress)

@@ -9,9 +9,10 @@ from paceline.engine.loader.hub_client import is_lasting
 from paceline.engine.loader.model_files import CONFIG, INDEX, read_json
 from paceline.engine.loader.model_types import may_have_prediction_head
 from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.engine.loader.subprocesses import ToolFailed
 from paceline.local.draft_downloads import Fetcher, Unusable
 from paceline.local.gpu.own_head import HEAD_MODEL_TYPES
-from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable, Unsupported
 
 
 class PodFetcher(Fetcher):
@@ -33,9 +34,21 @@ class PodFetcher(Fetcher):
         return None
 
     def _failure(self, error: Exception) -> Exception:
-        if isinstance(error, InvalidRequest | Unsupported) or is_lasting(error):
+        if isinstance(error, InvalidRequest | Unsupported | ToolFailed) or is_lasting(error):
             return Unusable(str(error))
-        return Unavailable(f"{error}; all replicas need the same drafter, so try again, or set {self.none_option}")
+        return Unavailable(f"{error}; the choice of a drafter depends on it, so try again, or use {self.none_option}")
+
+
+class MetadataFetcher(PodFetcher):
+    """Leaves the drafters' weights pending, which is enough to size them."""
+
+    none_option = Fetcher.none_option
+
+    def fetch(self, name: str, *, has_tokenizer: bool = True) -> LocalModel:
+        try:
+            return resolver.locate(name, self._progress)
+        except (PacelineError, OSError) as error:
+            raise self._failure(error) from error
 
 
 def locate_target(name: str, progress: Progress) -> LocalModel:

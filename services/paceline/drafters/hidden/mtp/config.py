@@ -54,9 +54,9 @@ def read_config(folder: Path) -> MtpConfig:
     )
 
 
-def memory_bytes(folder: Path, dtype: str, context_tokens: int) -> int:
+def memory_bytes(target: LocalModel, dtype: str, context_tokens: int) -> int:
     """Estimate a draft worker's memory for the head: one layer, the LM head at 8 bits, and one layer's KV cache."""
-    config, size = read_config(folder), footprint(LocalModel(folder, ""), dtype)
+    config, size = read_config(target.folder), footprint(target, dtype)
     lm_head = config.vocab_size * config.hidden_size
     kv_per_token = size.kv_per_token // (size.layers - size.recurrent_layers)
     return size.weights // size.layers + lm_head + context_tokens * kv_per_token
