@@ -48,6 +48,13 @@ def test_a_small_gpu_gets_a_shorter_context_and_no_head_that_does_not_fit(site):
     assert 8192 <= vllm_launch.context_length(args) < 40960
 
 
+def test_a_pool_may_leave_the_context_length_to_vllm(site):
+    site.has_downloaded(EIGHT_B, DSPARK)
+    site.has_gpus(card(24))
+    objects = rendered({"verifiers": {"main": vllm_pool("--max-model-len=auto", model=EIGHT_B)}})
+    assert vllm_launch.context_length(vllm_args(site, objects)) is None
+
+
 def test_mtp_means_the_models_own_head_and_no_password_is_written(site):
     values = {"verifiers": {"main": vllm_pool("-tp=4")}, "redis": {"mode": "trial"}}
     site.has_downloaded(WITH_HEAD)

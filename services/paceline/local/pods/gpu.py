@@ -78,7 +78,7 @@ def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel
 def plan_replica(spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequence[Gpu]) -> GpuPlan:
     """Plan one of several verifiers, so with a context length that is fixed instead of measured. Raises DoesNotFit."""
     plan = plan_gpus(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
-    if plan.division is None:
+    if plan.division is None or vllm_launch.is_given(Configurations(spec).verifier.engine.vllm.args, "--max-model-len"):
         return plan
     measured = f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}"
     fixed = f"--max-model-len={plan.division.context}"
