@@ -8,7 +8,7 @@ from dataclasses import replace
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import Progress
-from paceline.runtime.ports import require_free
+from paceline.runtime.ports import is_loopback, require_free
 from paceline.types.errors import InvalidRequest
 
 KEY_VARIABLE = "VLLM_API_KEY"
@@ -30,6 +30,18 @@ def with_free_grpc_port(spec: ClusterSpec) -> ClusterSpec:
     if spec.grpc_port == spec.http_port or not _can_listen(spec.host, spec.grpc_port):
         return replace(spec, grpc_port=0)
     return spec
+
+
+def check_default_model(spec: ClusterSpec) -> None:
+    """With KEY unset, the shell turns `--api-key $KEY MODEL` into a guessable key for the default model."""
+    if not spec.api_keys:
+        return
+    configs = Configurations(spec)
+    is_private = is_loopback(configs.router.http_host) and is_loopback(configs.router.grpc_host)
+    if not (is_private or configs.overrides("verifier", "engine.model")):
+        expected = "a model when --api-key is used beyond loopback"
+        hint = "an unset shell variable may have made the model the key; put MODEL first, as in `paceline serve demo`"
+        raise InvalidRequest("MODEL", expected=expected, got=None, hint=hint)
 
 
 def check_access(spec: ClusterSpec) -> None:

@@ -2,13 +2,38 @@
 
 from __future__ import annotations
 
+import io
+import os
+import sys
 import time
+from contextlib import suppress
+from typing import IO, cast
 
 from rich.console import Console
 
 from paceline.local.child import ChildState
 from paceline.runtime.process import NOTE
 from paceline.runtime.reminders import Reminders
+
+
+class _LossyStderr:
+    """Drops what cannot be written. A closed terminal or a full disk must not interrupt a restart or a shutdown."""
+
+    def __init__(self) -> None:
+        self._stream = sys.stderr
+        self.encoding = self._stream.encoding or "utf-8"
+        self.isatty = self._stream.isatty
+
+    def write(self, text: str) -> None:
+        with suppress(OSError):
+            try:  # unbuffered, or Python would try again at its exit, and change the exit code
+                os.write(self._stream.fileno(), text.encode(self.encoding, "backslashreplace"))
+            except io.UnsupportedOperation:  # it is not a file
+                self._stream.write(text)
+
+    def flush(self) -> None:
+        with suppress(OSError):
+            self._stream.flush()
 
 
 class StartProgress:
@@ -18,7 +43,7 @@ class StartProgress:
         self._began = start_s
         self._loading: dict[str, float] = {}  # process name -> start time
         self._warned: set[str] = set()
-        self._console = Console(stderr=True, highlight=False)
+        self._console = Console(file=cast(IO[str], _LossyStderr()), highlight=False)
         self._status = self._console.status("")
         self.reminders = Reminders(self.note, "preparing the models")
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import signal
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,17 +15,17 @@ from click.core import ParameterSource
 from paceline.cli import public_api, vllm_syntax
 from paceline.cli.eval_demo import compare
 from paceline.cli.start_progress import StartProgress
+from paceline.cli.stop_signals import stopping_on_signals
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
 from paceline.local.cache import OWN
-from paceline.local.child import NEVER, ChildState, Observer, Restart
+from paceline.local.child import NEVER, ChildState, Observer, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
 from paceline.runtime.command import exit_now
-from paceline.runtime.process import handled_signals
-from paceline.terminal.errors import FAILED, INTERRUPTED, handle_cli_errors, require
+from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
 from paceline.types.workers import AUTO
@@ -38,7 +35,6 @@ DEMO_PROMPTS = (
     "Explain in two sentences why a group of cyclists riding in a line is faster than one alone.",
     "Write a Python function that returns the average of a list of lap times.",
 )
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @click.command("up", cls=vllm_syntax.ServeCommand, options_metavar="[MODEL] [OPTIONS]")
@@ -163,8 +159,8 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def command(*, restart: bool, autoscale: bool, demo: bool, measure: bool | None, no_color: bool, **fields: Any) -> None:
     """Start a local cluster of draft workers, verifiers and a router.
 
-    When it is ready, prints one line to stdout: `paceline ready http=URL grpc=HOST:PORT logs=FOLDER`. Ctrl-C shuts it
-    down gracefully; a second Ctrl-C kills all processes.
+    When it is ready, prints one line to stdout: `paceline ready http=URL grpc=HOST:PORT logs=FOLDER`. Ctrl-C or SIGTERM
+    stops it once running requests have finished, within router.drain_timeout_s; a second Ctrl-C kills all processes.
 
     Everything after `--` goes to vLLM, as in `paceline serve Qwen/Qwen3-32B -- --tensor-parallel-size 2`. Each verifier
     gets GPUs of its own.
@@ -172,6 +168,8 @@ def command(*, restart: bool, autoscale: bool, demo: bool, measure: bool | None,
     require("torch", "transformers", "ray", extra="all")
     is_default = _is_default("draft_model")
     spec = ClusterSpec(**fields, draft_model_is_default=is_default, restart=Restart() if restart else NEVER)
+    if _is_default("model"):
+        public_api.check_default_model(spec)
     spec = public_api.with_key_from_environment(spec, lambda line: click.echo(line, err=True))
     if _is_default("grpc_port") and not _is_default("http_port"):
         spec = public_api.with_free_grpc_port(spec)
@@ -198,7 +196,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     public_api.check_access(spec)
     api_key = next(iter(spec.api_keys), None)
     prepared = ready = False
-    with _signals(cluster, progress) as received_signals, contextlib.ExitStack() as starting:
+    with stopping_on_signals(cluster, progress) as received_signals, contextlib.ExitStack() as starting:
         try:
             starting.enter_context(progress.reminders)
             await asyncio.to_thread(cluster.prepare, progress.note)
@@ -210,24 +208,24 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 if cluster.drafts:
                     configs = Configurations(cluster.spec)
                     drafters = active_drafters(configs.draft, configs.router.default_drafter)
-                    click.echo(f"drafters       {drafters}", err=True)
+                    progress.note(f"drafters       {drafters}")
                     if demo or measure:
                         await wait_for_drafters(cluster.grpc_address, api_key)
                 if demo:
                     await compare(cluster.grpc_address, DEMO_PROMPTS, color=color, api_key=api_key)
                 else:
-                    click.echo(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)", err=True)
-                    click.echo(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n", err=True)
-                    await _welcome(cluster, api_key, measure=measure)
+                    progress.note(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)")
+                    progress.note(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n")
+                    await _welcome(cluster, api_key, progress, measure=measure)
                     raise Unavailable(await cluster.failed())
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, StartFailed):  # the same signal may have ended a loading worker
             if not received_signals:
                 raise
-            click.echo("stopped", err=True)
+            progress.note("stopped")
             if not prepared:
                 exit_now(INTERRUPTED)  # a normal exit would wait for the download threads
             return 0 if ready and not demo else INTERRUPTED
-    click.echo(f"demo: finished in {time.monotonic() - start_s:.1f} s", err=True)
+    progress.note(f"demo: finished in {time.monotonic() - start_s:.1f} s")
     return 0
 
 
@@ -241,42 +239,15 @@ def _cluster(spec: ClusterSpec, observe: Observer, progress: StartProgress, *, a
     return AutoscaledCluster(spec, observe=observe, on_decision=lambda made: progress.event("autoscaler", str(made)))
 
 
-async def _welcome(cluster: LocalCluster, api_key: str | None, *, measure: bool) -> None:
+async def _welcome(cluster: LocalCluster, api_key: str | None, progress: StartProgress, *, measure: bool) -> None:
     configs = Configurations(cluster.spec)
     keys = bool(api_key or configs.router.api_keys_file)
     if keys:
-        click.echo("API key        the commands below read it from PACELINE_API_KEY", err=True)
+        progress.note("API key        the commands below read it from PACELINE_API_KEY")
     model = cluster.router.model_id if cluster.router else ""
     for line in next_steps(cluster.http_url, cluster.grpc_address, model, keys=keys):
-        click.echo(line, err=True)
+        progress.note(line)
     if not cluster.drafts and not configures_head(configs.verifier.engine.vllm.args):
-        click.echo("speculation    off: no draft workers; see --drafts", err=True)
+        progress.note("speculation    off: no draft workers; see --drafts")
     elif measure:
-        click.echo(f"speculation    {await measure_speedup(cluster.grpc_address, DEMO_PROMPTS, api_key)}", err=True)
-
-
-@contextlib.contextmanager
-def _signals(cluster: LocalCluster, progress: StartProgress) -> Iterator[list[int]]:
-    """The first signal cancels the task, which stops the cluster; the second kills every process at once."""
-    received_signals: list[int] = []
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
-    assert task is not None
-
-    def handle(number: int) -> None:
-        received_signals.append(number)
-        if len(received_signals) == 1:
-            click.echo("stopping; press Ctrl-C again to kill all processes", err=True)
-            task.cancel()
-            return
-        cluster.kill_now()
-        progress.stop()
-        os._exit(INTERRUPTED if number == signal.SIGINT else FAILED)
-
-    numbers = handled_signals(*_SIGNALS)
-    for number in numbers:
-        loop.add_signal_handler(number, handle, number)
-    try:
-        yield received_signals
-    finally:
-        for number in numbers:
-            loop.remove_signal_handler(number)
+        progress.note(f"speculation    {await measure_speedup(cluster.grpc_address, DEMO_PROMPTS, api_key)}")

@@ -10,6 +10,7 @@ import os
 import shutil
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ from pydantic import Field
 from paceline.config.base import StrictConfig
 from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.child import ChildState, Observer, Restart
+from paceline.local.run_folder import CHECK_INTERVAL_S
 from paceline.redis_client.local_server import LocalRedisServer, find_program
+from paceline.runtime.folders import restore_private_folder
 from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"
@@ -107,9 +110,14 @@ class SharedCache:
         folder = {"cache.folder": self._section.folder, "cache.folder_bytes": self._folder_bytes}
         return {"cache.redis": self.redis_url, **(folder if self._folder_bytes else {})}
 
-    async def stop(self) -> None:
+    def prepare_to_stop(self) -> None:
+        """End restarts."""
         if self._task is not None:
             self._task.cancel()
+
+    async def stop(self) -> None:
+        self.prepare_to_stop()
+        if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
         if self._server is not None:
             await self._server.stop()
@@ -117,23 +125,23 @@ class SharedCache:
             self._observe(NAME, ChildState.STOPPED, "")
 
     def kill_now(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        self.prepare_to_stop()
         if self._server is not None:
             self._server.kill_now()
 
     async def _supervise(self, server: LocalRedisServer) -> None:
         """Launch the managed server, and restart it under the same policy as the workers."""
+        socket = Path(server.url.removeprefix("unix://"))
         num_restarts = 0
         while True:
             self._observe(NAME, ChildState.STARTING, "")
             started_at = time.monotonic()
             try:
+                restore_private_folder(socket.parent)
                 await server.launch()
                 self._observe(NAME, ChildState.READY, server.url)
-                await server.ended()
-                reason = "the server exited"
-            except Unavailable as error:
+                reason = await self._wait_until_lost(server, socket)
+            except (Unavailable, OSError) as error:
                 reason = " ".join(str(error).split())
             num_restarts = 0 if time.monotonic() - started_at >= self._restart.healthy_s else num_restarts
             if num_restarts >= self._restart.limit:
@@ -142,6 +150,17 @@ class SharedCache:
             self._observe(NAME, ChildState.RESTARTING, reason)
             await asyncio.sleep(self._restart.pause_s(num_restarts))
             num_restarts += 1
+
+    async def _wait_until_lost(self, server: LocalRedisServer, socket: Path) -> str:
+        """A server without its socket file accepts no new worker, so it is ended if it can be restarted."""
+        while await asyncio.to_thread(os.path.exists, socket) or not self._restart.limit:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_INTERVAL_S):
+                    await server.ended()
+                return "the server exited"
+        server.kill_now()
+        await server.ended()
+        return "its socket was deleted"
 
     async def _check_external(self, url: str) -> None:
         """Report an external server's problems. Workers retry on their own, so they notice when it recovers."""

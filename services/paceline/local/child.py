@@ -18,12 +18,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
+from typing import BinaryIO
 
 import psutil
 
 from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.ports import Reservation, host_of
 from paceline.runtime.process import ReadyLine, parse_address, parse_notice, parse_ready
+from paceline.runtime.stop_order import SUPERVISOR_VARIABLE, StopPipe
 from paceline.types.errors import InvalidRequest, Unavailable
 
 POLL_S = 0.05
@@ -33,9 +35,11 @@ KILL_WAIT_S = 5.0
 
 # Requests SIGKILL on the parent's death, then executes the real child. This replaces preexec_fn, because running Python
 # in the fork of a process with threads (gRPC's, torch's) can deadlock.
+# A SIGHUP to all processes is left to the parent.
 _LAUNCHER = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL)
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
 if os.getppid() == int(sys.argv[1]):
     os.execv(sys.executable, [sys.executable, *sys.argv[2:]])
 """
@@ -54,6 +58,7 @@ class StartFailed(Unavailable):
 
     def __init__(self, name: str, *, reason: str, log: Path, tail: str, returncode: int | None) -> None:
         self.name = name
+        self.reason = reason
         self.returncode = returncode
         self.last_line = tail.rpartition("\n")[2]
         super().__init__(f"{name}: failed to start: {reason}; see {log}\n{tail}".rstrip())
@@ -83,6 +88,7 @@ class ProcessSpec:
     restart: Restart = NEVER
     stop_stage: int = 0  # stages stop one at a time, in ascending order
     environment: Mapping[str, str] | None = None
+    before_launch: Callable[[], None] | None = None  # provides its files; may raise OSError
 
     def command(self, ready: ReadyLine | None) -> list[str]:
         """Build the command line. A restarted child reuses its ports, because other processes know them."""
@@ -105,10 +111,12 @@ class Child:
         self.address = ""  # empty until the child has bound its port
         self.ready: ReadyLine | None = None
         self.restarts = 0
+        self.detail = ""  # of the last change of state
         self._observe = observe
         self._process: asyncio.subprocess.Process | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
+        self._stop_pipe = StopPipe()
         self._reservations: list[Reservation] = []  # hold its ports during a restart
 
     @property
@@ -125,7 +133,7 @@ class Child:
                 break
             except StartFailed as error:
                 if error.returncode != EXIT_RETRY or num_restarts >= self.spec.restart.limit:
-                    self._set_state(ChildState.FAILED)
+                    self._set_state(ChildState.FAILED, error.reason)
                     raise
                 attempt = self._relaunch(num_restarts, error.last_line)
         self._watcher = asyncio.create_task(self._watch(), name=f"watch {self.spec.name}")
@@ -146,9 +154,16 @@ class Child:
         while self.state is ChildState.READY and self._process is process:
             await self._wait_for_change()
 
+    def prepare_to_stop(self) -> None:
+        """End restarts, and tell the child to keep serving until ``stop``, whoever else signals it."""
+        if self._watcher is not None:
+            self._watcher.cancel()
+        self._stop_pipe.hold()
+
     async def stop(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after ``grace_s``. The child's descendants are killed too."""
         await self._end(grace_s)
+        self._stop_pipe.close()
         for reservation in self._reservations:
             reservation.close()
         if self.state is not ChildState.FAILED:
@@ -184,36 +199,45 @@ class Child:
     def _set_state(self, state: ChildState, detail: str = "") -> None:
         if state is not self.state or detail:
             self.state = state
+            self.detail = detail
             self._changed.set()
             self._observe(self.spec.name, state, detail)
 
     async def _launch(self) -> ReadyLine:
         self._observe(self.spec.name, ChildState.STARTING, "")
-        self.log.touch(mode=0o600)
-        with self.log.open("ab") as log:
-            log_offset = log.tell()
-            self._process = process = await asyncio.create_subprocess_exec(
-                *self.spec.command(self.ready),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                env={**os.environ, **(self.spec.environment or {})},
-            )
+        try:
+            if self.spec.before_launch is not None:
+                self.spec.before_launch()
+            self.log.touch(mode=0o600)
+            with self.log.open("a+b") as log:  # kept open, because it may be deleted during the start
+                return await self._run_until_ready(log)
+        except OSError as error:
+            raise StartFailed(self.spec.name, reason=str(error), log=self.log, tail="", returncode=None) from error
+
+    async def _run_until_ready(self, log: BinaryIO) -> ReadyLine:
+        log_offset = log.tell()
+        self._process = process = await asyncio.create_subprocess_exec(
+            *self.spec.command(self.ready),
+            stdin=self._stop_pipe.open(),
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env={**os.environ, **(self.spec.environment or {}), SUPERVISOR_VARIABLE: str(os.getpid())},
+        )
         try:
             async with asyncio.timeout(self.spec.ready_timeout_s):
-                ready = await self._await_ready(process, log_offset)
+                ready = await self._await_ready(process, log, log_offset)
         except asyncio.CancelledError:
             raise  # the caller then calls ``stop``, which gives the child time to stop its own children
         except BaseException as error:
             await self._terminate(process, signal.SIGKILL, KILL_WAIT_S)
             if isinstance(error, TimeoutError):
                 reason = f"not ready within {self.spec.ready_timeout_s:g} s"
-                raise self._failure(reason, log_offset, None) from None
+                raise self._failure(reason, log, log_offset, None) from None
             raise
         if ready is None:
             _kill_group(process.pid)  # orphans, such as tensor-parallel workers, would keep their GPU memory
-            raise self._failure(_describe_exit(process.returncode), log_offset, process.returncode)
+            raise self._failure(_describe_exit(process.returncode), log, log_offset, process.returncode)
         if self.ready is None:
             self._reservations = list(_reserve_ports(ready))
         self.ready, self.address = ready, ready.address
@@ -226,13 +250,15 @@ class Child:
         self.restarts += 1
         return await self._launch()
 
-    async def _await_ready(self, process: asyncio.subprocess.Process, log_offset: int) -> ReadyLine | None:
+    async def _await_ready(
+        self, process: asyncio.subprocess.Process, log: BinaryIO, log_offset: int
+    ) -> ReadyLine | None:
         """Follow the log until the ready line, forwarding notices. Return None if the child exits first."""
         position = log_offset
         rest = b""
         while True:
             ended = process.returncode is not None
-            chunk = _read(self.log, position)
+            chunk = _read(log, position)
             position += len(chunk)
             *lines, rest = (rest + chunk).split(b"\n")
             for line in (part.decode(errors="replace") for part in lines):
@@ -250,10 +276,12 @@ class Child:
         if (notice := parse_notice(line)) is not None:
             self._observe(self.spec.name, ChildState.STARTING, notice)
 
-    def _failure(self, reason: str, log_offset: int, returncode: int | None) -> StartFailed:
-        lines = (
-            _read(self.log, max(log_offset, self.log.stat().st_size - TAIL_BYTES)).decode(errors="replace").splitlines()
-        )
+    def _failure(self, reason: str, log: BinaryIO, log_offset: int, returncode: int | None) -> StartFailed:
+        tail = _read(log, max(log_offset, os.fstat(log.fileno()).st_size - TAIL_BYTES))
+        lines = tail.decode(errors="replace").splitlines()
+        disk = os.fstatvfs(log.fileno())
+        if disk.f_blocks and not disk.f_bavail:  # the log cannot tell
+            reason += "; the log's disk is full, so free some space or use --log-dir"
         return StartFailed(
             self.spec.name, reason=reason, log=self.log, tail="\n".join(lines[-TAIL_LINES:]), returncode=returncode
         )
@@ -283,6 +311,7 @@ class Child:
         deadline = time.monotonic() + grace_s
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signum)
+        self._stop_pipe.close()
         if not await _wait_for_exit(process, grace_s):
             descendants |= _descendants(process.pid)
             _kill_group(process.pid)
@@ -306,10 +335,8 @@ async def _wait_for_exit(process: asyncio.subprocess.Process, timeout_s: float) 
     return process.returncode is not None
 
 
-def _read(path: Path, position: int) -> bytes:
-    with path.open("rb") as file:
-        file.seek(position)
-        return file.read()
+def _read(log: BinaryIO, position: int) -> bytes:
+    return os.pread(log.fileno(), max(0, os.fstat(log.fileno()).st_size - position), position)
 
 
 def _describe_exit(returncode: int | None) -> str:

@@ -11,9 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import shutil
 import signal
-import tempfile
 from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +24,9 @@ from paceline.local.api_keys import keys_file_text
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec, StartFailed
 from paceline.local.drafter_trial import SPEED_VERDICTS, is_too_slow, wait_for_verdicts
+from paceline.local.orphans import reap_orphans
 from paceline.local.planner import ClusterPlanner, Trial
+from paceline.local.run_folder import RunFolder
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime import trust
@@ -57,9 +57,9 @@ class LocalWorkers:
 
     def __init__(self, spec: ClusterSpec, *, observe: Observer = lambda *_: None) -> None:
         self._planner = ClusterPlanner(spec)
-        self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # ``start`` creates a subfolder of the latter
+        self._folder = RunFolder(spec.log_dir)
         self.cluster_token_file = ""  # set by ``start``, unless the token comes from the environment
-        self._temporary = False
+        self.is_stopping = False
         self._observe = observe
         self._changed = asyncio.Event()
         self._cache: SharedCache | None = None
@@ -85,10 +85,15 @@ class LocalWorkers:
             InvalidRequest: the specification is wrong; nothing was started.
             StartFailed: a process did not become ready; the others are stopped.
         """
+        self.is_stopping = False
         await asyncio.to_thread(self._planner.complete)
         try:
-            self._make_log_dir()
+            self._folder.create()
+            self._supervisor.log_dir = self.log_dir
             self._write_token()
+            self._run_task("upkeep of the log folder", self._folder.maintain())
+            if os.getpid() == 1:
+                self._run_task("reaping of orphans", reap_orphans())
             await self._start_with_or_without_head()
         except BaseException:
             await self.stop()
@@ -108,16 +113,23 @@ class LocalWorkers:
             await asyncio.to_thread(self._planner.drop_head, reason)
             await self._start_services()
 
-    async def stop(self) -> None:
-        """Stop the router, then the draft workers, then the verifiers."""
+    def prepare_to_stop(self) -> None:
+        """From now on nothing restarts, and workers serve until their turn in ``stop``."""
+        self.is_stopping = True
         for task in self._tasks:
             task.cancel()
+        self._supervisor.prepare_to_stop()
+        if self._cache is not None:
+            self._cache.prepare_to_stop()
+
+    async def stop(self) -> None:
+        """Stop the router, then the draft workers, then the verifiers."""
+        self.prepare_to_stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._supervisor.stop()
         if self._cache is not None:
             await self._cache.stop()
-        if self._temporary and not self._any_failed:
-            shutil.rmtree(self.log_dir, ignore_errors=True)
+        self._folder.close(keep=self._any_failed)
 
     def kill_now(self) -> None:
         """Send SIGKILL to every process without waiting. The logs are kept."""
@@ -145,11 +157,15 @@ class LocalWorkers:
             pools = [{name for name in self.processes if name.startswith(kind)} for kind in ("router", "verifier")]
             for pool in pools:
                 if pool and pool <= down:
-                    return (
-                        f"{', '.join(sorted(pool))}: exited and will not be restarted; see the logs in {self.log_dir}"
-                    )
+                    names = ", ".join(sorted(pool))
+                    cause = self._supervisor.children[min(pool)].detail
+                    return f"{names}: exited and will not be restarted; see the logs in {self.log_dir}\n{cause}"
             self._changed.clear()
             await self._changed.wait()
+
+    @property
+    def log_dir(self) -> Path:
+        return self._folder.path
 
     @property
     def spec(self) -> ClusterSpec:
@@ -205,12 +221,11 @@ class LocalWorkers:
     async def _start_services(self) -> None:
         await self._supervisor.start(*await self._prepare_workers())
 
-    def _run_task(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _run_task(self, name: str, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` until the cluster stops. If it raises, the cluster has failed."""
         task = asyncio.create_task(work, name=name)
         task.add_done_callback(lambda _: self._changed.set())
         self._tasks.append(task)
-        return task
 
     async def _start_cache(self) -> None:
         section = cast(CacheSection, self._configurations.of("cache", {}))
@@ -256,24 +271,16 @@ class LocalWorkers:
     def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
         config = self._configurations.of(service, values, self._defaults(service))
-        path = self._create_private_file(f"{name}.yaml")  # a Redis URL may contain a password
-        path.write_text(yaml.safe_dump(config.model_dump(mode="json")))
+        path = self._folder.add(f"{name}.yaml", yaml.safe_dump(config.model_dump(mode="json")))
         return ProcessSpec(
             name,
-            (*self.spec.commands[service], "--config", str(path)),
+            (*self.spec.commands[service], "--config", path),
             ready_timeout_s=self._planner.ready_timeout_s,
             restart=self.spec.restart,
             stop_stage=_STOP_STAGES[service],
             environment=self._planner.environments.get(name),
+            before_launch=self._folder.write_missing,
         )
-
-    def _make_log_dir(self) -> None:
-        if self.spec.log_dir is None:
-            self.log_dir = Path(tempfile.mkdtemp(prefix="paceline-"))
-            self._temporary = True
-        else:
-            self.log_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._supervisor.log_dir = self.log_dir
 
     def _write_token(self) -> None:
         """Pass the cluster token in a file, because other users can read command lines."""
@@ -281,14 +288,8 @@ class LocalWorkers:
             self.cluster_token_file = self._create_token_file("token")
 
     def _create_token_file(self, name: str) -> str:
-        path = self._create_private_file(name)
-        path.write_text(secrets.token_urlsafe(32))
-        return str(path.absolute())
-
-    def _create_private_file(self, name: str) -> Path:
-        path = self.log_dir / name
-        path.unlink(missing_ok=True)  # left by an earlier run
-        path.touch(mode=0o600, exist_ok=False)
+        path = self._folder.add(name, secrets.token_urlsafe(32))
+        self._folder.write_missing()
         return path
 
     def _on_change(self, name: str, state: ChildState, detail: str) -> None:
@@ -366,9 +367,7 @@ class LocalCluster(LocalWorkers):
         }
         values = {"start_timeout_s": self._planner.ready_timeout_s, "metrics_token_file": self._metrics_token_file}
         if self.spec.api_keys:
-            keys_file = self._create_private_file("api-keys.yaml")
-            keys_file.write_text(keys_file_text(self.spec.api_keys))
-            values["api_keys_file"] = str(keys_file.absolute())
+            values["api_keys_file"] = self._folder.add("api-keys.yaml", keys_file_text(self.spec.api_keys))
         return self._process_spec("router", pools | values)
 
 

@@ -50,8 +50,6 @@ SELF = "self"
 SELF_WEIGHTS = "int4"
 _MIN_CONTEXT_LENGTH = 16
 _MAX_NAME_CHARS = 256
-ROUTER_DRAIN_TIMEOUT_S = 2.0
-"""Short, because the user has pressed Ctrl-C and is waiting."""
 
 # Hidden-state drafters bundled with Paceline, by target model.
 SHIPPED = {"demo": Path(__file__).parents[1] / "drafters" / "shipped" / "SmolLM2-135M-Instruct-dspark"}
@@ -295,7 +293,6 @@ class Configurations:
                 "grpc_host": spec.host,
                 "grpc_port": spec.grpc_port,
                 "replicas": spec.routers,
-                "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S,
                 "model_aliases": self._model_aliases(),
                 **self._allocation().router_settings(),
             }

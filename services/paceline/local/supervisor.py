@@ -50,7 +50,12 @@ class Supervisor:
         self.children[spec.name] = child = Child(spec, self.log_dir / f"{spec.name}.log", self._observe)
         return child
 
+    def prepare_to_stop(self) -> None:
+        for child in self.children.values():
+            child.prepare_to_stop()
+
     async def stop(self) -> None:
+        self.prepare_to_stop()
         for stage in sorted({child.spec.stop_stage for child in self.children.values()}):
             members = [child for child in self.children.values() if child.spec.stop_stage == stage]
             await asyncio.gather(*(child.stop(self.grace_s) for child in members))

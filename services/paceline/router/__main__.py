@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from pathlib import Path
 from types import FrameType
 
 from paceline.config.loading import load
@@ -20,6 +21,7 @@ from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.runtime import command, process
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
+from paceline.runtime.folders import marked_in_use
 from paceline.runtime.heap import loading
 from paceline.runtime.ports import Reservation
 from paceline.types.errors import InvalidRequest, PacelineError
@@ -62,6 +64,7 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
         if config.health_port is not None:
             stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
         environment = stack.enter_context(RayEnvironment())
+        stack.enter_context(marked_in_use(Path(environment.folder)))
         stack.callback(_ignore_signals)
         with loading(collect=False):
             from paceline.router.serve.deployment import RayRouter  # noqa: PLC0415  # Ray reads os.environ on import
@@ -74,9 +77,9 @@ def _serve(config: RouterConfig, *, parent_holds_ports: bool) -> int:
         process.announce(
             "router", grpc_port.address, uuid.uuid4().hex, replicas[0].model_id, http=http_port.address, pids=pids
         )
-        while router.alive:
+        while not (failure := router.failure()):
             time.sleep(_POLL_S)
-    command.log_line("router", "Ray exited unexpectedly; its logs were deleted with its session folder")
+    command.log_line("router", failure)
     return EXIT_FAILED
 
 

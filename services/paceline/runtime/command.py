@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -98,12 +99,14 @@ def report_error(error: Exception) -> int:
 
 
 def log_line(service: str, line: str) -> None:
-    sys.stderr.write(f"paceline {service}: {line}\n")
-    sys.stderr.flush()
+    with suppress(OSError):  # the log's disk may be full
+        sys.stderr.write(f"paceline {service}: {line}\n")
+        sys.stderr.flush()
 
 
 def exit_now(code: int) -> NoReturn:
     """Exit immediately, so that a thread stuck in an engine or in Ray cannot block the exit."""
     logging.shutdown()
-    sys.stdout.flush()
+    with suppress(OSError):
+        sys.stdout.flush()
     os._exit(code)

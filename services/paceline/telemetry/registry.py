@@ -6,6 +6,9 @@ totals of all that share the folder, including killed ones: a new process contin
     0.numbers   the values; locked while the owning process is alive
     0.series    one line per series, in storage order: ["name", ["label value", …]]
 
+Recording never raises. While the files are missing or their disk is full, only the other processes' totals lack
+this one's.
+
 prometheus-client only formats these values (see ``exposition``). Its own metric objects are too slow for the per-round
 path: the four histogram updates of a three-token round take 1.5 µs here, 4.8 µs with the library, and 13 µs in the
 multiprocess mode that router replicas would need (0.26, labels already bound). That mode also cannot remove the series
@@ -19,15 +22,19 @@ import json
 import logging
 import mmap
 import os
+import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from paceline.runtime.folders import restore_private_folder
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.telemetry.metrics import METRICS, Kind, Metric
 
 log = logging.getLogger(__name__)
 
-MAX_VALUES = 1 << 16  # per process: 512 KiB, of which only the used pages take memory
+MAX_VALUES = 1 << 16  # per process: 512 KiB
 MAX_PROCESSES = 256  # that share a folder at one time
 _VALUE_BYTES = 8
 
@@ -86,7 +93,32 @@ class MetricRegistry:
         self._slices: dict[SeriesKey, slice] = {}
         self._retired: set[SeriesKey] = set()
         self._index: Path | None = None  # this process's .series file
-        self._values = _private_values(max_values) if folder is None else self._claim_file(folder)
+        self._is_index_stale = False
+        self._descriptor_path = ""  # leads to its .numbers file even after that is deleted
+        self._warn = RateLimitedLogger(log)
+        try:
+            self._values = _private_values(max_values) if folder is None else self._claim_file(folder)
+        except OSError as error:
+            self._warn("this process's metrics are not shared with the other replicas: %s", error)
+            self._values = _private_values(max_values)
+
+    def restore_files(self) -> None:
+        """Share the values again if their files were deleted or could not be written. Call this periodically."""
+        if self._index is None:
+            return
+        numbers = self._index.with_suffix(".numbers")
+        try:
+            if not os.path.lexists(numbers):
+                restore_private_folder(numbers.parent.parent)
+                restore_private_folder(numbers.parent)
+                numbers.symlink_to(self._descriptor_path)
+            if self._is_index_stale or not self._index.exists():
+                temporary = self._index.with_suffix(".new")  # other processes may be reading the index
+                temporary.write_text("".join(json.dumps(key) + "\n" for key in self._slices), encoding="utf-8")
+                temporary.replace(self._index)
+                self._is_index_stale = False
+        except OSError as error:
+            self._warn("the other replicas cannot read all of this process's metrics: %s", error)
 
     def scalar(self, metric: Metric, *labels: str) -> Scalar:
         """Return a series of a counter or a gauge. A new series starts at 0."""
@@ -119,9 +151,7 @@ class MetricRegistry:
                 log.error("metric storage is full; series %s of %s is not recorded", labels, metric.name)
                 return _private_values(metric.num_values)
             self._allocate(key)
-            if self._index is not None:
-                with self._index.open("a", encoding="utf-8") as index:
-                    index.write(json.dumps(key) + "\n")
+            self._append_to_index(key)
         return self._values[self._slices[key]]
 
     def _reuse_retired(self, key: SeriesKey) -> bool:
@@ -139,24 +169,38 @@ class MetricRegistry:
         self._num_values += METRICS[key[0]].num_values
         self._slices[key] = slice(start, self._num_values)
 
+    def _append_to_index(self, key: SeriesKey) -> None:
+        if self._index is None or self._is_index_stale:
+            return
+        try:
+            with self._index.open("r+", encoding="utf-8") as index:  # a new file would lack the earlier lines
+                index.seek(0, os.SEEK_END)
+                index.write(json.dumps(key) + "\n")
+        except OSError:
+            self._rewrite_index()
+
     def _rewrite_index(self) -> None:
-        if self._index is not None:
-            temporary = self._index.with_suffix(".new")  # other processes may be reading the index
-            temporary.write_text("".join(json.dumps(key) + "\n" for key in self._slices), encoding="utf-8")
-            temporary.replace(self._index)
+        self._is_index_stale = True
+        self.restore_files()
 
     def _claim_file(self, folder: Path) -> memoryview[float]:
         """Lock and map the first free file. Its counters continue and its gauges are reset."""
         folder.mkdir(parents=True, exist_ok=True)
         num_bytes = _VALUE_BYTES * self._max_values
         for number in range(MAX_PROCESSES):
-            fd = os.open(folder / f"{number}.numbers", os.O_RDWR | os.O_CREAT, 0o600)
+            path = folder / f"{number}.numbers"
+            if path.is_symlink():  # see ``restore_files``
+                continue
+            fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
             if not _try_lock(fd, fcntl.LOCK_EX):
                 os.close(fd)
                 continue
+            weakref.finalize(self, os.close, fd)
             os.ftruncate(fd, num_bytes)
+            if hasattr(os, "posix_fallocate"):  # on a full disk, a write to a sparse mapping kills the process
+                os.posix_fallocate(fd, 0, num_bytes)
             values = memoryview(mmap.mmap(fd, num_bytes)).cast("d")
-            os.close(fd)  # the mapping holds a duplicate descriptor, and with it the lock
+            self._descriptor_path = f"/proc/{os.getpid()}/fd/{fd}"
             self._index = folder / f"{number}.series"
             for key in _read_index(self._index):
                 self._allocate(key)
@@ -170,19 +214,25 @@ class MetricRegistry:
         if self._index is None:
             return
         for path in sorted(self._index.parent.glob("*.numbers")):
-            if path.stem == self._index.stem:
-                continue
-            keys = _read_index(path.with_suffix(".series"))
-            with path.open("rb") as file:
-                data = file.read(_VALUE_BYTES * sum(METRICS[name].num_values for name, _ in keys))
-                is_alive = not _try_lock(file.fileno(), fcntl.LOCK_SH)
-            stored = memoryview(data[: len(data) // _VALUE_BYTES * _VALUE_BYTES]).cast("d")
-            for key in keys:
-                metric = METRICS[key[0]]
-                values = list(stored[: metric.num_values])
-                stored = stored[metric.num_values :]
-                if len(values) == metric.num_values and (is_alive or metric.kind is not Kind.GAUGE):
-                    yield key, values
+            if path.stem != self._index.stem:
+                with suppress(OSError):  # it was deleted
+                    yield from _read_process(path)
+
+
+def _read_process(path: Path) -> Iterator[tuple[SeriesKey, list[float]]]:
+    if not path.is_file():  # the link of a process that has exited
+        return
+    keys = _read_index(path.with_suffix(".series"))
+    with path.open("rb") as file:
+        data = file.read(_VALUE_BYTES * sum(METRICS[name].num_values for name, _ in keys))
+        is_alive = not _try_lock(file.fileno(), fcntl.LOCK_SH)
+    stored = memoryview(data[: len(data) // _VALUE_BYTES * _VALUE_BYTES]).cast("d")
+    for key in keys:
+        metric = METRICS[key[0]]
+        values = list(stored[: metric.num_values])
+        stored = stored[metric.num_values :]
+        if len(values) == metric.num_values and (is_alive or metric.kind is not Kind.GAUGE):
+            yield key, values
 
 
 def _private_values(count: int) -> memoryview[float]:

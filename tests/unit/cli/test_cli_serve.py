@@ -85,6 +85,8 @@ def test_a_second_cluster_needs_no_grpc_port():
         ("/no/model --api-key=a secret", "Expected one model"),
         ("/no/model --model other", "Expected one model"),
         ("--api-key secret /no/model", "Put MODEL first"),
+        ("--host 0.0.0.0 --api-key secret/model", "an unset shell variable"),
+        ("--api-key secret/model --set router.grpc_host=0.0.0.0", "an unset shell variable"),
         ("/no/model --served-model-name ''", "printable characters"),
         ("/no/model --max-model-len 1.5K", "a number of tokens"),
         ("/no/model --max-model-len 0", "at least 16"),

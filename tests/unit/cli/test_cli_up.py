@@ -76,8 +76,9 @@ def test_a_signal_stops_everything_in_order(tmp_path: Path, number: signal.Signa
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_inherited_ignored_signals_stay_ignored(tmp_path: Path, number: signal.Signals) -> None:
     with up(tmp_path, ignored=number) as (process, _):
-        process.send_signal(number)
-        process.send_signal(signal.SIGTERM)  # obeyed as the first one: a second one kills, with code 1
+        ignored = re.search(r"SigIgn:\s*(\w+)", Path(f"/proc/{process.pid}/status").read_text())[1]
+        assert int(ignored, 16) & 1 << (number - 1)
+        process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=PATIENCE_S)
     assert (process.returncode, out) == (0, "")
     assert err.count(": stopped") == 3

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -83,3 +84,39 @@ def test_worker_churn_reuses_retired_storage(tmp_path: Path) -> None:
         registry.scalar(metrics.LINK_LOSSES, "draft", str(worker)).inc()
         registry.scalar(metrics.LOST_ROUNDS).inc()
     assert other.totals() == {(metrics.LINK_LOSSES.name, ("draft", "9")): [1], (metrics.LOST_ROUNDS.name, ()): [10]}
+
+
+@pytest.mark.parametrize("deleted", ["*.series", "*.numbers", "the folder"])
+def test_totals_survive_deleted_files(tmp_path: Path, deleted: str) -> None:
+    folder = tmp_path / "host" / "metrics"
+    registries = [MetricRegistry(folder) for _ in range(2)]
+    counters = [registry.scalar(TOKENS, "old") for registry in registries]
+    for path in folder.glob(deleted):
+        path.unlink()
+    if deleted == "the folder":
+        shutil.rmtree(folder.parent)
+    for registry, counter in zip(registries, counters, strict=True):
+        registry.scalar(RUNNING).set(5)
+        registry.restore_files()
+        counter.inc()
+    for registry in (*registries, MetricRegistry(folder)):
+        assert registry.totals() == {(TOKENS.name, ("old",)): [2], (RUNNING.name, ()): [10]}
+
+
+def test_a_full_disk_only_delays_sharing(tmp_path: Path) -> None:
+    registry, other = MetricRegistry(tmp_path), MetricRegistry(tmp_path)
+    (tmp_path / "0.series").unlink()
+    for name in ("0.series", "0.new"):
+        (tmp_path / name).symlink_to("/dev/full")
+    registry.scalar(TOKENS, "m").inc()
+    assert registry.totals() == {(TOKENS.name, ("m",)): [1]}
+    (tmp_path / "0.new").unlink()
+    registry.restore_files()
+    assert other.totals() == registry.totals()
+
+
+def test_an_unusable_folder_leaves_the_values_private(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    registry = MetricRegistry(tmp_path / "file" / "metrics")
+    registry.scalar(RUNNING).set(1)
+    assert registry.totals() == {(RUNNING.name, ()): [1]}

@@ -76,7 +76,13 @@ class AutoscaledCluster(LocalCluster):
             await asyncio.to_thread(self.prepare, lambda line: None)
         await super().start()
 
+    def prepare_to_stop(self) -> None:
+        super().prepare_to_stop()
+        if self._own_registry is not None:
+            self._own_registry.prepare_to_stop()
+
     async def stop(self) -> None:
+        self.prepare_to_stop()
         await self._scaling.aclose()
         await super().stop()
         if self._own_registry is not None:
@@ -164,7 +170,7 @@ class AutoscaledCluster(LocalCluster):
         address = await self._scaling.enter_async_context(serving(config, scaler.render_metrics))
         self.metrics_url = f"http://{address}/metrics"
         self._scaling.push_async_callback(self._pools.close)
-        self._scaling.callback(self._run_task("autoscaler", scaler.run()).cancel)
+        self._run_task("autoscaler", scaler.run())
         self._observe("autoscaler", ChildState.READY, self._summary())
 
     async def _replace_draft_workers(self) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import gc
+import logging
 import uuid
+from functools import partial
 from pathlib import Path
 
 from paceline.config.router import RouterConfig
@@ -16,6 +18,9 @@ from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.text.pool import TextPool
+from paceline.types.facts import RequestFact
+
+log = logging.getLogger(__name__)
 
 
 def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_folder: Path | None = None) -> Replica:
@@ -23,7 +28,8 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
     keys = load_keys(config)
     tracing = setup(config.telemetry, "router", uuid.uuid4().hex)
     spans = OtelRouterSpans(tracing) if tracing.enabled else None
-    metrics = RouterMetrics(MetricRegistry(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
+    registry = MetricRegistry(metrics_folder if config.telemetry.metrics else None)
+    metrics = RouterMetrics(registry, config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:
         if metrics is None:
@@ -35,10 +41,26 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
                 spans=spans,
                 texts=texts,
                 on_round=metrics.rounds_ended,
-                on_request=metrics.request_ended,
+                on_request=partial(_record_request, metrics),
             )
         )
 
     gc.freeze()  # Ray's modules are permanent, and scanning them would stall every request
     gc.set_threshold(GC_THRESHOLD)
-    return Replica(config, grpc_port, http_port, connect, metrics, keys=keys, on_stop=tracing.shutdown)
+    return Replica(
+        config,
+        grpc_port,
+        http_port,
+        connect,
+        metrics,
+        keys=keys,
+        on_check=registry.restore_files,
+        on_stop=tracing.shutdown,
+    )
+
+
+def _record_request(metrics: RouterMetrics, fact: RequestFact) -> None:
+    try:
+        metrics.request_ended(fact)
+    except Exception:  # the response is complete, and must not fail now
+        log.exception("internal error while recording a request")

@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 APPLICATION = "router"
 _CALL_TIMEOUT_S = 10.0
 _SERVE_STOP_S = 30.0  # the longest that one serve.shutdown() waits for the replicas
+_REPLACE_TIMEOUT_S = 60.0  # the longest time without any replica
 _POLL_S = 0.1
 _OBJECT_STORE_BYTES = 80 << 20  # Ray's minimum is 75 MiB; Paceline stores nothing in it
 _MAX_ERROR_CHARS = 300
@@ -53,21 +54,30 @@ class ServedRouter:
 
         ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
         """
-        with loading(collect=False):
-            from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # the host does not need it
         _log_to(log_path)
-        ray_patches.keep_serve_on_loopback()
-        self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
-        await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
+        try:
+            with loading(collect=False):
+                from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # the host does not need it
+            ray_patches.keep_serve_on_loopback()
+            self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
+            await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
+        except Exception:
+            log.exception("a replica failed to start")  # Serve reports it only in its session folder
+            raise
 
     async def check_health(self) -> None:
-        self._replica.check()
+        try:
+            self._replica.check()
+        except Exception:
+            log.exception("a replica is unhealthy")
+            raise
 
     async def status(self) -> ReplicaStatus:
         return self._replica.status()
 
     async def __del__(self) -> None:
-        await self._replica.stop()
+        if hasattr(self, "_replica"):  # Serve also calls this after a failed constructor
+            await self._replica.stop()
 
 
 class RayRouter:
@@ -82,6 +92,10 @@ class RayRouter:
         self._environment = environment
         self._stop_timeout_s = config.drain_timeout_s + 2 * ABORT_GRACE_S  # per replica
         self._daemons: list[int] = []
+        self._sockets: list[Path] = []  # through which new processes join Ray
+        self._handle: Any = None
+        self._replica_pids: set[int] = set()
+        self._served_at = 0.0  # when a replica was last seen
 
     def start(self) -> list[ReplicaStatus]:
         """Return once every replica has a verifier. Raises RayStartError, or Unavailable if the replicas fail."""
@@ -91,7 +105,10 @@ class RayRouter:
         except Exception as error:  # Ray raises many built-in exception types
             detail = " ".join((str(error) or repr(error)).split())[:_MAX_ERROR_CHARS]
             raise RayStartError(f"Ray did not start (the machine may be overloaded): {detail}") from error
-        return self._start_replicas(deadline)
+        replicas = self._start_replicas(deadline)
+        self._replica_pids = {replica.pid for replica in replicas}
+        self._served_at = time.monotonic()
+        return replicas
 
     def _start_ray(self) -> None:
         handler = signal.getsignal(signal.SIGTERM)
@@ -110,6 +127,7 @@ class RayRouter:
             )
         signal.signal(signal.SIGTERM, handler)  # ray.init installs a handler that aborts the process
         self._daemons = _child_daemons()
+        self._sockets = list(Path(self._environment.ray_folder).glob("session_[0-9]*/sockets/*"))
         logging.getLogger("ray.serve").setLevel(logging.WARNING)
         ray_patches.poll_serve_every(_POLL_S)
         ray_patches.skip_disassembly()
@@ -136,19 +154,16 @@ class RayRouter:
             folder=f"{self._environment.folder}/metrics",
         )
         try:
-            handle = serve.run(application, name=APPLICATION, route_prefix=None)
+            self._handle = serve.run(application, name=APPLICATION, route_prefix=None)
         except RuntimeError as error:
             raise Unavailable(f"the router's replicas did not start: {error}") from error
-        return self._await_verifiers(handle, deadline)
+        return self._await_verifiers(deadline)
 
-    def _await_verifiers(self, handle: Any, deadline: float) -> list[ReplicaStatus]:
+    def _await_verifiers(self, deadline: float) -> list[ReplicaStatus]:
         """Poll whichever replica Serve picks, until each has reported a verifier."""
         ready: dict[int, ReplicaStatus] = {}
         while len(ready) < self._config.replicas:
-            try:
-                status = handle.status.remote().result(timeout_s=_CALL_TIMEOUT_S)
-            except TimeoutError:
-                status = ReplicaStatus(0, "a replica has not responded yet", "")
+            status = self._any_status() or ReplicaStatus(0, "a replica has not responded yet", "")
             if not status.unready_reason:
                 ready[status.pid] = status
             elif time.monotonic() > deadline:
@@ -159,14 +174,48 @@ class RayRouter:
                 time.sleep(_POLL_S)
         return list(ready.values())
 
+    def _any_status(self) -> ReplicaStatus | None:
+        response = self._handle.status.remote()
+        try:
+            status: ReplicaStatus = response.result(timeout_s=_CALL_TIMEOUT_S)
+        except TimeoutError:
+            response.cancel()
+            return None
+        return status
+
+    def failure(self) -> str:
+        """Return why only a new host process can restore service, or an empty string. Call this periodically."""
+        if not self.alive:
+            return "Ray exited unexpectedly; its logs were deleted with its session folder"
+        self._replica_pids = set(filter(_is_running, self._replica_pids))
+        if len(self._replica_pids) < self._config.replicas:
+            if not self._can_start_processes:
+                return f"a replica exited, and Ray cannot replace it because {self._environment.folder} was cleaned"
+            with contextlib.suppress(Exception):  # Serve raises many types while it replaces a replica
+                if (status := self._any_status()) is not None:
+                    self._replica_pids.add(status.pid)
+        if self._replica_pids:
+            self._served_at = time.monotonic()
+        if time.monotonic() - self._served_at > _REPLACE_TIMEOUT_S:
+            return f"no replica has run for {_REPLACE_TIMEOUT_S:g} s; see the errors above"
+        return ""
+
     @property
     def alive(self) -> bool:
         """Whether Ray's daemons are running. No replica survives long without them."""
         return all(_daemon_parent(pid) is not None for pid in self._daemons)
 
+    @property
+    def _has_nothing_to_drain(self) -> bool:
+        return not self._replica_pids and not self._can_start_processes
+
+    @property
+    def _can_start_processes(self) -> bool:
+        return all(map(os.path.exists, self._sockets))
+
     def stop(self) -> None:
         """Drain the replicas and shut Ray down. A dying Ray would hang, so it is left to the reaper."""
-        if not self.alive:
+        if not self.alive or self._has_nothing_to_drain:
             return
         with contextlib.redirect_stderr(io.StringIO()):  # Ray reports the controller's expected exit as an error
             if ray.is_initialized():
@@ -174,6 +223,14 @@ class RayRouter:
                     with contextlib.suppress(Exception):
                         serve.shutdown()  # type: ignore[no-untyped-call]
             ray.shutdown()
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError:
+        return False
+    return True
 
 
 def _child_daemons() -> list[int]:

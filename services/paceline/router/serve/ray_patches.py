@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import signal
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -21,6 +22,8 @@ from ray._private import node as ray_node
 from ray._private import services as ray_services
 from ray._private import utils as ray_utils
 from ray.serve._private import client as serve_client
+
+from paceline.router.serve.reaper import STOP_SIGNALS
 
 node: Any = ray_node  # untyped, because its Node class is replaced below
 raylet: Any = _raylet
@@ -41,6 +44,9 @@ class _MinimalNode(node.Node):  # type: ignore[misc]
     def start_log_monitor(self) -> None: ...
 
     def start_api_server(self, **options: Any) -> None: ...
+
+    def _kill_process_type(self, process_type: str, **options: Any) -> None:
+        super()._kill_process_type(process_type, **options | {"allow_graceful": False})  # SIGTERM is blocked
 
     def start_raylet(self, *arguments: Any, **options: Any) -> None:
         for name in _AGENT_PORTS:  # the raylet waits for them
@@ -70,8 +76,23 @@ def keep_serve_on_loopback() -> None:
     replica.add_port_to_grpc_server = lambda server, _address: add_port(server, "127.0.0.1:0")
 
 
-def minimal_head() -> contextlib.AbstractContextManager[None]:
-    return _replaced(node, "Node", _MinimalNode)
+@contextlib.contextmanager
+def minimal_head() -> Iterator[None]:
+    """Ray's processes also inherit blocked stop signals. They would exit at once, while the host drains replicas."""
+    start_process = ray_services.start_ray_process
+
+    def start_without_signals(*arguments: Any, **options: Any) -> Any:
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            return start_process(*arguments, **options)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+    with (
+        _replaced(node, "Node", _MinimalNode),
+        _replaced(ray_services, "start_ray_process", start_without_signals),
+    ):
+        yield
 
 
 @contextlib.contextmanager

@@ -18,11 +18,14 @@ from contextlib import suppress
 from pathlib import Path
 
 MARKER_VARIABLE = "PACELINE_ROUTER_HOME"  # holds the folder in every process that Ray starts for the host
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # a service manager may send these to every process
 KILL_TIMEOUT_S = 5.0
 POLL_S = 0.05
 
 
 def main(folder: str) -> None:
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
     host = os.getppid()
     if os.fork():  # detach, so that killing the host's process tree spares the reaper
         os._exit(0)

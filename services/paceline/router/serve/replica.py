@@ -40,9 +40,11 @@ class Replica:
         metrics: RouterMetrics | None = None,
         *,
         keys: Keys | None = None,
+        on_check: Callable[[], object] = lambda: None,  # upkeep, with each health check
         on_stop: Callable[[], object] = lambda: None,
     ) -> None:
         self._config = config
+        self._on_check = on_check
         self._on_stop = on_stop
         self._certificates = Certificates.of(config.ingress_tls, "ingress_tls")
         self._health_servers = health_servers(config.grpc_host, config.health_port)
@@ -109,6 +111,7 @@ class Replica:
 
     def check(self) -> None:
         """Raise if this replica should be replaced."""
+        self._on_check()
         if self._backend.failure is not None:
             raise RuntimeError("connecting to the workers failed") from self._backend.failure
         if self._http is None or not self._http.serving:

@@ -18,6 +18,7 @@ from paceline.runtime import command, process
 from paceline.runtime.heap import loading, release_free_memory
 from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
+from paceline.runtime.stop_order import wait_for_turn
 from paceline.runtime.trust import Trust, metrics_token
 from paceline.runtime.worker.service import WorkerService
 from paceline.types.errors import PacelineError
@@ -128,6 +129,7 @@ async def serve_until_stopped(
 async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore, drain_timeout_s: float) -> None:
     """Drain on the first signal. Return when no session is left, after the timeout, or on a second signal."""
     await signals.acquire()
+    await wait_for_turn(signals)
 
     async def drained() -> None:
         async for _ in service.drain():
