@@ -48,7 +48,8 @@ NGRAM = DrafterOption("ngram", "ngram")
 def cluster_of(words: list[str]) -> tuple[ClusterSpec, Configurations]:
     assert words[:2] == ["paceline", "up"]
     fields = up.command.make_context("up", words[2:]).params
-    spec = ClusterSpec(**{name: fields[name] for name in fields.keys() - {"restart", "demo", "measure", "no_color"}})
+    names = fields.keys() - {"restart", "autoscale", "demo", "measure", "no_color"}
+    spec = ClusterSpec(**{name: fields[name] for name in names})
     configs = Configurations(spec)
     configs.check()
     return spec, configs
