@@ -81,11 +81,12 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of speculative rounds miss their draft deadline."
           action: Add draft workers, or choose a faster drafter.
+      # Lookups and predicted outputs are exempt: their acceptance depends on the traffic, and there is nothing to repair.
       - alert: PacelineDraftsRejected
         expr: |
-          sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[30m]))
+          sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate="accepted", drafter!~"ngram|continuation|prediction"}[30m]))
             / sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[30m])) < 0.2
-          or sum by (namespace, drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted"}[30m]))
+          or sum by (namespace, drafter) (rate(paceline_late_draft_verdicts_total{verdict="accepted", drafter!~"ngram|continuation|prediction"}[30m]))
             / sum by (namespace, drafter) (rate(paceline_late_draft_verdicts_total[30m])) < 0.2
         for: 30m
         labels: {severity: ticket}
@@ -105,3 +106,37 @@ groups:
         annotations:
           summary: The guardrails file is refused on {{ $labels.instance }}, so the last valid rules stay in force.
           action: Run `paceline status` for the error, correct the file, and confirm with `paceline guardrails check`.
+      # The window also catches a server that keeps coming and going. A failover of under a minute raises no alert.
+      - alert: PacelineRedisUnavailable
+        expr: max by (namespace, use) (max_over_time(paceline_redis_unavailable[1m])) == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: Redis is unavailable for {{ $labels.use }}.
+          action: Search the services' logs for "without Redis" to see the error. Meanwhile routers share no state, and workers cannot register there.
+      # The window exempts a pool that follows a rising load.
+      - alert: PacelineScalingStuck
+        expr: |
+          max by (namespace, deployment) (min_over_time(paceline_autoscaler_desired_replicas[5m]))
+            - max by (namespace, deployment) (paceline_autoscaler_ready_replicas) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.deployment }} lacks {{ $value }} of its desired workers."
+          action: Look for pending or crashing workers, and for exhausted GPUs or quotas. In `export` mode, check the HPA or KEDA.
+      - alert: PacelineAutoscalerBlocked
+        expr: sum by (namespace, reason) (rate(paceline_autoscaler_decisions_total{reason=~"api_error|other_owner|fallback|budget"}[5m])) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: The autoscaler cannot follow the load, for the reason {{ $labels.reason }}.
+          action: Its log explains each decision. Check its Role (api_error), a competing HPA (other_owner), its access to metrics (fallback), or its GPU budget.
+      - alert: PacelineNoAutoscaler
+        expr: |
+          count by (namespace) (last_over_time(paceline_autoscaler_leader[6h]))
+            unless sum by (namespace) (paceline_autoscaler_leader) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: No autoscaler leads, so the pools keep their sizes.
+          action: Check that it runs and can update its Lease. If you removed it, this alert ends after six hours.

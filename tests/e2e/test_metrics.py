@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from pathlib import Path
 
 import httpx
 import pytest
-import yaml
 from paceline.telemetry import metrics
 from paceline_client import AsyncClient, Generation, Speculation
 from prometheus_client.parser import text_string_to_metric_families
 
-from bench.lib.ports import free_port
 from tests.e2e.conftest import FALLING_BACK, MAX_SESSIONS
 from tests.e2e.hosting import HostedCluster, logs_on_failure
+from tests.e2e.prometheus import metrics_addresses, prometheus_server
 from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
-from tests.installed import program
 from tests.promtool import run_promtool
 from tests.unit.telemetry.test_metrics import dashboard
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
-
-
-def metrics_addresses(hosted: HostedCluster) -> dict[str, str]:
-    """Return the host:port at which each service exposes its metrics."""
-    workers = {name.partition("-")[0]: info.admin for name, info in hosted.cluster.processes.items() if info.admin}
-    return {"router": hosted.http.rpartition("/")[2], **workers}
 
 
 async def scrape(address: str) -> str:
@@ -90,42 +82,13 @@ async def test_metrics_match_the_totals_of_the_responses(fake_cluster: HostedClu
         run_promtool("check", "metrics", stdin=text)
 
 
-@asynccontextmanager
-async def prometheus_server(folder: Path, addresses: dict[str, str]) -> AsyncIterator[httpx.AsyncClient]:
-    """Start a Prometheus that scrapes these addresses, and yield a client for it."""
-    address = f"127.0.0.1:{free_port()}"
-    jobs = [{"job_name": name, "static_configs": [{"targets": [target]}]} for name, target in addresses.items()]
-    config = folder / "prometheus.yaml"
-    config.write_text(yaml.safe_dump({"global": {"scrape_interval": "500ms"}, "scrape_configs": jobs}))
-    command = (program("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={folder}/data")
-    with (folder / "log").open("wb") as log:
-        process = await asyncio.create_subprocess_exec(*command, f"--web.listen-address={address}", stderr=log)
-    try:
-        async with httpx.AsyncClient(base_url=f"http://{address}", timeout=PATIENCE_S) as client:
-            yield client
-    finally:
-        process.terminate()
-        await bounded(process.wait())
-
-
 async def test_every_panel_of_the_dashboard_has_data(lockstep_cluster: HostedCluster, tmp_path: Path) -> None:
     async with (
         logs_on_failure(lockstep_cluster.log_tails),
         prometheus_server(tmp_path, metrics_addresses(lockstep_cluster)) as prometheus,
     ):
-
-        async def num_series(query: str) -> int:
-            response = await prometheus.get("/api/v1/query", params={"query": query})
-            return len(response.raise_for_status().json()["data"]["result"])
-
-        async def scraped() -> bool:
-            try:
-                return await num_series("up == 1") == 3
-            except httpx.HTTPError:  # it is starting: not listening yet, then 503
-                return False
-
-        await until(scraped, "Prometheus to scrape every service", (tmp_path / "log").read_text)
-        empty = [query.replace("$__rate_interval", "5m") for query in dashboard()]
+        # This cluster has no autoscaler or Redis. test_alerts.py covers their panels.
+        empty = [query for query in dashboard() if not re.search(r"paceline_(autoscaler|redis)_", query)]
 
         async def all_have_data() -> bool:
             await generate_many(lockstep_cluster, 4)
@@ -137,7 +100,7 @@ async def test_every_panel_of_the_dashboard_has_data(lockstep_cluster: HostedClu
             async with httpx.AsyncClient(base_url=lockstep_cluster.http, timeout=PATIENCE_S) as http:
                 warned = {"input": PROMPT, "max_output_tokens": 1, "tools": [{"type": "web_search"}]}
                 (await http.post("/v1/responses", json=warned)).raise_for_status()
-            empty[:] = [query for query in empty if not await num_series(query)]
+            empty[:] = [query for query in empty if not await prometheus.series(query)]
             return not empty
 
         await until(all_have_data, "every query to have data", lambda: "\n".join(empty))

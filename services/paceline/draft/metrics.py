@@ -7,6 +7,7 @@ from functools import cache
 from importlib import metadata
 
 from paceline.draft.worker import DraftWorker
+from paceline.redis_client.availability import unavailable_by_use
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
@@ -53,4 +54,6 @@ class DraftMetrics:
     def text(self) -> str:
         self._sessions.set(self._worker.sessions)
         self._kv_tokens.set(self._used_kv_tokens())
+        for use, is_unavailable in unavailable_by_use().items():
+            self._registry.scalar(metrics.REDIS_UNAVAILABLE, use).set(is_unavailable)
         return render("draft", self._registry.totals())

@@ -24,6 +24,7 @@ from redis.asyncio.cluster import ClusterNode
 from redis.exceptions import ResponseError, SlotNotCoveredError
 
 from paceline.redis_client.address import Address, ServerRejectedError, as_os_error, error_text
+from paceline.redis_client.availability import enrol
 from paceline.redis_client.bulk import Buffer, BulkConnection, BulkReply
 from paceline.redis_client.discovery import discover
 from paceline.redis_client.locator import Location, PrimaryLocator
@@ -35,6 +36,7 @@ BUDGET_S = 0.2
 DISCOVERY_TIMEOUT_S = 2.0
 MIN_NODE_TIMEOUT_S = 0.5  # after this long, or one budget if that is longer, a refresh tries the next node
 CHECK_INTERVAL_S = 1.0  # has no backoff, which would add to the duration of every failover
+IDLE_PING_INTERVAL_S = 5.0  # without pings, an outage would show only with the next request
 REFUSAL_SHOWN_S = 5.0  # how long an error reply stays in the status
 OUTAGE_LOG_INTERVAL_S = 10.0  # bounds the log of a server that keeps coming and going
 MAX_PIPELINES = 8  # concurrent pipelines, and hence redis-py connections, per shard
@@ -66,6 +68,7 @@ class Shard:
         self.failure = ""  # why it is considered down; empty while it is up
         self.pipeline_slots = asyncio.Semaphore(MAX_PIPELINES)
         self.last_reply_at = -math.inf
+        self.last_ping_at = time.monotonic()
         self.closed = False
         self._idle: list[BulkConnection] = []  # at most one per thread
 
@@ -110,7 +113,7 @@ class RedisClient:
         url: see ``address.URL_FORMS``. For a Cluster it may name any node.
         budget_s: the time limit of one ``execute`` or ``execute_bulk`` call.
         max_pause_s: shortens the interval between attempts to reconnect.
-        purpose: the prefix of log lines.
+        purpose: the prefix of log lines, and the label ``use`` of the availability gauge.
     """
 
     def __init__(
@@ -143,6 +146,7 @@ class RedisClient:
         except InvalidRequest as error:
             self._error = str(error)
             log.warning("%s; continuing without Redis", error)
+        enrol(purpose, self)
 
     async def start(self) -> bool:
         """Discover the servers and log configuration problems. Return whether any is known."""
@@ -154,6 +158,12 @@ class RedisClient:
     @property
     def is_cluster(self) -> bool:
         return isinstance(self._redis, RedisCluster)
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether a server is known to be down or to refuse commands, or the URL is unusable."""
+        is_known = self._checked.is_set() or self._address is None
+        return is_known and not self._closed.is_set() and bool(self._trouble())
 
     def state(self) -> CacheTier:
         self._start_watcher()
@@ -332,12 +342,33 @@ class RedisClient:
         async with contextlib.aclosing(PrimaryLocator(address)) as locator:
             while not self._closed.is_set():
                 next_check_at = time.monotonic() + self._check_interval_s
+                await asyncio.gather(*map(self._ping_if_idle, self._shards))
                 await self._check(locator)
                 self._log_transition()
                 self._checked.set()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(next_check_at - time.monotonic()):
                         await self._closed.wait()
+
+    async def _ping_if_idle(self, name: str) -> None:
+        """If the server is silent, make the next check examine it."""
+        shard = self._shards[name]
+        now = time.monotonic()
+        if shard.failure or self._error or now < max(shard.last_reply_at, shard.last_ping_at) + IDLE_PING_INTERVAL_S:
+            return
+        shard.last_ping_at = now
+        server = self._redis.get_node(node_name=name) if isinstance(self._redis, RedisCluster) else self._redis
+        if server is None:  # the node has left the Cluster
+            self._stale = True
+            return
+        try:
+            with as_os_error(), contextlib.suppress(ResponseError):  # a refusal is a response too
+                async with asyncio.timeout(min(self._node_timeout_s, DISCOVERY_TIMEOUT_S)), shard.pipeline_slots:
+                    await server.execute_command("PING")
+        except OSError as error:
+            self._stale = True
+            if self.is_cluster:  # a refresh probes only the failed nodes
+                shard.failure = str(error) or "timed out"
 
     async def _check(self, locator: PrimaryLocator) -> None:
         broken = self._stale or bool(self._error) or any(shard.failure for shard in self._shards.values())

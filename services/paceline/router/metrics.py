@@ -14,6 +14,7 @@ from functools import cache, partial
 from importlib import metadata
 
 from paceline.config.router import VllmNames
+from paceline.redis_client.availability import unavailable_by_use
 from paceline.router.rounds.counters import WorkerState
 from paceline.router.router import Router
 from paceline.runtime.breaker import BreakerState
@@ -186,6 +187,8 @@ class RouterMetrics:
         for rule, event, count in stats.oversight.rulings:
             scalar(metrics.GUARDRAIL_DECISIONS, rule, event).advance_to(count)
         scalar(metrics.GUARDRAIL_RULES_VALID).set(0 if stats.guardrails and stats.guardrails.refusal else 1)
+        for use, is_unavailable in unavailable_by_use().items():
+            scalar(metrics.REDIS_UNAVAILABLE, use).set(is_unavailable)
         if departed := self._workers.keys() - {state.address for state in stats.workers}:
             self._workers = {address: series for address, series in self._workers.items() if address not in departed}
             self._registry.retire(lambda key: _worker_of(key) in departed)

@@ -53,6 +53,14 @@ BUILD_INFO = _gauge(
     merge_by_max=True,
     services=("router", "verifier", "draft"),
 )
+REDIS_UNAVAILABLE = _gauge(
+    "paceline_redis_unavailable",
+    "1 while Redis is down or refuses commands, otherwise 0, for each use of it, such as registry, cache or budgets.",
+    "max by (use) (paceline_redis_unavailable)",
+    ("use",),
+    merge_by_max=True,
+    services=("router", "verifier", "draft"),
+)
 
 # Requests -------------------------------------------------------------------------------------------------------------
 

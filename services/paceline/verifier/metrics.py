@@ -7,6 +7,7 @@ from importlib import metadata
 from typing import Any
 
 from paceline.prefix_cache.tiers import TieredCache
+from paceline.redis_client.availability import unavailable_by_use
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
@@ -56,4 +57,6 @@ class VerifierMetrics:
                     self._cache_bytes.set(count)
                 else:
                     self._cache_events(tier, event).advance_to(count)
+        for use, is_unavailable in unavailable_by_use().items():
+            self._registry.scalar(metrics.REDIS_UNAVAILABLE, use).set(is_unavailable)
         return render("verifier", self._registry.totals())

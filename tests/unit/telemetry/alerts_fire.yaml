@@ -29,15 +29,21 @@ tests:
     input_series:
       - {series: 'paceline_draft_tokens_total{drafter="ngram", fate="accepted"}', values: "0+10x80"}
       - {series: 'paceline_draft_tokens_total{drafter="ngram", fate="rejected"}', values: "0+90x80"}
+      - {series: 'paceline_draft_tokens_total{drafter="prediction", fate="accepted"}', values: "0+10x80"}
+      - {series: 'paceline_draft_tokens_total{drafter="prediction", fate="rejected"}', values: "0+90x80"}
+      - {series: 'paceline_late_draft_verdicts_total{drafter="continuation", verdict="accepted"}', values: "0+10x80"}
+      - {series: 'paceline_late_draft_verdicts_total{drafter="continuation", verdict="rejected"}', values: "0+90x80"}
+      - {series: 'paceline_draft_tokens_total{drafter="dspark", fate="accepted"}', values: "0+10x80"}
+      - {series: 'paceline_draft_tokens_total{drafter="dspark", fate="rejected"}', values: "0+90x80"}
       - {series: 'paceline_draft_tokens_total{drafter="model", fate="accepted"}', values: "0+50x80"}
       - {series: 'paceline_draft_tokens_total{drafter="model", fate="rejected"}', values: "0+50x80"}
     alert_rule_test:
       - eval_time: 75m
         alertname: PacelineDraftsRejected
         exp_alerts:
-          - exp_labels: {severity: ticket, drafter: ngram}
+          - exp_labels: {severity: ticket, drafter: dspark}
             exp_annotations:
-              summary: The target accepts 10% of what drafter ngram proposes.
+              summary: The target accepts 10% of what drafter dspark proposes.
               action: Train a drafter on this traffic (`paceline train`), or choose another drafter.
   - name: a drafter is too poor to be verified
     interval: 1m
@@ -103,3 +109,44 @@ tests:
               summary: The guardrails file is refused on a, so the last valid rules stay in force.
               action: Run `paceline status` for the error, correct the file, and confirm with `paceline guardrails check`.
       - {eval_time: 10m, alertname: PacelineGuardrailsRefused}
+  - name: Redis fails over, stays down, or comes and goes
+    interval: 20s
+    input_series:
+      - {series: 'paceline_redis_unavailable{use="cache"}', values: "0 1 1 0x12"}
+      - {series: 'paceline_redis_unavailable{use="budgets", instance="a"}', values: "0 1x14"}
+      - {series: 'paceline_redis_unavailable{use="budgets", instance="b"}', values: "0x15"}
+      - {series: 'paceline_redis_unavailable{use="registry"}', values: "0 1 0 1 0 1 0 1 0 1 0 1 0 1 0"}
+    promql_expr_test:
+      - eval_time: 4m
+        expr: max by (use) (max_over_time(ALERTS{alertname="PacelineRedisUnavailable", alertstate="firing"}[1h]))
+        exp_samples:
+          - {labels: '{use="budgets"}', value: 1}
+          - {labels: '{use="registry"}', value: 1}
+  - name: a pool is stuck, while others start slowly or follow a rising load
+    interval: 1m
+    input_series:
+      - {series: 'paceline_autoscaler_desired_replicas{deployment="stuck"}', values: "2 5x30"}
+      - {series: 'paceline_autoscaler_ready_replicas{deployment="stuck"}', values: "2 3x30"}
+      - {series: 'paceline_autoscaler_desired_replicas{deployment="slow"}', values: "2 5x30"}
+      - {series: 'paceline_autoscaler_ready_replicas{deployment="slow"}', values: "2x12 5x18"}
+      - {series: 'paceline_autoscaler_desired_replicas{deployment="rising"}', values: "4+1x30"}
+      - {series: 'paceline_autoscaler_ready_replicas{deployment="rising"}', values: "2+1x30"}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: max by (deployment) (max_over_time(ALERTS{alertname="PacelineScalingStuck", alertstate="firing"}[1h]))
+        exp_samples:
+          - {labels: '{deployment="stuck"}', value: 1}
+  - name: autoscalers lack metrics or a leader, while others see one manual resize or hand over
+    interval: 1m
+    input_series:
+      - {series: 'paceline_autoscaler_decisions_total{namespace="blind", reason="fallback"}', values: "0+6x30"}
+      - {series: 'paceline_autoscaler_decisions_total{namespace="resized", reason="other_owner"}', values: "0+6x5 30x25"}
+      - {series: 'paceline_autoscaler_leader{namespace="leaderless"}', values: "0x30"}
+      - {series: 'paceline_autoscaler_leader{namespace="handover", instance="a"}', values: "1x5 stale"}
+      - {series: 'paceline_autoscaler_leader{namespace="handover", instance="b"}', values: "0x6 1x24"}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: max by (alertname, namespace) (max_over_time(ALERTS{alertname=~".*Autoscaler.*", alertstate="firing"}[1h]))
+        exp_samples:
+          - {labels: '{alertname="PacelineAutoscalerBlocked", namespace="blind"}', value: 1}
+          - {labels: '{alertname="PacelineNoAutoscaler", namespace="leaderless"}', value: 1}

@@ -18,7 +18,7 @@ from tests.promtool import run_promtool
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DASHBOARD, ALERTS = DEPLOY / "grafana" / "paceline.json", DEPLOY / "prometheus" / "alerts.yaml"
 HISTOGRAM_SUFFIXES = {"_bucket": {"le"}, "_sum": set[str](), "_count": set[str]()}
-SCRAPED = {"job", "instance", "namespace"}  # labels that Prometheus adds
+SCRAPED = {"job", "instance", "namespace", "app_kubernetes_io_instance"}  # labels that Prometheus adds
 
 _QUOTED = re.compile(r'"[^"]*"')
 _NAME = re.compile(r"\b(?:paceline|vllm)\w+(?:\{([^}]*)\})?")
@@ -51,7 +51,7 @@ def query_errors(query: str) -> Iterator[str]:
     for found in _NAME.finditer(plain):
         name = found[0].partition("{")[0]
         try:
-            labels = labels_of(name)
+            labels = labels_of(name) | SCRAPED
         except (KeyError, AssertionError):
             yield f"no metric {name}"
             continue
@@ -94,6 +94,16 @@ def test_the_dashboard_shows_every_metric_of_the_router() -> None:
     shown = " ".join(dashboard())
     left_out = {"paceline_build_info", "paceline_prompt_tokens_total", "paceline_link_bytes_total"}
     assert {name for name, metric in METRICS.items() if "router" in metric.services and name not in shown} == left_out
+
+
+def test_the_dashboards_filters_reach_every_query() -> None:
+    for query in dashboard():
+        selectors = [found[0] for found in _NAME.finditer(query)]
+        # A ratio would be wrong if only one of its sides were filtered.
+        is_per_model = all("model" in labels_of(selector.partition("{")[0]) for selector in selectors)
+        for selector in selectors:
+            assert 'namespace=~"$namespace", app_kubernetes_io_instance=~"$release"' in selector
+            assert ('model=~"$model"' in selector) == is_per_model, query
 
 
 def test_alerts_say_what_to_do() -> None:
