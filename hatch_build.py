@@ -1,6 +1,9 @@
 """A hatchling build hook that compiles the CPU kernels into the wheel, and puts its copy of the SDK on the path.
 
 Editable installs and source distributions compile nothing; there, the kernels are built on first use.
+
+``python hatch_build.py FOLDER`` only compiles. A build with $PACELINE_KERNEL_BUILD_DIR set to that folder reuses the
+libraries, which lets the Dockerfile cache them in a layer.
 """
 
 from __future__ import annotations
@@ -55,8 +58,9 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
         path_file = Path(self._folder.name, "paceline_sdk.pth")
         path_file.write_text(f"{BUNDLED_SDK}\n", encoding="utf-8")
         build_data.setdefault("force_include", {})[str(path_file)] = path_file.name
+        build_folder = Path(os.environ.get("PACELINE_KERNEL_BUILD_DIR") or self._folder.name).resolve()
         try:
-            built = compiled(Path(self.root), Path(self._folder.name), os.environ.get("CXX", "c++"))
+            built = compiled(Path(self.root), build_folder, os.environ.get("CXX", "c++"))
             if not built:  # there are no kernels for this architecture
                 return
             tag = platform_tag(built)
@@ -73,7 +77,7 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
 
 
 def compiled(root: Path, folder: Path, compiler: str) -> list[Path]:
-    """Compile this architecture's variants into ``folder`` and return the libraries. Raises CannotBuild."""
+    """Compile this architecture's variants that ``folder`` lacks, and return all libraries. Raises CannotBuild."""
     found = shutil.which(compiler)
     if found is None:
         raise CannotBuild(
@@ -85,8 +89,11 @@ def compiled(root: Path, folder: Path, compiler: str) -> list[Path]:
 
     def build(variant: Any) -> Path:
         target: Path = folder / variant.name / variant.bundled.name
-        target.parent.mkdir()
-        variant.build(found, target, _run)
+        if not target.exists():  # its name has a hash of the source and the flags
+            target.parent.mkdir(parents=True, exist_ok=True)
+            partial = target.with_suffix(".partial")
+            variant.build(found, partial, _run)
+            partial.rename(target)
         return target
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -130,3 +137,7 @@ def _run(command: Sequence[str]) -> None:
     if done.returncode != 0:
         last_lines = "\n".join(done.stderr.strip().splitlines()[-8:])
         raise CannotBuild(f"cannot build the kernels\n{last_lines}")
+
+
+if __name__ == "__main__":
+    compiled(Path(__file__).parent, Path(sys.argv[1]), os.environ.get("CXX", "c++"))

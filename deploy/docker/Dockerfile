@@ -1,4 +1,5 @@
-# One stage for each service; docker-bake.hcl builds them all, by default for both architectures, with their SBOMs.
+# One stage for each service, and `serve` for all of them in one container.
+# docker-bake.hcl builds them all, by default for both architectures, with their SBOMs.
 #   docker build --file deploy/docker/Dockerfile --target draft --build-arg DEVICE=cuda .
 
 # Both need Python 3.11 and the same C library. The builder also needs pip and a C++ compiler.
@@ -15,10 +16,17 @@ ENV GRPC_VERBOSITY=ERROR
 # They copy it, because buildah 1.28 mounts a cached stage without its last layer.
 FROM ${BUILDER_IMAGE} AS wheel
 WORKDIR /source
-COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
+ENV PIP_CONSTRAINT=/source/constraints.txt PACELINE_KERNEL_BUILD_DIR=/kernels
+# The kernels take minutes to compile, so their layer depends on no other source.
+COPY constraints.txt hatch_build.py ./
+COPY services/paceline/engine/backends/cpu/variants.py services/paceline/engine/backends/cpu/
+COPY services/paceline/engine/backends/cpu/kernels services/paceline/engine/backends/cpu/kernels
+RUN pip install --no-cache-dir --target /hatchling hatchling \
+    && PYTHONPATH=/hatchling python hatch_build.py "$PACELINE_KERNEL_BUILD_DIR"
+COPY pyproject.toml README.md LICENSE ./
 COPY services services
 COPY clients clients
-RUN PIP_CONSTRAINT=/source/constraints.txt pip wheel --no-cache-dir --no-deps --wheel-dir /wheel .
+RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheel .
 
 FROM python AS base
 COPY constraints.txt /opt/paceline/
@@ -53,6 +61,16 @@ USER 10001:10001
 EXPOSE 9000 9001 9002
 ENTRYPOINT ["python", "-m", "paceline.verifier"]
 
+FROM verifier-vllm AS serve-vllm
+USER root
+RUN uv pip list --system --format freeze | grep -E '^(vllm|torch|triton|flashinfer|nvidia|cuda)' > /tmp/pinned.txt \
+    && uv pip install --system --no-cache --constraint /tmp/pinned.txt "$(echo /wheel/*.whl)[vllm,all]" \
+    && rm /tmp/pinned.txt
+ENV PACELINE_HOME=/models/paceline HF_HOME=/models/huggingface VLLM_CACHE_ROOT=/models/vllm
+USER 10001:10001
+EXPOSE 8000
+ENTRYPOINT ["paceline", "serve", "--host", "0.0.0.0"]
+
 # Native verifiers and draft workers share all layers.
 # PyPI's torch includes the CUDA libraries; the node provides the driver.
 FROM base AS worker
@@ -71,6 +89,14 @@ ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia
 ENV TORCH_DISABLE_NATIVE_JIT=1
 USER 10001:10001
 EXPOSE 9000 9001 9002
+
+FROM worker AS serve
+USER root
+RUN pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[all]"
+ENV PACELINE_HOME=/models/paceline HF_HOME=/models/huggingface
+USER 10001:10001
+EXPOSE 8000
+ENTRYPOINT ["paceline", "serve", "--host", "0.0.0.0"]
 
 FROM worker AS verifier
 ENTRYPOINT ["python", "-m", "paceline.verifier"]

@@ -1,6 +1,6 @@
 # Run from the repository root:
 #   REPOSITORY=registry.example.com/paceline docker buildx bake --file deploy/docker/docker-bake.hcl --push
-# Only the CPU images, for one architecture:
+# Only the chart's CPU images, for one architecture:
 #   PLATFORMS=linux/amd64 docker buildx bake --file deploy/docker/docker-bake.hcl --push cpu
 variable "REPOSITORY" { default = "localhost/paceline" }
 variable "TAG" { default = "0.5.0" }
@@ -20,6 +20,8 @@ target "default" {
       { service = "verifier", variant = "vllm", stage = "verifier-vllm" },
       { service = "draft", variant = "cpu", stage = "draft" },
       { service = "draft", variant = "cuda", stage = "draft" },
+      { service = "serve", variant = "cpu", stage = "serve" },
+      { service = "serve", variant = "vllm", stage = "serve-vllm" },
     ]
   }
   dockerfile = "deploy/docker/Dockerfile"

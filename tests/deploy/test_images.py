@@ -9,7 +9,9 @@ import tomllib
 from pathlib import Path
 from string import Template
 
+import click
 import pytest
+from paceline.cli.main import paceline
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES
 from torch._native.common_utils import check_native_jit_disabled
 
@@ -24,11 +26,15 @@ STAGES = {
 }
 
 
-def environment_of(stage: str) -> dict[str, str]:
-    """Return the variables that a stage and the stages beneath it set."""
+def instructions_of(stage: str) -> str:
+    """Return the instructions of a stage, after those of the stages beneath it."""
     base, instructions = STAGES[stage]
-    own = dict(pair.split("=", 1) for line in re.findall(r"(?m)^ENV (.*)", instructions) for pair in shlex.split(line))
-    return (environment_of(base) if base in STAGES else {}) | own
+    return (instructions_of(base) if base in STAGES else "") + instructions
+
+
+def environment_of(stage: str) -> dict[str, str]:
+    lines = re.findall(r"(?m)^ENV (.*)", instructions_of(stage))
+    return dict(pair.split("=", 1) for line in lines for pair in shlex.split(line))
 
 
 def test_the_extra_the_image_the_makefile_and_the_adapter_name_the_same_vllm_releases() -> None:
@@ -44,9 +50,19 @@ def test_every_base_image_is_a_build_argument_that_names_its_registry() -> None:
 
 
 def test_stages_copy_the_wheel_because_buildah_cannot_mount_a_cached_one() -> None:
-    installing = [instructions for _, instructions in STAGES.values() if "/wheel/*.whl" in instructions]
+    installing = [stage for stage, (_, instructions) in STAGES.items() if "/wheel/*.whl" in instructions]
     assert installing
-    assert all("COPY --from=wheel /wheel /wheel\n" in instructions for instructions in installing)
+    assert all("COPY --from=wheel /wheel /wheel\n" in instructions_of(stage) for stage in installing)
+
+
+@pytest.mark.parametrize("stage", ["serve", "serve-vllm"])
+def test_the_single_container_takes_the_arguments_of_serve_and_keeps_models_on_its_volume(stage: str) -> None:
+    _, name, *options = json.loads(re.findall(r"(?m)^ENTRYPOINT (.*)", instructions_of(stage))[-1])
+    serve = paceline.get_command(click.Context(paceline), name)
+    parameters = serve.make_context(name, [*options, "Qwen/Qwen3-8B", "--verifiers", "2"]).params
+    assert (parameters["host"], parameters["verifiers"]) == ("0.0.0.0", 2)
+    assert all(environment_of(stage)[variable].startswith("/models/") for variable in ("PACELINE_HOME", "HF_HOME"))
+    assert re.findall(r"(?m)^USER (.*)", instructions_of(stage))[-1] == "10001:10001"
 
 
 def test_every_image_of_the_examples_is_built_from_a_stage_that_runs_its_service() -> None:

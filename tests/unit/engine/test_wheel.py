@@ -60,6 +60,29 @@ def test_a_wheel_contains_every_kernel_variant_where_the_engine_looks(tmp_path: 
     assert {path.parent for path in expected} <= {ROOT / "services" / hatch_build.CARRIED}
 
 
+@pytest.mark.skipif(platform.machine() not in {entry.machine for entry in variants.VARIANTS}, reason="no kernels")
+def test_a_build_folder_keeps_only_complete_libraries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler = tmp_path / "compiler"
+    compiler.write_text(
+        '#!/bin/sh\nfor target; do :; done\necho "$RESULT" >$target\n[ "$RESULT $1" != "cut -shared" ]\n'
+    )
+    compiler.chmod(0o755)
+    monkeypatch.setenv("RESULT", "cut")
+    with pytest.raises(CannotBuild):
+        compiled(ROOT, tmp_path, str(compiler))
+    monkeypatch.setenv("RESULT", "whole")
+    built = compiled(ROOT, tmp_path, str(compiler))
+    assert {path.read_text() for path in built} == {"whole\n"}
+
+    monkeypatch.setenv("CXX", "false")
+    monkeypatch.setenv("PACELINE_KERNEL_BUILD_DIR", str(tmp_path))
+    data: dict[str, Any] = {}
+    build = hook()
+    build.initialize("standard", data)
+    build.finalize("standard", data, "")
+    assert set(map(str, built)) < data["force_include"].keys()
+
+
 @pytest.mark.parametrize(
     ("strings", "tag"),
     [
