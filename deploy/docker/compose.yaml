@@ -1,5 +1,6 @@
 # A trial cluster on one machine:
 #   export PACELINE_CLUSTER_TOKEN=$(openssl rand -hex 20)
+#   export MODEL=HuggingFaceTB/SmolLM2-360M-Instruct  # optional; a gated model also needs HF_TOKEN
 #   docker compose --file deploy/docker/compose.yaml up --build --scale verifier=2
 # It listens on loopback only and needs no API key. The API is at :8000 and :9000, Jaeger at :16686, Grafana at :3000.
 name: paceline
@@ -16,10 +17,19 @@ x-service: &service
   tmpfs: [/tmp]
   stop_grace_period: 45s
   depends_on: [redis]
-  environment:
+  environment: &environment
     PACELINE_CLUSTER_TOKEN: ${PACELINE_CLUSTER_TOKEN:?expected a secret of 16 characters or more}
     PACELINE_HOME: /models/paceline
     HF_HOME: /models/huggingface
+
+x-worker: &worker
+  <<: *service
+  environment:
+    <<: *environment
+    MODEL: ${MODEL:-demo}
+    HF_TOKEN: ${HF_TOKEN:-}
+  volumes: ["models:/models", "./workers:/etc/paceline:ro"]
+  command: [--insecure]  # exposes metrics without a token; RPCs still need the cluster token
 
 services:
   router:
@@ -38,36 +48,14 @@ services:
       - --set=telemetry.jaeger_url=http://127.0.0.1:16686
 
   verifier:
-    <<: *service
+    <<: *worker
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: verifier}
-    volumes: ["models:/models"]
-    command:
-      - --insecure  # exposes metrics without a token; RPCs still need the cluster token
-      - --set=host=0.0.0.0
-      - --set=port=9000
-      - --set=admin_host=0.0.0.0
-      - --set=admin_port=9001
-      - --set=projectors=[/opt/paceline/drafters/SmolLM2-135M-Instruct-dspark]
-      - --set=cache.redis=redis://redis:6379
-      - --set=registry.redis=redis://redis:6379
-      - --set=telemetry.otlp_endpoint=http://jaeger:4317
+    entrypoint: [sh, /etc/paceline/start.sh, verifier]
 
   draft:
-    <<: *service
+    <<: *worker
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: draft}
-    volumes: ["models:/models"]
-    command:
-      - --insecure
-      - --set=host=0.0.0.0
-      - --set=port=9000
-      - --set=admin_host=0.0.0.0
-      - --set=admin_port=9001
-      - --set=engine=null
-      - --set=hidden.checkpoint=/opt/paceline/drafters/SmolLM2-135M-Instruct-dspark
-      - --set=hidden.target=demo
-      - --set=continuation.redis=redis://redis:6379
-      - --set=registry.redis=redis://redis:6379
-      - --set=telemetry.otlp_endpoint=http://jaeger:4317
+    entrypoint: [sh, /etc/paceline/start.sh, draft]
 
   redis:
     <<: *confined

@@ -47,9 +47,17 @@ class Pod:
 
     def start(self, command: list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         name, *arguments = map(self._rewrite, command)
-        program = redis_servers.program() if name == "valkey-server" else str(Path(sys.executable).with_name(name))
+        program = redis_servers.program() if name == "valkey-server" else name
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         overrides = {name: self._rewrite(value) for name, value in environment.items() if name not in CACHE_VARIABLES}
-        return self._spawn([program, *arguments], os.environ | overrides)
+        return self._spawn([program, *arguments], os.environ | overrides | {"PATH": path})
+
+    def bind(self, source: Path, target: str) -> None:
+        """Stand in for a read-only bind mount of a folder of text files."""
+        (copy := self.folder / source.name).mkdir()
+        self._rewrites[f"{target}/"] = f"{copy}/"
+        for file in source.iterdir():
+            (copy / file.name).write_text(self._rewrite(file.read_text()))
 
     def _spawn(self, command: list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         with (self.folder / "log").open("ab") as log:

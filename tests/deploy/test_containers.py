@@ -52,9 +52,16 @@ def wait_while_running(pods: Iterable[Pod], condition: Callable[[], object]) -> 
 
 
 @pytest.mark.fleet
-def test_the_compose_services_serve_a_chat(make_pods: PodFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("model", "draft"),
+    [("", "SmolLM2-135M-Instruct-dspark"), ("HuggingFaceTB/SmolLM2-360M-Instruct", "SmolLM2-135M-Instruct")],
+)
+def test_the_compose_services_serve_a_chat(
+    model: str, draft: str, make_pods: PodFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as shell:
         shell.setenv("PACELINE_CLUSTER_TOKEN", "a-token-of-a-cluster")
+        shell.setenv("MODEL", model)
         config_json = helm.run("docker-compose", "--file", DEPLOY / "docker/compose.yaml", "config", "--format", "json")
     services, stages = json.loads(config_json)["services"], (DEPLOY / "docker/Dockerfile").read_text()
     pods = make_pods(services)
@@ -63,16 +70,20 @@ def test_the_compose_services_serve_a_chat(make_pods: PodFactory, monkeypatch: p
             entry = "build" in service and re.search(
                 rf"(?s) AS {service['build']['target']}\n.*?ENTRYPOINT (.*?\])", stages
             )
-            pods[name].start(
-                [*(json.loads(entry[1]) if entry else ()), *service["command"]], service.get("environment", {})
-            )
+            entrypoint = service.get("entrypoint") or (json.loads(entry[1]) if entry else ())
+            for volume in service.get("volumes", ()):
+                if volume["type"] == "bind":
+                    pods[name].bind(Path(volume["source"]), volume["target"])
+            patience = ["--set=draft_deadline_ms=60000"] if name == "router" else []
+            pods[name].start([*entrypoint, *service["command"], *patience], service.get("environment", {}))
     wait_while_running(pods.values(), lambda: all(text in pods["router"].log for text in ("READY", "draft worker")))
     with Client(f"{pods['router'].address}:9000") as client:
         until_blocking(lambda: client.models()[0].drafts, "a draft worker")
         chat = [{"role": "user", "content": "What is the capital of France?"}]
         response = client.generate(messages=chat, temperature=0.0, max_tokens=24, speculation=Speculation("fixed", 4))
     assert "Paris" in response.text
-    assert response.speculation.drafted_tokens
+    assert response.tokens[0].verifier_model_id == (model or "SmolLM2-135M-Instruct")
+    assert draft in {token.proposer_model_id for token in response.tokens}
     for name, port in (("router", 8000), ("verifier", 9001), ("draft", 9001)):  # as its Prometheus does
         httpx.get(f"http://{pods[name].address}:{port}/metrics", trust_env=False).raise_for_status()
 
