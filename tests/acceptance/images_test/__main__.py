@@ -1,12 +1,15 @@
-"""Builds the router, verifier and draft images, and installs the chart on them with the Kubernetes guide's commands.
+"""Builds the CPU images, runs the single container, and installs the chart with the Kubernetes guide's commands.
 
 It needs root, Debian's buildah, bubblewrap, debootstrap and iproute2, and the programs from `make images-test`.
 The control plane is real. A test kubelet runs each container as rendered, and the init containers download the demo
 model. The output lists what stood in for what. The guide's values for SmolLM3-3B with a draft model and a learner
 follow, online and offline. They need 13 GB of disk, and --quick skips them.
 
-The bars: `helm test`, the SDK and HTTP get answers; the trace in Jaeger names the model of each token; the workers use
-native kernels; and every service passes its probes, fits its memory limit and stops cleanly on SIGTERM.
+The single container, and an install with only a repository and a model, must choose a draft model for SmolLM2-360M and
+accept some of its tokens.
+
+Other bars: `helm test`, the SDK and HTTP get answers; the trace in Jaeger names the model of each token; the workers
+use native kernels; and every service passes its probes, fits its memory limit and stops cleanly on SIGTERM.
 """
 
 from __future__ import annotations
@@ -28,9 +31,18 @@ from bench.lib.arguments import base_parser
 from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
 from tests.acceptance.images_test import checks
-from tests.acceptance.images_test.build import DEBIAN_RELEASE, Builder, Image, local_torch_folder, pip_settings
+from tests.acceptance.images_test.build import (
+    DEBIAN_RELEASE,
+    SERVICES,
+    Builder,
+    Image,
+    local_torch_folder,
+    pip_settings,
+)
 from tests.acceptance.images_test.cluster import Cluster
 from tests.acceptance.images_test.guide_values import GUIDE, check_guide_values
+from tests.acceptance.images_test.model_only import check_model_only
+from tests.acceptance.images_test.single_container import check_single_container
 from tests.deploy.helm import find_tool
 
 REQUIRED_PROGRAMS = {
@@ -69,7 +81,7 @@ def guide_commands() -> str:
 
 
 def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStack, *, quick: bool) -> bool:
-    print("stand-in for a node: bubblewrap and a bridge, without cgroups, seccomp or network policies")
+    print("\nstand-in for a node: bubblewrap and a bridge, without cgroups, seccomp or network policies")
     print("stand-in for the Valkey image: the Valkey server in the router image")
     print("stand-in for the Jaeger 2 image: Jaeger 1 behind a relay from OTLP to Zipkin")
     shutil.rmtree(folder, ignore_errors=True)
@@ -86,9 +98,10 @@ def install_and_check(folder: Path, images: Mapping[str, Image], stack: ExitStac
     bars |= checks.check_answers(cluster, api_key, response)
     bars |= checks.check_trace(cluster, api_key, response)
     bars |= checks.check_redis(cluster, api_key)
-    for service, image in images.items():
-        bars |= checks.check_container(service, cluster.pod(service), image)
+    for service in SERVICES:
+        bars |= checks.check_container(service, cluster.pod(service), images[service])
     met = stats.bars(bars | checks.check_stop(cluster))
+    met &= stats.bars(check_model_only(cluster, repository))
     return (quick or stats.bars(check_guide_values(cluster, folder, repository))) and met
 
 
@@ -109,7 +122,9 @@ def main() -> int:
         require_programs()
         folder = Path(arguments.keep or stack.enter_context(tempfile.TemporaryDirectory())).resolve() / "images-test"
         folder.mkdir(0o700, parents=True, exist_ok=True)
-        met = install_and_check(folder / "cluster", build(folder, arguments, stack), stack, quick=arguments.quick)
+        images = build(folder, arguments, stack)
+        met = stats.bars(check_single_container(folder / "container", images["serve"]))
+        met &= install_and_check(folder / "cluster", images, stack, quick=arguments.quick)
     return 0 if met or not arguments.check else 1
 
 

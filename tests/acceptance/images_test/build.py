@@ -17,6 +17,7 @@ from bench.lib.progress import log_elapsed
 from tests.deploy.helm import DEPLOY, ROOT, ToolError
 
 SERVICES = ("router", "verifier", "draft")
+STAGES = (*SERVICES, "serve")
 BASES = Path(__file__).with_name("bases.Dockerfile")
 DEBIAN_RELEASE = "bookworm"
 TIMEOUT_S = 3600.0  # for one command
@@ -28,6 +29,7 @@ class Image:
     root: Path
     environment: Mapping[str, str]
     user: str
+    entrypoint: Sequence[str]
 
     @property
     def size_bytes(self) -> int:
@@ -90,8 +92,8 @@ class Builder:
         return options
 
     def images(self, options: Sequence[str]) -> dict[str, Image]:
-        """Build each service's image, and mount it until ``close``."""
-        return {name: self.mount(self._build(DEPLOY / "docker/Dockerfile", name, ROOT, options)) for name in SERVICES}
+        """Build each image, and mount it until ``close``."""
+        return {name: self.mount(self._build(DEPLOY / "docker/Dockerfile", name, ROOT, options)) for name in STAGES}
 
     def close(self) -> None:
         """Unmount everything in the folder, including what a failed build has left, so that it can be deleted."""
@@ -103,7 +105,8 @@ class Builder:
     def mount(self, tag: str) -> Image:
         config = json.loads(self._query("inspect", "--type=image", tag))["OCIv1"]["config"]
         root = Path(self._query("mount", self._query("from", "--pull-never", tag)))
-        return Image(root, dict(pair.split("=", 1) for pair in config["Env"]), config.get("User", ""))
+        environment = dict(pair.split("=", 1) for pair in config["Env"])
+        return Image(root, environment, config.get("User", ""), config.get("Entrypoint", ()))
 
     def _build(self, dockerfile: Path, stage: str, context: Path, options: Sequence[str] = ()) -> str:
         log_elapsed(f"building the {stage} image")

@@ -28,12 +28,31 @@ from tests.acceptance.images_test.jaeger import QUERY_PORT
 from tests.waiting import PATIENCE_S, until_blocking
 
 Bars = dict[str, bool]
+REAL_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"  # its automatic draft is the demo model
 CHAT = [{"role": "user", "content": "What is the capital of France? Say a little about it."}]
 # Routers and verifiers use Redis only for prompts that fill a cache block.
 LONG_CHAT = [{"role": "user", "content": "Continue: " + " ".join(map(str, range(200)))}]
 MAX_TOKENS = 48
 MAX_ATTEMPTS = 10
 TRACE_POLL_S = 3.0
+
+
+def labelled(label: str, bars: Bars) -> Bars:
+    return {f"{label}: {name}": met for name, met in bars.items()}
+
+
+def check_automatic_draft(address: str, api_key: str) -> Bars:
+    """Send requests that say nothing about speculation. They differ, or lookups would repeat the first answer."""
+    with Client(address, api_key=api_key) as client:
+        until_blocking(lambda: client.models()[0].drafts, "the router to find the draft worker")
+        for attempt in range(MAX_ATTEMPTS):
+            response = client.generate(messages=CHAT, temperature=0.7, seed=attempt, max_tokens=MAX_TOKENS)
+            authors = Counter(token.proposer_model_id or token.verifier_model_id for token in response.tokens)
+            print(f"SDK: {response.text!r}")
+            print("tokens: " + ", ".join(f"{count} by {model}" for model, count in authors.items()))
+            if has_drafts := any(DEMO_MODEL_ID in model for model in authors):
+                break
+    return {"the answer has accepted tokens from a draft model:": has_drafts}
 
 
 def generate(cluster: Cluster, api_key: str, drafter: str = "dspark") -> Generation:
@@ -116,15 +135,20 @@ def check_redis(cluster: Cluster, api_key: str) -> Bars:
     return {"all three services are connected to Redis, which holds data:": connected == SERVICES and num_keys > 0}
 
 
+def loaded_kernels(processes: Sequence[psutil.Process]) -> set[str]:
+    kernels = set()
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            kernels |= set(re.findall(r"kernels/built/(\w+)", " ".join(area.path for area in process.memory_maps())))
+    return kernels
+
+
 def check_container(service: str, pod: ContainerPod, image: Image) -> Bars:
     main = pod.processes[0]
     user = f"{main.uids().effective}:{main.gids().effective}"
     read_only = bool(os.statvfs(f"/proc/{main.pid}/root").f_flag & os.ST_RDONLY)
     no_capabilities = bool(re.search(r"CapEff:\s0+\n", Path(f"/proc/{main.pid}/status").read_text()))
-    kernels = set()
-    for process in pod.processes:
-        with suppress(psutil.NoSuchProcess):
-            kernels |= set(re.findall(r"kernels/built/(\w+)", " ".join(area.path for area in process.memory_maps())))
+    kernels = loaded_kernels(pod.processes)
     print(
         f"{service}: user {user}",
         *(f"kernels {name}" for name in kernels),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import ssl
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -21,14 +20,13 @@ import psutil
 from tests.acceptance.images_test import jaeger
 from tests.acceptance.images_test.build import Image
 from tests.acceptance.images_test.network import PodNetwork
+from tests.acceptance.images_test.sandbox import bubblewrap, hub_access
 from tests.deploy.helm import ROOT, Object, tool
 from tests.deploy.pods import Find, Pod
 from tests.waiting import FOREVER_S, PATIENCE_S
 
 CLAIMS_FOLDER = "claims"  # beside the pods' folders, with a folder for each PersistentVolumeClaim
-_HUB_VARIABLES = ("HF_HUB_", "HF_ENDPOINT", "HTTPS_PROXY", "NO_PROXY")  # prefixes
 _TOKENIZER_READERS = ("draft", "learner")  # in a real cluster, they get the target's tokenizer from the hub
-_CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 
 
 class ContainerPod(Pod):
@@ -57,7 +55,7 @@ class ContainerPod(Pod):
             return self._spawn(
                 ["nsenter", f"--net={self._namespace}", *command], os.environ | {"PYTHONPATH": str(ROOT)}
             )
-        is_fetch = container["name"].startswith("fetch")
+        is_fetch = container in spec.get("initContainers", ())
         if container["name"] in _TOKENIZER_READERS:
             self._wait_for_downloads()
         image = self._images[container["image"]]
@@ -70,24 +68,14 @@ class ContainerPod(Pod):
         os.chown(self.folder / "log", spec["securityContext"]["runAsUser"], -1)  # as runc does to standard output
         namespace, etc = self._namespace, self.folder
         mounts = self._mount_options(container)
-        if is_fetch:  # it reaches the model hub in the same way as this machine
+        if is_fetch:
             namespace, etc = self._outside, Path("/etc")
-            environment |= {
-                name: value for name, value in os.environ.items() if name.upper().startswith(_HUB_VARIABLES)
-            }
-            if bundle := ssl.get_default_verify_paths().cafile:
-                mounts += ["--ro-bind", bundle, _CA_BUNDLE]
-                environment["SSL_CERT_FILE"] = _CA_BUNDLE
-        for name in ("hosts", "resolv.conf"):
-            mounts += ["--ro-bind", str(etc / name), f"/etc/{name}"]
+            hub_mounts, hub_environment = hub_access()
+            mounts += hub_mounts
+            environment |= hub_environment
         if container["securityContext"]["readOnlyRootFilesystem"]:
             mounts += ["--remount-ro", "/"]
-        sandbox = [
-            *(tool("nsenter"), f"--net={namespace}", tool("bwrap"), "--die-with-parent", "--as-pid-1"),
-            *("--unshare-pid", "--unshare-ipc", "--unshare-uts", "--hostname", self.folder.name),
-            *("--bind", str(image.root), "/", "--chdir", "/", "--proc", "/proc", "--ro-bind", "/sys", "/sys"),
-            *("--dev", "/dev", "--perms", "1777", "--tmpfs", "/dev/shm", *mounts),
-        ]
+        sandbox = [tool("nsenter"), f"--net={namespace}", *bubblewrap(image, self.folder.name, etc), *mounts]
         process = self._spawn(
             [*sandbox, *_drop_privileges(spec, container), *command], {**image.environment, **environment}
         )

@@ -34,7 +34,7 @@ def check_guide_values(cluster: Cluster, folder: Path, repository: str) -> check
         cluster.shell("kubectl wait deployment --all --for=jsonpath={.status.readyReplicas} --timeout=15m")
         found, response = _check_release(cluster, notes)
         texts.add(response.text)
-        bars |= {f"{label}: {name}": met for name, met in (found | checks.check_stop(cluster, CONTAINERS)).items()}
+        bars |= checks.labelled(label, found | checks.check_stop(cluster, CONTAINERS))
     recorded = any(path.is_file() for path in (folder / CLAIMS_FOLDER).glob("paceline-learner/*/traffic/**/*"))
     return bars | {
         "offline: the answer is the same:": len(texts) == 1,
