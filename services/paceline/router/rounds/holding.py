@@ -32,6 +32,7 @@ class Holding:
         self._verifiers = verifiers
         self._start = start
         self._queues: dict[str, OverloadQueue[Session]] = {}  # by model
+        self._served_at: dict[str, float] = {}  # when each model was last seen with a verifier
         self._is_polling = False
 
     def submit(self, session: Session, now: float) -> None:
@@ -47,6 +48,7 @@ class Holding:
         queue = self._queues[session.model.model_id]
         queue.add(request, [verifier.load for verifier in verifiers])
         self.held[session.session_id] = request
+        self._served_at[session.model.model_id] = now
         self._state.counters.count_offered(request.expected_tokens)
         self._start_on(verifiers, queue, now)
         self._keep_polling(now)
@@ -104,16 +106,16 @@ class Holding:
     def _poll(self, now: float) -> None:
         self._is_polling = False
         self._keep_polling(now)
-        unserved = {model for model in self._queues if not self._state.workers.serves(model, ())}
+        self._served_at |= {model: now for model in self._queues if self._state.workers.serves(model, ())}
         for request in list(self.held.values()):
             session = request.key
             deadline = Deadline(session.spec.deadline, session.spec.progress_timeout_s)
             if now >= deadline.expiry(session.times.advanced_at):
                 self.remove(session.session_id)
                 self._fail(session, deadline.error(now))
-            elif session.model.model_id in unserved:  # it fails like a new request, so that a route can fall back
+            elif now >= self._served_at[session.model.model_id] + self._state.policy.grace_s:
                 self.remove(session.session_id)
-                self._start(session, now, "")
+                self._start(session, now, "")  # it fails like a new request, so that a route can fall back
         for model, queue in self._queues.items():
             self._start_on(self._state.workers.serving(model), queue, now)
             for request in queue.take_refused(now):

@@ -13,7 +13,8 @@ from tests.unit.router.rounds.test_rounds import played
 def router():
     """Its only verifier is full, and `held` waits."""
     router = Router()
-    router.rounds = Rounds(RoundPolicy(targets=LatencyTargets(ttft_s=1, queue_timeout_s=3)), router.rounds.workers)
+    policy = RoundPolicy(grace_s=1, targets=LatencyTargets(ttft_s=1, queue_timeout_s=3))
+    router.rounds = Rounds(policy, router.rounds.workers)
     for command in ("verifier v max_sessions=1 step=0.01", "drafter d", "submit first mode=off", "opened first"):
         router.play(command)
     assert router.play("submit held") == []
@@ -40,7 +41,8 @@ def test_a_newer_request_overtakes_a_late_one(router):
     [
         (["verifier w", "wait 0.1"], "open held on w"),
         (["wait 3.1"], "held: Overloaded: the service is overloaded"),
-        (["lost v", "wait 0.1"], "held: Unavailable: no verifier of model 'm' is up"),
+        (["lost v", "wait 0.5", "verifier v", "wait 0.1"], "open held on v"),
+        (["lost v", "wait 1.1"], "held: Unavailable: no verifier of model 'm' is up"),
         (["cancel held", "submit hurried deadline=0.5", "wait 0.6"], "hurried: DeadlineExceeded"),
     ],
 )
