@@ -25,7 +25,7 @@ def test_the_forecast_follows_a_drafter_whether_or_not_its_drafts_are_verified(q
 
     def scrape():
         if activity := tracker.update({"router": {"0": metrics.pages()["/metrics"]()}}, cluster.world.now):
-            forecast.add(activity)
+            forecast.add(activity, start_s=90)
         cluster.world.after(INTERVAL_S, scrape)
 
     scrape()

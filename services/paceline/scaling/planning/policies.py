@@ -145,8 +145,8 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
     missed, _, verifiers, drafts = best
     state = best_state(verifiers, drafts)
     message = (
-        f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} prefill + {demand.output_tokens:.0f}"
-        f" output tokens, {demand.cached_share:.0%} cached)"
+        f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} uncached prompt"
+        f" + {demand.output_tokens:.0f} output tokens)"
         f" need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers;"
         f" predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
         f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"

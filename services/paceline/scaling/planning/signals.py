@@ -113,11 +113,6 @@ class Demand:
     output_tokens: float
     context_tokens: float  # averaged over its decode phase
 
-    @property
-    def cached_share(self) -> float:
-        prompt_tokens = self.context_tokens - self.output_tokens / 2
-        return max(0.0, ratio(prompt_tokens - self.prefill_tokens, prompt_tokens))
-
 
 class Forecast:
     """Tracks demand and performance. Demand is based on arrivals, because throughput understates it under overload."""
