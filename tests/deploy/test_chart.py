@@ -374,7 +374,6 @@ PREREQUISITES = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": 
     f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
 }
 PREREQUISITES |= {
-    "pool.device": ("image.tag", "0.4.0"),  # with `existingSecret`, a newer one would need the engine's name
     "pool.models.fetch": ("pool.models.claim", "m"),
     "router.auditAnchorsClaim": ("router.auditClaim", "log"),
     "router.auditAccessMode": ("router.auditClaim", "log"),

@@ -50,11 +50,10 @@ def test_the_settings_that_keep_serve_on_the_native_engine_do_so_here_with_a_not
 
 
 @pytest.mark.parametrize("option", ["--is-upgrade", "--set=existingSecret=keys"])
-def test_the_engine_must_be_named_where_a_running_one_cannot_be_seen(option):
+def test_the_released_engine_stays_where_a_running_one_cannot_be_seen(option):
     command = ("helm", "template", CHART, option, f"--set=pool.device={GPU}")
-    with pytest.raises(ToolError, match=r"engine\.name: expected vllm or native"):
-        run(*command)
-    assert "-cuda" in run(*command, "--set=verifiers.main.config.engine.name=native")
+    assert "-vllm" not in run(*command)
+    assert "-vllm" in run(*command, "--set=verifiers.main.config.engine.name=vllm")
 
 
 @pytest.mark.parametrize(

@@ -31,8 +31,7 @@
 {{- else if include "paceline.isPinned" . -}}
   {{- $reason = "its image is pinned" -}}
 {{- else if include "paceline.isBlindUpgrade" .root -}}
-  {{- $remedy := "vllm is the fast one, and native is what charts before 0.5 ran by default" -}}
-  {{- fail (printf "%s.config.engine.name: expected vllm or native, as Helm cannot look up which is running; %s" .field $remedy) -}}
+  {{- $reason = "Helm cannot look up whether it already runs that engine" -}}
 {{- else -}}
   {{- include "paceline.engine.useVllm" . -}}
 {{- end -}}
