@@ -62,6 +62,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "Scaling": {
         "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against fixed pools and an HPA"),
+        "autoscale_hpa": Run("bench.scaling.autoscale_hpa", "An HPA that is set for latency instead of cost"),
         "simulator": Run("bench.scaling.simulator", "Accuracy and speed of the cluster simulator"),
     },
     "Acceptance": {

@@ -22,7 +22,8 @@ Bars:
 - A trace with prefix reuse: at least 0.9 of the best possible share.
 - The unmodified load: at least 99 % with each of the chart's default policies.
 - Every scenario: at most 1 point below the best HPA, and at most 1.15 times the fixed pools' cost, or 0.75 times on a
-  daily cycle. Both baselines have the router's latency targets too.
+  daily cycle. Both baselines have the router's latency targets too. The HPA's bar is easy to meet, because few of its
+  settings are as cheap as Paceline; `autoscale_hpa` runs a costlier one.
 
 --quick uses one seed and no rival autoscaler.
 """
@@ -99,7 +100,7 @@ def main() -> int:
         seeds = TUNING_SEEDS if arguments.tuning else REPORTED_SEEDS
         by_seed = [cases(arguments.trace, seed, tuning=arguments.tuning) for seed in seeds]
         selected = [
-            runs[:1] if arguments.quick or (arguments.short and runs[0].kind in {"daily", "other"}) else runs
+            runs[:1] if arguments.quick or (arguments.short and not runs[0].has_own_bar) else runs
             for runs in zip(*by_seed, strict=True)
         ]
         comparisons = pool.map(partial(compare, quick=arguments.quick), selected)

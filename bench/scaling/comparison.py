@@ -95,7 +95,7 @@ def _mean(results: Sequence[Result], setting: str = "") -> Result:
     )
 
 
-def _evaluate(
+def evaluate(
     seeds: Sequence[Case], has_targets: bool, make_scaler: MakeScaler | None = None, **overrides: object
 ) -> Result:
     return _mean([_run(case, has_targets, make_scaler, **overrides) for case in seeds])
@@ -106,7 +106,7 @@ def _fixed_pools(seeds: Sequence[Case], ours: Result) -> dict[Row, Result]:
 
     @cache
     def run(verifiers: int, drafts: int, has_targets: bool) -> Result:
-        result = _evaluate(seeds, has_targets, verifiers=verifiers, drafts=drafts)
+        result = evaluate(seeds, has_targets, verifiers=verifiers, drafts=drafts)
         return result._replace(setting=f"{verifiers} + {drafts}")
 
     def attains(verifiers: int, drafts: int = 1) -> bool:
@@ -147,16 +147,16 @@ def compare(seeds: Sequence[Case], *, quick: bool) -> dict[Row, Result]:
     ours = [_run(case, True, None, autoscale=True) for case in seeds]
     results = {OURS: _mean(ours)}
     if seeds[0].kind == "bursts":
-        results[Row("Paceline, from one verifier", True)] = _evaluate(seeds, True, autoscale=True, verifiers=1)
-    results[RELEASED] = _evaluate(seeds, False, released_scaler)
+        results[Row("Paceline, from one verifier", True)] = evaluate(seeds, True, autoscale=True, verifiers=1)
+    results[RELEASED] = evaluate(seeds, False, released_scaler)
     if seeds[0].kind == "steady":
         limits = PoolLimits(max=CHART_MAX_WORKERS)
         goals = Goals(verifiers=limits, drafts=limits)
-        results[CHART_AUTOSCALER] = _evaluate(seeds, True, autoscale=True, goals=goals)
-        results[CHART_SESSIONS] = _evaluate(seeds, False, lambda _: chart_scaler())
+        results[CHART_AUTOSCALER] = evaluate(seeds, True, autoscale=True, goals=goals)
+        results[CHART_SESSIONS] = evaluate(seeds, False, lambda _: chart_scaler())
     results |= _fixed_pools(seeds, results[OURS])
     for has_targets in () if quick else (True, False):
         results[Row(HPA.policy, has_targets)] = _best_hpa(seeds, has_targets, ours[0].gpu_hours)
         for policy, make_scaler in _RIVALS.items():
-            results[Row(policy, has_targets)] = _evaluate(seeds, has_targets, make_scaler)
+            results[Row(policy, has_targets)] = evaluate(seeds, has_targets, make_scaler)
     return results

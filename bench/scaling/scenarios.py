@@ -37,6 +37,10 @@ class Case:
     arrivals: Arrivals | None = None  # replace the scenario's workload
     kind: Literal["steady", "spike", "bursts", "prefixes", "daily", "other"] = "other"  # decides the bars
 
+    @property
+    def has_own_bar(self) -> bool:
+        return self.kind not in {"daily", "other"}
+
 
 def cases(traces: Sequence[Path], seed: int, *, tuning: bool) -> Iterator[Case]:
     """Raises InvalidRequest for an unreadable trace."""

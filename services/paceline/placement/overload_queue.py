@@ -118,8 +118,9 @@ class OverloadQueue(Generic[Key]):
                 self.remove(request)
                 yield request
 
-    def most_expendable(self, name: str | None) -> HeldRequest[Key] | None:
+    def most_expendable(self, name: str | None, now: float) -> HeldRequest[Key] | None:
         """Return the oldest late request of the named tenant, or of the one with the most for its weight."""
+        self._mark_late(now)
         tenants = [tenant for other, tenant in self._waiting.items() if tenant.late and name in {None, other}]
         fullest = max(tenants, key=lambda tenant: len(tenant.late) / tenant.quota.weight, default=None)
         return None if fullest is None else fullest.late[0]

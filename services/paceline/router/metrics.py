@@ -22,6 +22,7 @@ from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render, render_vllm
 from paceline.telemetry.registry import MetricRegistry, Scalar, SeriesKey
+from paceline.types.errors import Overloaded
 from paceline.types.facts import AheadOutcome, RequestFact, RoundFact
 from paceline.types.messages import TokenSource
 from paceline.types.requests import Completed
@@ -101,7 +102,8 @@ class RouterMetrics:
         if not fact.model:
             return
         model = self._model(fact.model)
-        model.prompt_tokens.inc(fact.prompt_tokens)
+        if not isinstance(outcome, Overloaded):  # the autoscaler divides this by the completed requests
+            model.prompt_tokens.inc(fact.prompt_tokens)
         if fact.admitted_s is not None:
             model.queue_time.observe(fact.admitted_s)
         if isinstance(outcome, Completed):
@@ -168,6 +170,9 @@ class RouterMetrics:
         scalar = self._scalar
         self._running.set(stats.under_way)
         self._waiting.set(stats.waiting)
+        for totals in stats.overload_queues:
+            scalar(metrics.OVERLOAD_REQUESTS, totals.model, totals.stage).advance_to(totals.requests)
+            scalar(metrics.OVERLOAD_TOKENS, totals.model, totals.stage).advance_to(totals.prefill_tokens)
         scalar(metrics.MISSED_DRAFTS).advance_to(stats.rounds.missed_drafts)
         scalar(metrics.LATE_DRAFT_TOKENS).advance_to(stats.rounds.late_draft_tokens)
         scalar(metrics.AHEAD_ROUNDS, AheadOutcome.HIT.value).advance_to(stats.rounds.ahead_hits)

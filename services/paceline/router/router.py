@@ -346,6 +346,7 @@ class Router:
             guardrails=self._monitors.guardrail_status(),
             calibration_errors=self._rounds.calibration_errors(),
             modes=self._rounds.modes(),
+            overload_queues=self._rounds.queue_totals(),
         )
 
     def _steer(self, steering: Steering) -> None:

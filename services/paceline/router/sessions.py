@@ -100,7 +100,7 @@ class Sessions:
             self._affinity.record(session.spec.cache_scope, session.spec.prompt, session.verifier.worker)
 
     def refuse_late_request(self, tenant: str | None) -> None:
-        self._rounds.refuse_late_request(tenant)
+        self._rounds.refuse_late_request(tenant, self._clock())
         self._flush()
 
     def end(self, fact: RequestFact, queue: EventQueue | None) -> None:

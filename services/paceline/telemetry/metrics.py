@@ -83,7 +83,21 @@ REQUEST_WARNINGS = _counter(
     ("api", "code"),
 )
 RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "paceline_requests_running")
-WAITING = _gauge("paceline_requests_waiting", "Requests waiting for admission.", "paceline_requests_waiting")
+WAITING = _gauge(
+    "paceline_requests_waiting", "Requests waiting for admission, or held for a verifier.", "paceline_requests_waiting"
+)
+OVERLOAD_REQUESTS = _counter(
+    "paceline_overload_queue_requests_total",
+    "With a latency target: requests that were offered to the verifiers, and those that were placed on one.",
+    "sum by (stage) (rate(paceline_overload_queue_requests_total[5m]))",
+    ("model", "stage"),
+)
+OVERLOAD_TOKENS = _counter(
+    "paceline_overload_queue_prefill_tokens_total",
+    "With a latency target: expected uncached prompt tokens of the offered requests, and of the placed ones.",
+    "sum by (stage) (rate(paceline_overload_queue_prefill_tokens_total[5m]))",
+    ("model", "stage"),
+)
 QUEUE_TIME = _histogram(
     "paceline_request_queue_seconds",
     "Time from a request's arrival to its admission.",

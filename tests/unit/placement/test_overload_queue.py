@@ -129,8 +129,8 @@ def test_a_tenant_fills_only_its_own_part_of_the_queue():
         pool.add(number, tenant="heavy")
     pool.now = 2
     assert pool.refused() == ["never", 0, 1, 2]
-    assert pool.queue.most_expendable(None).key == 3
-    assert pool.queue.most_expendable("light").key == "light"
+    assert pool.queue.most_expendable(None, pool.now).key == 3
+    assert pool.queue.most_expendable("light", pool.now).key == "light"
 
 
 def test_a_tenant_whose_prompts_are_all_late_still_gets_its_weighted_share():

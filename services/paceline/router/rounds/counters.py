@@ -43,18 +43,6 @@ class RoundCounters:
     draft_wait_us: int = 0
     verify_wait_us: int = 0
     network_us: int = 0
-    offered: int = 0  # sessions that entered an overload queue
-    offered_tokens: int = 0  # their expected prefill
-    placed: int = 0  # sessions that left it for a verifier
-    placed_tokens: int = 0
-
-    def count_offered(self, num_tokens: int) -> None:
-        self.offered += 1
-        self.offered_tokens += num_tokens
-
-    def count_placed(self, num_tokens: int) -> None:
-        self.placed += 1
-        self.placed_tokens += num_tokens
 
     def count_rounds(self, facts: Iterable[RoundFact]) -> None:
         outcomes = []
@@ -154,6 +142,16 @@ class GuardrailStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class QueueTotals:
+    """The sessions that have reached a stage of a model's overload queue."""
+
+    model: str
+    stage: str  # offered or placed
+    requests: int = 0
+    prefill_tokens: int = 0  # as expected on arrival
+
+
+@dataclass(frozen=True, slots=True)
 class RouterStats:
     under_way: int  # running requests
     waiting: int
@@ -165,6 +163,7 @@ class RouterStats:
     guardrails: GuardrailStatus | None = None  # None without a rules file
     calibration_errors: tuple[tuple[str, float], ...] = ()  # by drafter, once enough of its tokens were verified
     modes: tuple[ModeState, ...] = ()
+    overload_queues: tuple[QueueTotals, ...] = ()
 
     @property
     def messages(self) -> int:

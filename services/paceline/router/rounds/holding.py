@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from paceline.placement.load import VerifierLoad
 from paceline.placement.overload_queue import HeldRequest, OverloadQueue
 from paceline.placement.start import LatencyTargets
+from paceline.router.rounds.counters import QueueTotals
 from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
@@ -27,6 +28,7 @@ Start = Callable[[Session, float, str], None]  # the last argument is a verifier
 class Holding:
     def __init__(self, state: RoundsState, targets: LatencyTargets, verifiers: VerifierPlacement, start: Start) -> None:
         self.held: dict[str, HeldRequest[Session]] = {}  # by session id
+        self.totals: dict[tuple[str, str], QueueTotals] = {}
         self._state = state
         self._targets = targets
         self._verifiers = verifiers
@@ -49,7 +51,7 @@ class Holding:
         queue.add(request, [verifier.load for verifier in verifiers])
         self.held[session.session_id] = request
         self._served_at[session.model.model_id] = now
-        self._state.counters.count_offered(request.expected_tokens)
+        self._count(request, "offered")
         self._start_on(verifiers, queue, now)
         self._keep_polling(now)
 
@@ -60,10 +62,10 @@ class Holding:
             self._queues[request.key.model.model_id].remove(request)
         return request is not None
 
-    def refuse_one(self, tenant: str | None) -> None:
+    def refuse_one(self, tenant: str | None, now: float) -> None:
         """Refuse a late request, of the given tenant or of any, to free its concurrency slot for a new one."""
         for queue in self._queues.values():
-            if (request := queue.most_expendable(tenant)) is not None:
+            if (request := queue.most_expendable(tenant, now)) is not None:
                 self.remove(request.key.session_id)
                 self._fail(request.key, self._targets.refusal())
                 return
@@ -95,7 +97,7 @@ class Holding:
         loads = [verifier.load for verifier in verifiers if verifier.serving and verifier.has_capacity]
         for request, verifier in queue.take_startable(loads, now):
             del self.held[request.key.session_id]
-            self._state.counters.count_placed(request.expected_tokens)
+            self._count(request, "placed")
             self._start(request.key, now, verifier.address)
 
     def _keep_polling(self, now: float) -> None:
@@ -121,6 +123,11 @@ class Holding:
             for request in queue.take_refused(now):
                 del self.held[request.key.session_id]
                 self._fail(request.key, self._targets.refusal())
+
+    def _count(self, request: HeldRequest[Session], stage: str) -> None:
+        key = request.key.model.model_id, stage
+        earlier = self.totals.get(key) or QueueTotals(*key)
+        self.totals[key] = QueueTotals(*key, earlier.requests + 1, earlier.prefill_tokens + request.expected_tokens)
 
     def _fail(self, session: Session, error: PacelineError) -> None:
         self._state.counters.answers_failed += 1

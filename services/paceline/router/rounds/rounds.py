@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
-from paceline.router.rounds.counters import LeaseState, ModeState
+from paceline.router.rounds.counters import LeaseState, ModeState, QueueTotals
 from paceline.router.rounds.credit import CreditGrants
 from paceline.router.rounds.draft_placement import DraftPlacement
 from paceline.router.rounds.drafting import Drafting
@@ -83,9 +83,12 @@ class Rounds:
     def held_by_tenant(self) -> Counter[str]:
         return Counter(request.tenant for request in self._holding.held.values()) if self._holding else Counter()
 
-    def refuse_late_request(self, tenant: str | None) -> None:
+    def queue_totals(self) -> tuple[QueueTotals, ...]:
+        return tuple(self._holding.totals.values()) if self._holding else ()
+
+    def refuse_late_request(self, tenant: str | None, now: float) -> None:
         if self._holding is not None:
-            self._holding.refuse_one(tenant)
+            self._holding.refuse_one(tenant, now)
 
     def calibration_errors(self) -> tuple[tuple[str, float], ...]:
         return self._drafting.calibration_errors()

@@ -75,7 +75,7 @@ class Replica:
             pages=metrics.pages() if metrics is not None else NO_PAGES,
             metrics_token=metrics_token(config),
             jaeger_url=config.telemetry.jaeger_url,
-            keep_alive_s=config.keep_alive_s,
+            keep_alive_s=config.http_keep_alive_s,
         )
         self._http_port = http_port
         self._http: HttpServer | None = None

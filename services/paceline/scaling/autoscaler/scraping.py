@@ -49,6 +49,12 @@ _FIELDS = {  # sample name -> field of Activity
     f"{metrics.DRAFT_RUNS.name}_count": "draft_runs",
     f"{metrics.DRAFT_RUNS.name}_sum": "draft_s",
 }
+_STAGE_FIELDS = {  # by sample name and its label `stage`
+    (metrics.OVERLOAD_REQUESTS.name, "offered"): "offered",
+    (metrics.OVERLOAD_REQUESTS.name, "placed"): "placed",
+    (metrics.OVERLOAD_TOKENS.name, "offered"): "offered_tokens",
+    (metrics.OVERLOAD_TOKENS.name, "placed"): "placed_tokens",
+}
 _GAUGES = {"running", "waiting"}
 _CLIENT_ERRORS = {"invalid_argument", "not_found"}  # these requests are not load: more workers would not serve them
 
@@ -97,6 +103,8 @@ class ActivityTracker:
             if name in fields and model_matches and labels.get("outcome") not in _CLIENT_ERRORS:
                 values[fields[name]] += value
                 values["accepted_tokens"] += value if labels.get("verdict") == "accepted" else 0
+            elif model_matches and (field := _STAGE_FIELDS.get((name, labels.get("stage", "")))):
+                values[field] += value
             elif name == metrics.AHEAD_ROUNDS.name and labels.get("result") == AheadOutcome.HIT:
                 values["ahead_hits"] += value
         return values

@@ -57,11 +57,11 @@ def test_a_resumed_session_is_never_refused(router):
 
 
 def test_only_a_late_session_gives_up_its_slot(router):
-    router.rounds.refuse_late_request(None)
+    router.rounds.refuse_late_request(None, router.now)
     assert said(router, "wait 1.1") == ""
-    router.rounds.refuse_late_request("another tenant")
+    router.rounds.refuse_late_request("another tenant", router.now)
     assert router.drain_actions() == []
-    router.rounds.refuse_late_request(None)
+    router.rounds.refuse_late_request(None, router.now)
     assert "held: Overloaded" in router.drain_actions()[0]
 
 
