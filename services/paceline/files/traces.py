@@ -38,7 +38,7 @@ _MOONCAKE = ("timestamp", "inputlength", "outputlength")
 _BURSTGPT = ("timestamp", "requesttokens", "responsetokens")
 _REQUEST = "a time, prompt tokens and output tokens"
 _UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, h or days"
-_BLOCK_ID = re.compile(r"[-\w/+]+", re.ASCII)
+_BLOCK_ID = re.compile(r"([-\w/+]+)(?:\.0+)?", re.ASCII)
 _NO_BLOCKS = frozenset({"-", "n/a", "na", "nan", "none", "null"})
 _NUMERIC = re.compile(r"[-+]?(\d+([.,]\d{3})*([.,]\d*)?|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 

@@ -38,7 +38,7 @@ def test_cache_hits_lower_the_pool_size(tmp_path):
     assert gpu_hours([[1]] * 200) < 0.6 * gpu_hours([[number] for number in range(200)])
 
 
-@pytest.mark.parametrize("cell", ['"[1, 2]"', "1 2", "a9f|b0c"])
+@pytest.mark.parametrize("cell", ['"[1, 2]"', "1 2", "1.0 2.0", "a9f|b0c"])
 def test_block_ids_in_a_table_follow_their_rows(tmp_path, cell):
     (tmp_path / "t.csv").write_text(f"timestamp,input_length,output_length,hash_ids\n9,5,5,{cell}\n3,5,5,N/A\n4,5,5\n")
     assert list(map(len, read_trace(tmp_path / "t.csv").block_ids)) == [0, 0, 2]
