@@ -48,6 +48,7 @@ ReasoningParserName = Literal[
 ]  # fmt: skip
 UnknownFields = Literal["auto", "refuse", "warn"]
 VllmNames = Literal["beside", "within", "none"]
+DEFAULT_KEEP_ALIVE_S = 10.0
 MAX_DEFAULT_SILENCE_S = 50.0  # many proxies end a response that is silent for a minute
 
 
@@ -195,7 +196,7 @@ class RouterConfig(ServiceConfig):
     progress_timeout_s: float = Field(600.0, gt=0)
     """A request without a total time limit ends after this long without progress. Progress is a new token, or a
     verifier's work on its prompt or on the requests ahead of it."""
-    keep_alive_s: float = Field(10.0, ge=0, le=3_600)
+    keep_alive_s: float = Field(DEFAULT_KEEP_ALIVE_S, ge=0, le=3_600)
     """A stream that has been silent for this long, in the queue or during prefill, gets a keep-alive. 0 sends none.
     With a latency target, the default for HTTP is 5 s more than `queue_timeout_s`, up to 50 s."""
     drain_timeout_s: float = Field(20.0, ge=0)
@@ -259,6 +260,6 @@ class RouterConfig(ServiceConfig):
     @property
     def http_keep_alive_s(self) -> float:
         """A keep-alive sends the status 200, after which a held request could not be refused with `Retry-After`."""
-        if not self.has_latency_target or "keep_alive_s" in self.model_fields_set:
+        if not self.has_latency_target or self.keep_alive_s != DEFAULT_KEEP_ALIVE_S:
             return self.keep_alive_s
         return max(self.keep_alive_s, min(self.queue_timeout_s + 5, MAX_DEFAULT_SILENCE_S))

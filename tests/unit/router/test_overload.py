@@ -70,7 +70,8 @@ async def test_a_new_request_takes_a_late_ones_slot_and_the_autoscaler_counts_bo
 
 @pytest.mark.parametrize(
     ("settings", "seconds"),
-    [({}, 10), ({"target_itl_ms": 75}, 35), ({"target_ttft_ms": 1, "keep_alive_s": 10}, 10)],
+    [({}, 10), ({"target_itl_ms": 75}, 35), ({"target_ttft_ms": 1, "keep_alive_s": 8}, 8)],
 )
 def test_by_default_no_keep_alive_precedes_a_refusal(settings, seconds):
-    assert RouterConfig(**settings).http_keep_alive_s == seconds
+    in_replica = RouterConfig(**RouterConfig(**settings).model_dump())  # it receives every field
+    assert in_replica.http_keep_alive_s == seconds
