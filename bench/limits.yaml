@@ -68,6 +68,15 @@ audit:
   "CPU time per token at *": 1.13
   "latency if *": 1.16
 
+autoscale:
+  "a day in two hours: cost relative to fixed": 0.88
+  "all of mooncake-synthetic.jsonl, shared cache: cost relative to fixed": 1.3
+  "all of mooncake-synthetic.jsonl, local caches: cost relative to fixed": 1.47
+  "equal bursts: cost relative to fixed": 1.19
+  "equal bursts: GPU-hours relative to *": 1.03
+  "uneven bursts: cost relative to fixed": 1.41
+  "long bursts: cost relative to fixed": 1.25
+
 cache:
   "* 1 MiB, *": 0.66
   "* 4 MiB, paceline, sealed, *": 1.3
