@@ -64,6 +64,10 @@ class Excerpt:
             ratios.append(float(rates[side]) / float(rates[baseline]))
         return ratios
 
+    def column(self, index: int) -> str:
+        """Return one of the numbers in the rest of the line."""
+        return str(re.findall(_NUMBER, self.text.partition("\n")[0])[index])
+
     def before(self, landmark: str) -> str:
         return self.text[: self.text.index(landmark)]
 
