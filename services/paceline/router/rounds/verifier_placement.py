@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import partial
 
-from paceline.placement.affinity import Affinity
+from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity
 from paceline.placement.load import Prefill
 from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.lease import Lease
@@ -131,8 +131,22 @@ class VerifierPlacement:
 
     def expected_prefill(self, session: Session) -> Prefill:
         cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)
-        is_shared = all(verifier.has_shared_cache for verifier in self._state.workers.serving(session.model.model_id))
-        return Prefill(len(session.tokens), cached_tokens, max(cached_tokens.values(), default=0) if is_shared else 0)
+        shared_tokens = self._shared_tokens(session, max(cached_tokens.values(), default=0))
+        return Prefill(len(session.tokens), cached_tokens, shared_tokens)
+
+    def _shared_tokens(self, session: Session, num_tokens: int) -> int:
+        """Return how much of a prefix that some verifier has received can be loaded by all."""
+        verifiers = self._state.workers.serving(session.model.model_id)
+        if not num_tokens or not all(verifier.has_shared_cache for verifier in verifiers):
+            return 0
+        num_blocks = num_tokens // HASH_BLOCK_TOKENS
+        last_block = slice(num_blocks - 1, num_blocks)
+        for other in self._state.sessions.values():
+            if other.verifier is None or other.rounds_on_verifier:
+                continue
+            if other.prefix_hashes[last_block] == session.prefix_hashes[last_block]:  # it is still being computed
+                num_tokens = min(num_tokens, other.verifier.expected_cached_tokens)
+        return num_tokens
 
     def candidates(self, session: Session, now: float) -> list[KnownVerifier]:
         return self._state.workers.available_verifiers(

@@ -1,9 +1,12 @@
 """The rounds state machine with a latency target."""
 
+from dataclasses import replace
+
 import pytest
 from paceline.placement.start import LatencyTargets
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
+from paceline.types.workers import CacheTier
 
 from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_rounds import played
@@ -83,3 +86,13 @@ def test_a_resumed_session_gets_the_next_free_place(router):
     lines = said(router, "submit resumed committed=8 epoch=2", "verdict first 4 end")
     assert "open resumed on v" in lines
     assert "open held" not in lines
+
+
+@pytest.mark.parametrize(("commands", "chosen"), [([], "v"), (["opened first", "verdict first 4"], "w")])
+def test_a_prefix_is_in_the_shared_cache_only_once_it_is_computed(commands, chosen):
+    router = played("verifier v", "verifier w")
+    for verifier in router.rounds.workers.verifiers.values():
+        verifier.info = replace(verifier.info, context_length=4096)
+        verifier.record_cache_tiers((CacheTier("redis"),))
+    options = f"mode=off prompt={','.join(['7'] * 2048)}"
+    assert f"open second on {chosen}" in said(router, f"submit first {options}", *commands, f"submit second {options}")
