@@ -13,6 +13,8 @@ import yaml
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
+from paceline.files.strict_yaml import read_yaml
+from paceline.files.text import open_text
 from paceline.local.gpu.inventory import find_gpus
 from paceline.local.pods import cpu, gpu
 from paceline.local.pods.settings import PodPlan
@@ -44,7 +46,8 @@ def cli(service: str, config: str, plan_file: str, output: str, limit_mib: int) 
 
 def _write(config: Path, settings: Mapping[str, Any], output: Path) -> None:
     """Variables stay unexpanded, so that no password reaches the node's disk."""
-    values = yaml.safe_load(config.read_bytes())
+    with open_text(config, "--config") as file:
+        values = read_yaml(file).plain()
     for key, value in settings.items():
         section, _, name = key.rpartition(".")
         group = values.setdefault(section, {}) if section else values
