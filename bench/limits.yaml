@@ -73,7 +73,7 @@ autoscale:
   "all of mooncake-synthetic.jsonl, shared cache: cost relative to fixed": 1.3
   "all of mooncake-synthetic.jsonl, local caches: cost relative to fixed": 1.47
   "equal bursts: cost relative to fixed": 1.19
-  "equal bursts: GPU-hours relative to *": 1.03
+  "equal bursts: GPU-hours relative to 0.4.0": 1.03
   "uneven bursts: cost relative to fixed": 1.41
   "long bursts: cost relative to fixed": 1.25
 

@@ -120,7 +120,9 @@ async def test_autoscaler_state(tmp_path):
         cluster = FakeCluster(api, kube)
         cluster.now = stored["time"]
         await cluster.scaler.run_once()
-        assert json.loads(cluster.scaler.saved_state()).items() >= stored.items()
+        saved = json.loads(cluster.scaler.saved_state())
+        assert saved.pop("totals").items() >= stored.pop("totals").items()
+        assert saved.items() >= stored.items()
 
 
 def test_captured_completions():

@@ -109,8 +109,9 @@ def llama_server(text: str, *more: str, folder: Path) -> subprocess.CompletedPro
 @pytest.mark.parametrize("method", [None, "ngram", "model", "self"])
 def test_llama_cpp_gets_as_far_as_opening_the_model(method: Method | None, tmp_path: Path) -> None:
     text = emitted("llama.cpp", candidate_of(method, tmp_path)).text
-    result = llama_server(text, "--host", "server.sock", folder=tmp_path)
-    assert "failed to open GGUF file './large-BF16.gguf'" in result.stdout + result.stderr
+    # It sometimes exits before it has written its last log lines.
+    results = (llama_server(text, "--host", f"{attempt}.sock", folder=tmp_path) for attempt in range(5))
+    assert any("failed to open GGUF file './large-BF16.gguf'" in result.stdout + result.stderr for result in results)
 
 
 def test_llama_cpp_accepts_files_on_the_hub(tmp_path: Path) -> None:

@@ -67,4 +67,4 @@ def test_a_stored_report_is_within_its_limits(report):
         elif "bar: " in line:
             assert "MISSED" not in line
         elif not line.startswith(" "):
-            heading = line.split("  ")[0]
+            heading = line.split("  ")[0].partition("; seeds")[0]
