@@ -74,6 +74,7 @@ def spec_with_every_use_of_redis(folder: Path, url: str) -> ClusterSpec:
         *(f"router.{name}_file={folder / name}" for name in files),
         *(f"router.{name}_state_folder={folder / name}-state" for name in ("budget", "routes", "guardrails")),
         "router.shared_rate_limits=true",
+        "router.target_ttft_ms=60000",
         f"router.affinity_redis={url}",
         f"verifier.cache.redis={url}",
         f"verifier.registry.redis={url}",
@@ -152,7 +153,7 @@ async def test_rejected_drafts_alert_for_a_model_but_not_for_lookups(fleet: Flee
 
 async def test_the_dashboard_filters_by_namespace_release_and_model(fleet: Fleet) -> None:
     series = fleet.prometheus.series
-    wanted = [query for query in dashboard() if re.search(r"paceline_(autoscaler|redis|committed)_", query)]
+    wanted = [query for query in dashboard() if re.search(r"paceline_(autoscaler|redis|overload|committed)_", query)]
 
     async def all_have_data() -> bool:
         return all([await series(query, namespace="prod", release="chat", model=MODEL) for query in wanted])

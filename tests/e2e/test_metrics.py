@@ -87,8 +87,8 @@ async def test_every_panel_of_the_dashboard_has_data(lockstep_cluster: HostedClu
         logs_on_failure(lockstep_cluster.log_tails),
         prometheus_server(tmp_path, metrics_addresses(lockstep_cluster)) as prometheus,
     ):
-        # This cluster has no autoscaler or Redis. test_alerts.py covers their panels.
-        empty = [query for query in dashboard() if not re.search(r"paceline_(autoscaler|redis)_", query)]
+        # This cluster has no autoscaler, Redis or latency target. test_alerts.py covers their panels.
+        empty = [query for query in dashboard() if not re.search(r"paceline_(autoscaler|redis|overload)_", query)]
 
         async def all_have_data() -> bool:
             await generate_many(lockstep_cluster, 4)
