@@ -81,7 +81,7 @@ class VerifierLoad:
         self._queued_tokens -= self._prefills.pop(session, 0)
 
     def _oldest_start(self, now: float) -> float:
-        """After a cancellation, whose time is not known here, the next prefill counts from the first question."""
+        """Return when the oldest prefill began. Cancellations have no timestamp, so after one this assumes now."""
         if self._oldest_began_at is None:
             self._oldest_began_at = now
         return self._oldest_began_at

@@ -103,7 +103,7 @@ class MetricRegistry:
             self._values = _private_values(max_values)
 
     def restore_files(self) -> None:
-        """Share the values again if their files were deleted or could not be written. Call this periodically."""
+        """Recreate this process's metric files if they are missing or incomplete. Call this periodically."""
         if self._index is None:
             return
         numbers = self._index.with_suffix(".numbers")

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, cast
 
 import grpc
-import httpx
 
 from paceline.config.common import ServiceConfig
 from paceline.discovery.links import DESCRIBE_TIMEOUT_S, error_of
@@ -62,7 +61,7 @@ class AutoscaledCluster(LocalCluster):
         self._initial: ClusterSpec | None = None  # once prepared
         self._own_registry: SharedCache | None = None
         self._targets: dict[str, float] = {}
-        self._scrapers: dict[str, _AddressScraper] = {}  # by service, since their tokens may differ
+        self._scrapers: dict[str, Scraper] = {}  # by service, since their tokens may differ
         self._scaling = AsyncExitStack()
 
     def prepare(self, progress: Progress) -> None:
@@ -160,7 +159,7 @@ class AutoscaledCluster(LocalCluster):
     async def _start_services(self) -> None:
         await super()._start_services()
         config = self.config
-        self._scrapers = {name: _AddressScraper(config, metrics_token(self._config_of(name))) for name in KINDS}
+        self._scrapers = {name: Scraper(config, metrics_token(self._config_of(name))) for name in KINDS}
         self._pools = ProcessPools(self._supervisor, config.goals, self._worker_spec, self._on_decision)
         tracing = setup(config.telemetry, "autoscaler", uuid.uuid4().hex)
         self._scaling.push_async_callback(asyncio.to_thread, tracing.shutdown)
@@ -191,13 +190,3 @@ class AutoscaledCluster(LocalCluster):
             urls[side.value] = [f"http://{child.ready.admin}" for child in self._pools.ready(side) if child.ready]
         pages = await asyncio.gather(*(self._scrapers[service].scrape_each(urls[service]) for service in urls))
         return dict(zip(urls, pages, strict=True))
-
-
-class _AddressScraper(Scraper):
-    """Local processes differ in their ports, so no DNS name stands for a pool."""
-
-    async def scrape_each(self, base_urls: Sequence[str]) -> Mapping[str, str | None]:
-        urls = [httpx.URL(f"{base}/metrics") for base in base_urls]
-        async with httpx.AsyncClient(headers=self._headers, verify=self._tls, trust_env=False) as client:
-            pages = await asyncio.gather(*(self._fetch(client, url, url.host) for url in urls))
-        return dict(zip(base_urls, pages, strict=True))

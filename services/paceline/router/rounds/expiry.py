@@ -15,7 +15,6 @@ from paceline.router.rounds.leases import Leases
 from paceline.router.rounds.round_state import RoundTimes
 from paceline.router.rounds.session import Phase, Session
 from paceline.router.rounds.state import RoundsState
-from paceline.types.deadline import Deadline
 
 _AWAITING_STEP = frozenset({Phase.READY, Phase.VERIFYING})
 
@@ -50,12 +49,8 @@ class Expiry:
         if now < _expires_at(session):
             self.watch(session)
         else:
-            self._leases.fail(session, _deadline(session).error(now))
-
-
-def _deadline(session: Session) -> Deadline:
-    return Deadline(session.spec.deadline, session.spec.progress_timeout_s)
+            self._leases.fail(session, session.deadline.error(now))
 
 
 def _expires_at(session: Session) -> float:
-    return _deadline(session).expiry(max(session.times.last_commit_at, session.times.advanced_at))
+    return session.deadline.expiry(max(session.times.last_commit_at, session.times.advanced_at))

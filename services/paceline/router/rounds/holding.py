@@ -16,7 +16,6 @@ from paceline.router.rounds.session import Session
 from paceline.router.rounds.state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.router.rounds.workers import KnownVerifier
-from paceline.types.deadline import Deadline
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 
@@ -111,7 +110,7 @@ class Holding:
         self._served_at |= {model: now for model in self._queues if self._state.workers.serves(model, ())}
         for request in list(self.held.values()):
             session = request.key
-            deadline = Deadline(session.spec.deadline, session.spec.progress_timeout_s)
+            deadline = session.deadline
             if now >= deadline.expiry(session.times.advanced_at):
                 self.remove(session.session_id)
                 self._fail(session, deadline.error(now))

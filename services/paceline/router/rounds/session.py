@@ -16,6 +16,7 @@ from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import required_options
+from paceline.types.deadline import Deadline
 from paceline.types.facts import UNPAIRED, Pairing
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
 from paceline.types.moving_average import Ema
@@ -123,6 +124,10 @@ class Session:
     @property
     def output_len(self) -> int:
         return len(self.tokens) - len(self.spec.prompt)
+
+    @property
+    def deadline(self) -> Deadline:
+        return Deadline(self.spec.deadline, self.spec.progress_timeout_s)
 
     @property
     def digest(self) -> bytes:

@@ -127,7 +127,10 @@ class VerifierPlacement:
                 self._resume(session, now)
 
     def _select(self, session: Session, now: float) -> KnownVerifier | None:
-        return least_loaded(self.candidates(session, now), self.expected_prefill(session), now)
+        candidates = self.candidates(session, now)
+        if not candidates:  # a session on the last, draining verifier asks after every round
+            return None
+        return least_loaded(candidates, self.expected_prefill(session), now)
 
     def expected_prefill(self, session: Session) -> Prefill:
         cached_tokens = self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens)

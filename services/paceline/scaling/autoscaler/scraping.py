@@ -11,7 +11,7 @@ import math
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import httpx
 
@@ -136,10 +136,20 @@ class Scraper:
         if config.router_ca_file:  # the certificate may have been renewed
             self._tls = await asyncio.to_thread(self._load_tls_context)
         urls = {ROUTER: config.router_metrics, "verifier": config.verifiers.metrics, "draft": config.drafts.metrics}
-        # A client's TLS context is fixed, so each scrape has its own client. Proxies and redirects are not used.
-        async with httpx.AsyncClient(headers=self._headers, verify=self._tls, trust_env=False) as client:
+        async with self._new_client() as client:
             results = await asyncio.gather(*(self._scrape_service(client, httpx.URL(url)) for url in urls.values()))
         return {name: (texts or {}) if None not in results else {} for name, texts in zip(urls, results, strict=True)}
+
+    async def scrape_each(self, base_urls: Sequence[str]) -> Mapping[str, str | None]:
+        """Scrape local processes. They differ in their ports, so no DNS name stands for a pool."""
+        urls = [httpx.URL(f"{base}/metrics") for base in base_urls]
+        async with self._new_client() as client:
+            pages = await asyncio.gather(*(self._fetch(client, url, url.host) for url in urls))
+        return dict(zip(base_urls, pages, strict=True))
+
+    def _new_client(self) -> httpx.AsyncClient:
+        """A client's TLS context is fixed, so each scrape has its own client. Proxies and redirects are not used."""
+        return httpx.AsyncClient(headers=self._headers, verify=self._tls, trust_env=False)
 
     async def _scrape_service(self, client: httpx.AsyncClient, url: httpx.URL) -> dict[str, str | None] | None:
         """Return None if DNS fails, which must not be mistaken for a pool without workers."""

@@ -77,7 +77,7 @@ class ArrivalForecast:
         return max(peak_rate, requests / span_s)
 
     def _within(self, span_s: float) -> list[_Recent]:
-        """Return the latest intervals that cover a span."""
+        """Return the intervals of the last ``span_s`` seconds, newest first."""
         found = []
         for recent in self._recent:
             if span_s <= 0:

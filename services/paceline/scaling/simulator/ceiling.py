@@ -1,4 +1,4 @@
-"""The share of requests that no number of verifiers could exceed."""
+"""An upper bound on SLO attainment, which holds for any number of verifiers."""
 
 from __future__ import annotations
 
