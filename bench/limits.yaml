@@ -180,6 +180,9 @@ families_qwen3_5_4b:
   "*, prefill, *": 2.42
   "*, idle memory *": 1.01
 
+gemma:
+  "speed as a multiple *": 1.62
+
 gguf_families:
   "qwen3_5_moe, Q4_K_M, *": 0.2
   "qwen3_next, Q4_K_M, *": 0.13
