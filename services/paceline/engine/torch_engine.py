@@ -181,9 +181,9 @@ class TorchEngine:
     def _projection(self, projector: Projector) -> Projection:
         self._taps.require(projector.layers, "projectors")
         inputs = len(projector.layers) * self.info.hidden_size
-        if projector.weight.shape[1] != inputs:
+        if projector.num_inputs != inputs:
             expected = f"a projector with {inputs} inputs ({len(projector.layers)} layers of {self.info.hidden_size})"
-            raise InvalidRequest("projectors", expected=expected, got=projector.weight.shape[1])
+            raise InvalidRequest("projectors", expected=expected, got=projector.num_inputs)
 
         def make_linear(weight: Tensor, bias: Tensor | None) -> Linear:
             return self.prepared.linears.make(Matrix((weight,)), bias)

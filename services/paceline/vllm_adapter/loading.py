@@ -149,9 +149,9 @@ def _probe_every_shape(engine: VllmEngine) -> bool:
 
 def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> None:
     require_layers(projector.layers, num_layers, "projectors")
-    if projector.weight.shape[1] != len(projector.layers) * hidden_size:
+    if projector.num_inputs != len(projector.layers) * hidden_size:
         expected = f"a projector for {len(projector.layers)} layers of width {hidden_size}"
-        raise InvalidRequest("projectors", expected=expected, got=Described(f"{projector.weight.shape[1]} inputs"))
+        raise InvalidRequest("projectors", expected=expected, got=Described(f"{projector.num_inputs} inputs"))
 
 
 def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:

@@ -77,8 +77,8 @@ class FakeStates:
 def _projection(projector: Projector) -> Projection:
     require_layers(projector.layers, LAYERS, "projectors")
     inputs = len(projector.layers) * HIDDEN_SIZE
-    if projector.weight.shape[1] != inputs:
-        raise InvalidRequest("projectors", expected=f"a projector of {inputs} inputs", got=projector.weight.shape[1])
+    if projector.num_inputs != inputs:
+        raise InvalidRequest("projectors", expected=f"a projector of {inputs} inputs", got=projector.num_inputs)
 
     def make(weight: Tensor, bias: Tensor | None) -> torch.nn.Module:
         assert bias is None

@@ -20,7 +20,7 @@ class Projector:
 
     fingerprint: str  # projectors with equal fingerprints produce interchangeable features
     layers: tuple[int, ...]  # target layers, ascending, numbered as in ``models.taps``
-    weight: Tensor  # [width, len(layers) * hidden_size]
+    weight: Tensor | None  # [width, len(layers) * hidden_size]; None if the states are only normalised
     norm: Tensor | None  # [width], applied to the output
     eps: float
     target: str = ""  # fingerprint of the model it was trained for, if known
@@ -28,7 +28,13 @@ class Projector:
 
     @property
     def width(self) -> int:
-        return self.weight.shape[0]
+        per_output = self.norm if self.weight is None else self.weight
+        assert per_output is not None
+        return len(per_output)
+
+    @property
+    def num_inputs(self) -> int:
+        return self.width if self.weight is None else self.weight.shape[1]
 
 
 def rms_norm(rows: Tensor, weight: Tensor, eps: float) -> Tensor:
@@ -46,7 +52,7 @@ class Projection:
         norm: Callable[[Tensor, Tensor, float], Tensor] = rms_norm,
     ) -> None:
         self.projector = projector
-        self._linear = make_linear(projector.weight.to(like), None)
+        self._linear = nn.Identity() if projector.weight is None else make_linear(projector.weight.to(like), None)
         self._norm = norm
         self._output_norm = None if projector.norm is None else projector.norm.to(like)
         self._input_norms = [weight.to(like) for weight in projector.input_norms]
@@ -58,4 +64,4 @@ class Projection:
             parts = zip(states.chunk(len(self._input_norms), dim=1), self._input_norms, strict=True)
             states = torch.cat([self._norm(part.contiguous(), weight, eps) for part, weight in parts], dim=1)
         features: Tensor = self._linear(states)
-        return features if self._output_norm is None else self._norm(features, self._output_norm, eps)
+        return features if self._output_norm is None else self._norm(features.contiguous(), self._output_norm, eps)

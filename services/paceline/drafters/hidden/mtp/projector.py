@@ -5,8 +5,6 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-import torch
-
 from paceline.drafters.hidden.mtp.config import MTP, read_config
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import families
@@ -23,7 +21,7 @@ def read_projector(folder: Path) -> Projector:
     return Projector(
         fingerprint=hashlib.sha256(f"{MTP} {target}".encode()).hexdigest()[:16],
         layers=(config.num_target_layers - 1,),
-        weight=torch.eye(config.hidden_size),
+        weight=None,
         norm=1 + weights.tensor(names[_FINAL_NORM]).float(),  # Qwen stores its weights less 1
         eps=config.rms_norm_eps,
         target=target,
