@@ -52,7 +52,7 @@ class Measurement:
         self.draft_prefill_s = kept * self.draft_prefill_s + step.draft_prefill_s
 
     def beats(self, speed: float) -> bool:
-        """Whether it is faster even with all its prefills."""
+        """Whether this mode exceeds ``speed`` even when the draft model's prefills count towards its time."""
         return self.tokens > speed * (self.seconds + self.draft_prefill_s)
 
     def write_off_prefill(self) -> None:

@@ -110,7 +110,7 @@ def small_drafter(config: HiddenConfig = CONFIG, *, seed: int = 1) -> HiddenDraf
 
 
 def assert_same_proposals(actual, expected):
-    """Tokens must be equal, and probabilities equal up to rounding."""
+    """Compare a device's proposals with a CPU's. Tokens must be equal, and probabilities equal up to rounding."""
     assert [proposal.tokens for proposal in actual] == [proposal.tokens for proposal in expected]
     for ours, theirs in zip(actual, expected, strict=True):
         if theirs.drafter != "eagle3":  # only on a CPU does it derive confidences from its logits

@@ -37,7 +37,7 @@ class BlockRequest:
 
 
 def next_rows(requests: Sequence[BlockRequest]) -> list[Row]:
-    """Return the rows for a ``DraftHead``: those of all requests, or none."""
+    """Return how each request samples its next token, or an empty list if that is unknown for any of them."""
     rows = [request.next_row() for request in requests if request.next_row is not None]
     return rows if len(rows) == len(requests) else []
 

@@ -21,7 +21,7 @@ _WITHOUT_NOISE = Row(SamplingParams(temperature=0.0), 0)
 def shortlisted_logits(
     kernels: Kernels, sketch: Sketch, head: LinearArguments, hidden: Tensor, rows: Sequence[Row]
 ) -> DraftLogits:
-    """With its first three arguments bound, this is a ``DraftHead``."""
+    """Return logits in which the likeliest tokens are exact, the next are estimates, and all others are -inf."""
     assert hidden.dtype == kernels.dtype, hidden.dtype
     assert hidden.shape[1] == sketch.arguments.width, hidden.shape  # the kernels check no bounds
     hidden, threads = hidden.contiguous(), torch.get_num_threads()
