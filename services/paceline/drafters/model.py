@@ -384,7 +384,7 @@ class ModelDrafter:
         # Sessions that are up to date go first, and must not wait for those catching up.
         active = sorted(runs, key=lambda run: len(run.sequence.pending))
         for step in range(max((run.max_steps for run in runs), default=0)):
-            values_s = [run.state.length.next_token_value_s() if run.active else 0.0 for run in active]
+            values_s = [run.next_step_value_s() for run in active]
             min_value_s = self._step_budget.min_value_s(values_s)
             active = [run for run, value_s in zip(active, values_s, strict=True) if value_s >= min_value_s]
             if not active:

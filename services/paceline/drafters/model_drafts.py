@@ -87,6 +87,14 @@ class ModelDraft:
     def max_steps(self) -> int:
         return self.max_tokens
 
+    @property
+    def fragment_probability(self) -> float:
+        """The probability that the last token is incomplete, which only a translated one can be."""
+        return 0.0
+
+    def next_step_value_s(self) -> float:
+        return self.state.length.next_token_value_s(self.fragment_probability) if self.active else 0.0
+
     def next_slice(self, rows: int) -> Slice:
         samples = self.active and rows >= len(self.sequence.pending)
         return self.state.step_slice(self.sequence, self.drafts, rows, samples=samples)
@@ -125,7 +133,7 @@ class ModelDraft:
         if min(tokens) < 0:
             self.fail_not_finite()
         for token, confidence in zip(tokens, confidences, strict=True):
-            if not self.active or not self.state.length.next_token_value_s():
+            if not self.next_step_value_s():
                 return
             self.advance(len(self.sequence.pending))
             self.append(token, confidence)
@@ -147,7 +155,7 @@ class ModelDraft:
 
     def proposal(self, drafter: str, model_id: str) -> Proposal:
         drafted = Proposal(tuple(self.drafts), drafter, model_id, distributions=tuple(self.distributions))
-        return self.state.length.trim(drafted)
+        return self.state.length.trim(drafted, self.fragment_probability)
 
 
 def engine_step(engine: PagedEngine, runs: Sequence[ModelDraft], rows: int) -> float:

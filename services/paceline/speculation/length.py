@@ -91,10 +91,28 @@ class DraftLength:
                 return True
         return False
 
-    def next_token_value_s(self) -> float:
-        """Return the time that one more token is expected to save, net of verifying it. Infinite at a fixed K."""
+    def next_token_value_s(self, fragment_probability: float = 0.0) -> float:
+        """Return the time that one more token is expected to save, net of verifying it. Infinite at a fixed K.
+
+        ``fragment_probability`` is the probability that the last token so far is incomplete.
+        """
         token_s = self._request.prices.token_s
-        return token_s * self._expected_gain(len(self._confidences), self._survival) if token_s else math.inf
+        if not token_s:
+            return math.inf
+        gain = self._expected_gain(len(self._confidences), self._survival)
+        if fragment_probability:
+            gain = (1 - fragment_probability) * gain + self._gain_from_completing(fragment_probability)
+        return token_s * gain
+
+    def _gain_from_completing(self, fragment_probability: float) -> float:
+        """A further step either lengthens the last token, or shows that it is whole."""
+        position = len(self._confidences) - 1
+        cost = self._request.prices.row_cost(position)
+        whole_probability = 1 - fragment_probability
+        if_whole = max(0.0, self._survival - cost)
+        if_fragment = self._expected_gain(position, self._survival)
+        without_step = max(0.0, whole_probability * self._survival - cost)
+        return whole_probability * if_whole + fragment_probability * if_fragment - without_step
 
     def planned_length(self, max_tokens: int, token_s: float) -> int:
         """Return how many tokens to draft, at least one, if that must be decided before any confidence is known."""
@@ -129,11 +147,14 @@ class DraftLength:
         follows_hint = not self._rejects and hint[:length] == tuple(self.drafted)
         self._hint = hint[length:] if follows_hint else ()
 
-    def trim(self, proposal: Proposal) -> Proposal:
+    def trim(self, proposal: Proposal, fragment_probability: float = 0.0) -> Proposal:
         """Keep the tokens that are worth verifying, and attach calibrated confidences."""
         if proposal.confidence and not self._request.prices.token_s:
             return proposal  # at a fixed K, `paceline eval` measures the calibration of the drafter's own head
-        calibrated = replace(proposal, confidence=tuple(self._confidences))
+        confidences = tuple(self._confidences)
+        if fragment_probability:
+            confidences = (*confidences[:-1], confidences[-1] * (1 - fragment_probability))
+        calibrated = replace(proposal, confidence=confidences)
         if self._rejects:
             return calibrated
         length, _ = self._request.prices.best_prefix(calibrated.confidence)

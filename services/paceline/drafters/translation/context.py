@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline.drafters.interface import DraftSession
+from paceline.drafters.translation.fragments import RECENT_TOKENS, FragmentRates
 from paceline.drafters.translation.spelling import split_partial_character, starts_inside_character
 from paceline.drafters.translation.translator import Translator
 
@@ -35,11 +36,13 @@ class DraftContext:
         self.session = replace(source, tokens=[])
         self.num_final = 0
         self.remainder = b""
+        self.fragments = FragmentRates(translator)
 
     def update(self, base_len: int) -> None:
         """Translate up to the source's first ``base_len`` tokens."""
         if base_len == self._num_read:
             return
+        self.fragments.observe(self._source.tokens[max(self._num_read, base_len - RECENT_TOKENS) : base_len])
         translator, draft = self._translator, self._translator.draft
         if not 0 < self._num_read < base_len:
             self._num_read, self.remainder = min(base_len, self._source.prompt_len), b""

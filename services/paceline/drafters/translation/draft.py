@@ -10,6 +10,7 @@ from torch import Tensor
 
 from paceline.drafters.model_drafts import ModelDraft
 from paceline.drafters.translation.choice import Chooser, Logits, Option, as_options, healing_options, likeliest_options
+from paceline.drafters.translation.fragments import FragmentRates
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
 from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
@@ -17,6 +18,7 @@ from paceline.engine.interface import MAX_RUNNERS_UP, Slice, SliceResult
 from paceline.types.messages import Proposal
 
 _LOWEST_LOGIT = -1e9  # finite, so that a change to it is a number
+_LIKELY_FRAGMENT = 0.15  # the probability from which a draft of full length may take another step
 
 
 @dataclass(kw_only=True)
@@ -26,6 +28,7 @@ class TranslatedDraft(ModelDraft):
     translator: Translator
     chooser: Chooser
     output: TargetTokens
+    fragments: FragmentRates
     remainder: bytes  # committed text that the draft model has yet to spell; see DraftContext
     max_len: int  # reserved positions
 
@@ -52,8 +55,15 @@ class TranslatedDraft(ModelDraft):
         return not self.num_runners_up
 
     @property
+    def fragment_probability(self) -> float:
+        is_open = not self.stopped and 0 < len(self.drafts) == len(self.output.tokens)
+        return self.fragments.probability(self.drafts[-1]) if is_open else 0.0
+
+    @property
     def _may_lengthen(self) -> bool:
-        """Most tokenizers agree on common words, but not on how they group digits, punctuation and white space."""
+        if self.fragment_probability >= _LIKELY_FRAGMENT:
+            return True
+        # In any language, tokenizers differ in how they group digits, punctuation and white space.
         return bool(self.output.text) and not self.output.text[-1:].isalpha()
 
     def next_slice(self, rows: int) -> Slice:

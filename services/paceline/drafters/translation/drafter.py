@@ -91,6 +91,7 @@ class TranslatingDrafter(ModelDrafter):
             translator=self._translator,
             chooser=Chooser(self._translator, session, base_len),
             output=TargetTokens(self._translator.target),
+            fragments=context.fragments,
             remainder=context.remainder,
             max_len=max_len,
         )
