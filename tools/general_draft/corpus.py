@@ -35,11 +35,12 @@ def direct_share(conversation: Conversation) -> float:
     return _DIRECT_SHARES.get(languages()[conversation], 1.0)
 
 
-def stored_answers() -> list[CapturedCompletion]:
-    answers: list[CapturedCompletion] = []
+def read_answers(compressed: Path) -> tuple[CapturedCompletion, ...]:
     with TemporaryDirectory() as folder:
         unpacked = Path(folder, "answers.jsonl")
-        for path in sorted(ANSWERS.glob("*.jsonl.xz")):
-            unpacked.write_bytes(lzma.decompress(path.read_bytes()))
-            answers += completions.load(unpacked).completions
-    return answers
+        unpacked.write_bytes(lzma.decompress(compressed.read_bytes()))
+        return completions.load(unpacked).completions
+
+
+def stored_answers() -> list[CapturedCompletion]:
+    return [answer for path in sorted(ANSWERS.glob("*.jsonl.xz")) for answer in read_answers(path)]

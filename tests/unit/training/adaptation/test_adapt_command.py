@@ -1,6 +1,7 @@
 """``paceline adapt``. The prompts run out long before the time, so no result depends on the machine's speed."""
 
 import json
+import lzma
 import shutil
 import signal
 from contextlib import nullcontext, redirect_stderr
@@ -29,6 +30,7 @@ from paceline.types.errors import InvalidRequest, Unavailable
 from tests.unit.drafters.translation.kit import tokenizer_files
 from tests.unit.training.adaptation.kit import write_model
 from tools.general_draft.corpus import stored_answers as general_answers
+from tools.general_draft.train import train as train_general_draft
 
 NUM_PROMPTS = 40
 
@@ -108,6 +110,17 @@ def test_the_general_draft_gets_no_bundled_prompt_again(options):
     assert sum(item.turns[0] in openings for item in inputs.conversations[:100]) > 30
     assert len(inputs.to_answer) > 5000
     assert openings.isdisjoint(item.turns[0] for item in inputs.to_answer)
+
+
+def test_the_general_drafts_recipe_holds_out_what_adapt_does_and_counts_text_once(options, tmp_path):
+    adapted = read_adapter(run(options).installed)
+    (answers,) = target_folder(resolver.resolve(options.model)).glob("answers-*")
+    compressed = tmp_path / "answers.jsonl.xz"
+    compressed.write_bytes(lzma.compress(answers.read_bytes()))
+    train_general_draft(options.model, options.draft_model, tmp_path / "stage", [compressed] * 3)
+    stage = read_adapter(tmp_path / "stage")
+    assert stage.num_tokens == adapted.num_tokens
+    assert stage.accepted_length > 4
 
 
 def test_an_interrupted_run_keeps_the_answers_in_progress(options):
