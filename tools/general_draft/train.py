@@ -2,7 +2,7 @@
 
 python -m tools.general_draft.train SmolLM3-3B-Q4_K_M.gguf START OUT ANSWERS.jsonl.xz...
 
-START is `demo`, or the result of an earlier stage. A file of answers counts once for each time that it is named.
+START is `demo`, or the result of an earlier stage. A file is trained on once for each time that it is named.
 """
 
 from __future__ import annotations
@@ -10,16 +10,19 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
+from paceline.files.completions import CapturedCompletion
 from paceline.learner.offline.budget import held_out_conversations
 from paceline.training.adaptation.answers import bundled_conversations
-from paceline.training.adaptation.evaluation import TemperatureFit, predict, score
-from paceline.training.adaptation.examples import Example, ExampleBuilder
+from paceline.training.adaptation.evaluation import predict
+from paceline.training.adaptation.examples import ExampleBuilder
 from paceline.training.adaptation.model import AdaptedModel
-from paceline.training.adaptation.seen_prompts import opening_digest, read_seen, write_seen
+from paceline.training.adaptation.result import Provenance, save_result
+from paceline.training.adaptation.seen_prompts import opening_digest, read_seen
 from paceline.training.adaptation.trainer import Schedule, fine_tune
 
 from tools.general_draft import corpus
@@ -29,38 +32,29 @@ def train(target_name: str, start: str, out: Path, files: Sequence[Path]) -> Non
     target = resolver.resolve(target_name)
     model = AdaptedModel(start)
     builder = ExampleBuilder(model.tokenizer_files, served_files(target), model.context_length)
-    training, held_out = _examples(builder, files)
+    by_file = {file: list(filter(None, map(builder.build, corpus.read_answers(file)))) for file in sorted(set(files))}
+    examples = list(chain.from_iterable(by_file.values()))
+    held_out = held_out_prompts([example.source for example in examples])
+    training = [example for file in files for example in by_file[file] if example.source.conversation not in held_out]
     run_folder = out.with_name(f"{out.name}.run")
     fine_tune(model, training, Schedule(len(training)), run_folder, print)
 
-    predictions = [predict(model, example) for example in held_out]
-    fit = TemperatureFit(predictions)
-    model.temperature = fit.best
-    lengths = {example.source.key: example.num_target_tokens for example in training}
-    model.save(
-        out,
-        target=target.model_id,
-        num_tokens=sum(lengths.values()),
-        accepted_length=round(score(predictions, fit.without).accepted_length, 3),
-    )
-    trained = {example.source.conversation for example in training}
-    openings = {
-        opening_digest(item) for item in (*bundled_conversations(), *corpus.languages()) if item.digest in trained
-    }
-    write_seen(out, read_seen(resolver.resolve(start).adapter) | openings)
+    start_adapter = resolver.resolve(start).adapter
+    seen = read_seen(start_adapter)
+    prompts = [*bundled_conversations(), *corpus.languages()]
+    counted_earlier = {prompt.digest for prompt in prompts if opening_digest(prompt) in seen}
+    added = [example for example in set(training) if example.source.conversation not in counted_earlier]
+    predictions = [predict(model, example) for example in examples if example.source.conversation in held_out]
+    save_result(model, out, predictions, Provenance(target.model_id, start_adapter, added, prompts))
     shutil.rmtree(run_folder)
 
 
-def _examples(builder: ExampleBuilder, files: Sequence[Path]) -> tuple[list[Example], list[Example]]:
-    """Return the examples to train on and the held-out ones. A file holds out the same prompts in every stage."""
-    training: list[Example] = []
-    held_out: dict[Path, list[Example]] = {}
-    for file in files:
-        examples = list(filter(None, map(builder.build, corpus.read_answers(file))))
-        unseen = held_out_conversations([example.source for example in examples])
-        training += [example for example in examples if example.source.conversation not in unseen]
-        held_out[file] = [example for example in examples if example.source.conversation in unseen]
-    return training, [example for examples in held_out.values() for example in examples]
+def held_out_prompts(answers: Sequence[CapturedCompletion]) -> set[str]:
+    """Return conversations from both sets of prompts. Later answers never change which."""
+    multilingual = {prompt.digest for prompt in corpus.languages()}
+    to_bundled = [answer for answer in answers if answer.conversation not in multilingual]
+    to_multilingual = [answer for answer in answers if answer.conversation in multilingual]
+    return held_out_conversations(to_bundled) | held_out_conversations(to_multilingual)
 
 
 if __name__ == "__main__":

@@ -49,7 +49,6 @@ from paceline.engine.resources import resources_of
 from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
-from paceline.types.errors import InvalidRequest
 from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
@@ -180,10 +179,7 @@ class TorchEngine:
 
     def _projection(self, projector: Projector) -> Projection:
         self._taps.require(projector.layers, "projectors")
-        inputs = len(projector.layers) * self.info.hidden_size
-        if projector.num_inputs != inputs:
-            expected = f"a projector with {inputs} inputs ({len(projector.layers)} layers of {self.info.hidden_size})"
-            raise InvalidRequest("projectors", expected=expected, got=projector.num_inputs)
+        projector.require_inputs(self.info.hidden_size)
 
         def make_linear(weight: Tensor, bias: Tensor | None) -> Linear:
             return self.prepared.linears.make(Matrix((weight,)), bias)

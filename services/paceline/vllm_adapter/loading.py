@@ -25,7 +25,7 @@ from paceline.engine.loader.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.runtime.process import NOTE
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
-from paceline.types.errors import Described, InvalidRequest
+from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
@@ -149,9 +149,7 @@ def _probe_every_shape(engine: VllmEngine) -> bool:
 
 def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> None:
     require_layers(projector.layers, num_layers, "projectors")
-    if projector.num_inputs != len(projector.layers) * hidden_size:
-        expected = f"a projector for {len(projector.layers)} layers of width {hidden_size}"
-        raise InvalidRequest("projectors", expected=expected, got=Described(f"{projector.num_inputs} inputs"))
+    projector.require_inputs(hidden_size)
 
 
 def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:

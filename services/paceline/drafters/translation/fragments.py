@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from itertools import accumulate
+from typing import NamedTuple
 
 from paceline.drafters.translation.translator import Translator
 
@@ -19,7 +20,13 @@ _PRIOR_RATE = 0.05
 _PRIOR_WEIGHT = 2  # in pieces
 _MIN_LEARNING_RATE = 0.03  # so that the rates follow a change of language
 
-_Shape = tuple[int, bool, bool]
+
+class _Shape(NamedTuple):
+    """What predicts whether an unfamiliar piece of text is a fragment."""
+
+    length: int
+    starts_word: bool
+    ends_in_letter: bool
 
 
 class FragmentRates:
@@ -60,4 +67,4 @@ def _shape(piece: bytes) -> _Shape:
     length = min(len(piece.lstrip(b" ")), _LONG_BYTES)
     starts_word = piece.startswith(b" ")
     ends_in_letter = piece[-1:].isalpha() or not piece[-1:].isascii()
-    return length, starts_word, ends_in_letter
+    return _Shape(length, starts_word, ends_in_letter)

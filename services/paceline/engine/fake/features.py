@@ -10,7 +10,6 @@ from torch import Tensor
 
 from paceline.engine.interface import FeatureRows, HiddenStates, HiddenStatesSpec, Slice, require_layers
 from paceline.engine.layers.projection import Projection, Projector
-from paceline.types.errors import InvalidRequest
 
 LAYERS = 4
 HIDDEN_SIZE = 8
@@ -76,9 +75,7 @@ class FakeStates:
 
 def _projection(projector: Projector) -> Projection:
     require_layers(projector.layers, LAYERS, "projectors")
-    inputs = len(projector.layers) * HIDDEN_SIZE
-    if projector.num_inputs != inputs:
-        raise InvalidRequest("projectors", expected=f"a projector of {inputs} inputs", got=projector.num_inputs)
+    projector.require_inputs(HIDDEN_SIZE)
 
     def make(weight: Tensor, bias: Tensor | None) -> torch.nn.Module:
         assert bias is None

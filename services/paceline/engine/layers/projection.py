@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from paceline.types.errors import InvalidRequest
+
 
 @dataclass(frozen=True, slots=True)
 class Projector:
@@ -32,9 +34,13 @@ class Projector:
         assert per_output is not None
         return len(per_output)
 
-    @property
-    def num_inputs(self) -> int:
-        return self.width if self.weight is None else self.weight.shape[1]
+    def require_inputs(self, hidden_size: int) -> None:
+        """Raise InvalidRequest unless it reads hidden states of this size."""
+        needed = len(self.layers) * hidden_size
+        num_inputs = self.width if self.weight is None else self.weight.shape[1]
+        if num_inputs != needed:
+            expected = f"a projector with {needed} inputs ({len(self.layers)} layers of {hidden_size})"
+            raise InvalidRequest("projectors", expected=expected, got=num_inputs)
 
 
 def rms_norm(rows: Tensor, weight: Tensor, eps: float) -> Tensor:

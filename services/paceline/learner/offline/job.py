@@ -12,6 +12,7 @@ from statistics import fmean
 
 import torch
 
+from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import served_files
 from paceline.files import completions
@@ -24,11 +25,11 @@ from paceline.learner.offline.progress import AdaptProgress
 from paceline.learner.offline.workspace import RunState, Workspace, key_of, open_workspace
 from paceline.local.adapted_drafts import find_adapted, install_adapted, target_folder
 from paceline.runtime.heap import release_free_memory
-from paceline.training.adaptation.evaluation import Prediction, TemperatureFit, predict, score
+from paceline.training.adaptation.evaluation import Prediction, predict, score
 from paceline.training.adaptation.examples import Example, ExampleBuilder
 from paceline.training.adaptation.model import AdaptedModel
+from paceline.training.adaptation.result import Provenance, save_result
 from paceline.training.adaptation.scores import MIN_SCORED
-from paceline.training.adaptation.seen_prompts import opening_digest, read_seen, write_seen
 from paceline.training.adaptation.trainer import Schedule, StepReport, fine_tune, seconds_per_token
 from paceline.types.errors import InvalidRequest
 
@@ -133,19 +134,9 @@ class _Job:
     def _evaluate(self, candidate: Path, training: Sequence[Example], held_out: Sequence[Example]) -> Outcome:
         """Fit the temperature, write the candidate, and measure the drafts that it must beat."""
         model, inputs = self._model, self._inputs
-        predictions = self._predict(held_out)
-        fit = TemperatureFit(predictions)
-        model.temperature = fit.best
-        own_score = score(predictions, fit.without)
-        config = model.save(
-            candidate,
-            target=inputs.target.model_id,
-            num_tokens=_num_tokens(training),
-            accepted_length=round(own_score.accepted_length, 3),
-        )
-        trained = {example.source.conversation for example in training}
-        openings = {opening_digest(item) for item in inputs.conversations if item.digest in trained}
-        write_seen(candidate, read_seen(inputs.draft.adapter) | openings)
+        provenance = Provenance(inputs.target.model_id, inputs.draft.adapter, training, inputs.conversations)
+        own_score = save_result(model, candidate, self._predict(held_out), provenance)
+        config = read_adapter(candidate)
         default = inputs.default_draft
         is_default_base = (
             default is not None and fingerprint((default.base or default).folder) == config.base_fingerprint
@@ -156,7 +147,7 @@ class _Job:
             current = find_adapted(inputs.target, model.base, self._progress.log)
         baselines = {adapter: self._baseline(adapter, held_out) for adapter in {inputs.draft.adapter, current}}
         return Outcome(
-            num_training_tokens=_num_tokens(training),
+            num_training_tokens=provenance.num_tokens,
             before=baselines[inputs.draft.adapter],
             current=baselines[current],
             score=own_score,
@@ -175,7 +166,3 @@ class _Job:
             self._progress.show(1.0, f"evaluating: answer {number} of {len(held_out)}")
             predictions.append(predict(self._model, example))
         return predictions
-
-
-def _num_tokens(examples: Sequence[Example]) -> int:
-    return sum(example.num_target_tokens for example in examples)
