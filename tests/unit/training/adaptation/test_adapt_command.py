@@ -29,9 +29,7 @@ from paceline.types.errors import InvalidRequest, Unavailable
 
 from tests.unit.drafters.translation.kit import tokenizer_files
 from tests.unit.training.adaptation.kit import write_model
-from tools.general_draft.corpus import languages
 from tools.general_draft.corpus import stored_answers as general_answers
-from tools.general_draft.train import held_out_prompts
 from tools.general_draft.train import train as train_general_draft
 
 NUM_PROMPTS = 40
@@ -119,18 +117,10 @@ def test_the_general_drafts_recipe_holds_out_what_adapt_does_and_counts_text_onc
     (answers,) = target_folder(resolver.resolve(options.model)).glob("answers-*")
     compressed = tmp_path / "answers.jsonl.xz"
     compressed.write_bytes(lzma.compress(answers.read_bytes()))
-    train_general_draft(options.model, options.draft_model, tmp_path / "stage", [compressed] * 3)
+    train_general_draft(options.model, options.draft_model, tmp_path / "stage", 3, [compressed])
     stage = read_adapter(tmp_path / "stage")
     assert stage.num_tokens == adapted.num_tokens
     assert stage.accepted_length > 4
-
-
-def test_further_answers_do_not_change_the_general_drafts_held_out_prompts():
-    prompts = [*bundled_conversations()[:20], *list(languages())[:20]]
-    answers = [SimpleNamespace(conversation=prompt.digest) for prompt in prompts]
-    expected = {prompts[index].digest for index in (1, 9, 17, 21, 29, 37)}
-    assert held_out_prompts(answers) == expected
-    assert held_out_prompts(answers + answers[::-1]) == expected
 
 
 def test_an_interrupted_run_keeps_the_answers_in_progress(options):
