@@ -35,7 +35,7 @@ class Projector:
         return len(per_output)
 
     def require_inputs(self, hidden_size: int) -> None:
-        """Raise InvalidRequest unless it reads hidden states of this size."""
+        """Raise InvalidRequest unless the input width matches a target of this hidden size."""
         needed = len(self.layers) * hidden_size
         num_inputs = self.width if self.weight is None else self.weight.shape[1]
         if num_inputs != needed:

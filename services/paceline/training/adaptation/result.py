@@ -32,7 +32,7 @@ class Provenance:
 
 
 def save_result(model: AdaptedModel, folder: Path, held_out: Sequence[Prediction], provenance: Provenance) -> Score:
-    """Return the score on the held-out answers."""
+    """Set the fitted temperature, write the adapter, and return its score on the held-out answers."""
     fit = TemperatureFit(held_out)
     model.temperature = fit.best
     measured = score(held_out, fit.without)
