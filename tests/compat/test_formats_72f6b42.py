@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from threading import Event
 
@@ -17,6 +18,8 @@ from paceline.learner.loop import Learner
 from paceline.learner.offline.job import adapt
 from paceline.learner.offline.options import Options
 from paceline.learner.offline.progress import AdaptProgress
+from paceline.learner.offline.run_keys import run_keys
+from paceline.learner.offline.workspace import Workspace
 from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import Origin, Run
 from paceline.learner.serving import owning
@@ -35,6 +38,7 @@ from tests.unit.learner.test_loop import Process
 RELEASE = Path(__file__).parent / "formats/72f6b42"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())
 WINDOWED_BLOCK = json.loads((RELEASE / "windowed-block.json").read_text())
+RELEASED_GENERAL_DRAFT = "cache/models/merged-3eaa53ef59f3a795717d16f0018f4e3e"
 
 
 @pytest.fixture(autouse=True)
@@ -72,6 +76,20 @@ def test_an_interrupted_run_resumes_with_its_answers_and_its_trained_weights():
     assert stages == {"evaluating"}
     assert outcome.num_training_tokens == EXPECTED["training_tokens"]
     assert outcome.beats(outcome.before)
+
+
+def test_an_interrupted_run_from_the_released_general_draft_resumes_although_that_draft_has_new_weights():
+    (answers,) = Path("cache/adapted").glob("*/answers-*.jsonl")
+    stored = Workspace(answers.parent)
+    general = resolver.LocalModel(Path("target"), "general", adapter=resolver.GENERAL_ADAPTER)
+    released_key = json.loads((stored.run / "run.json").read_text())["key"]
+    assert released_key not in run_keys(answers, general, 1000)
+
+    shutil.copytree("draft", RELEASED_GENERAL_DRAFT)  # the model from which the stored run began
+    assert released_key not in run_keys(answers, general, 20)
+    assert released_key not in run_keys(answers, replace(general, adapter=Path("another")), 1000)
+    assert stored.resume(run_keys(answers, general, 1000)).has_all_answers
+    assert (stored.run / "state.pt").exists()
 
 
 def test_the_learner_promotes_a_draft_model_version_and_continues_from_it():

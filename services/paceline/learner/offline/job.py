@@ -22,7 +22,8 @@ from paceline.learner.offline.inputs import Inputs, prepare_inputs
 from paceline.learner.offline.options import Options
 from paceline.learner.offline.outcome import Baseline, Outcome
 from paceline.learner.offline.progress import AdaptProgress
-from paceline.learner.offline.workspace import RunState, Workspace, key_of, open_workspace
+from paceline.learner.offline.run_keys import run_keys
+from paceline.learner.offline.workspace import RunState, Workspace, open_workspace
 from paceline.local.adapted_drafts import find_adapted, install_adapted, target_folder
 from paceline.runtime.heap import release_free_memory
 from paceline.training.adaptation.evaluation import Prediction, predict, score
@@ -73,11 +74,10 @@ class _Job:
         return outcome
 
     def _generate(self, interruptions: Interruptions) -> RunState:
-        draft = self._inputs.draft
-        key = key_of((self._answers_file.name, fingerprint(draft.folder, draft.layers), self._options.minutes))
-        state = self._workspace.resume(key)
+        keys = run_keys(self._answers_file, self._inputs.draft, self._options.minutes)
+        state = self._workspace.resume(keys)
         if state is None:
-            state = RunState(key=key, training_token_s=seconds_per_token(self._model))
+            state = RunState(key=keys[0], training_token_s=seconds_per_token(self._model))
         else:
             self._progress.log("resuming the interrupted run")
         if not state.has_all_answers or not self._answers_file.exists():

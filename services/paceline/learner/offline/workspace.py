@@ -5,7 +5,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -33,13 +33,13 @@ class Workspace:
         prompts_key = key_of(conversation.digest for conversation in conversations)
         return self._folder / f"answers-{prompts_key}.jsonl"
 
-    def resume(self, key: str) -> RunState | None:
-        """Return the state of an unfinished run with this key. Any other run is discarded, but not its answers."""
+    def resume(self, keys: Collection[str]) -> RunState | None:
+        """Return the state of an unfinished run with one of the keys. Any other is discarded, but not its answers."""
         try:
             state = RunState.model_validate_json(self._state_file.read_bytes())
         except (FileNotFoundError, ValueError):
             state = None
-        if state is not None and state.key == key:
+        if state is not None and state.key in keys:
             return state
         self.end_run()
         return None
