@@ -282,8 +282,8 @@ native_peers_everyday_q4_k_m:
   "speed as a multiple *": 1.38
 
 own_head:
-  "sampled, speed *": 1.02
-  "greedy, speed *": 1.32
+  "sampled, speed *": 1.62
+  "greedy, speed *": 1.57
   "time of a round *": 1.08
 
 pace_faults:
@@ -378,6 +378,13 @@ pair_everyday_bf16_speedup: *bf16
 pair_everyday_bf16_avx2: *bf16
 pair_everyday_bf16_avx2_speedup: *bf16
 
+pair_everyday_olmo_2_0425_1b_instruct_bf16_accepted:
+  "relative accepted length in English": 0.94
+  "relative accepted length outside English": 0.99
+
+pair_everyday_olmo_2_0425_1b_instruct_bf16_previous:
+  "speed relative to the last release": 1.15
+
 pair_everyday_q4_k_m: &q4_k_m
   "2 rows *": 1.33
   "3 rows *": 1.51
@@ -385,7 +392,7 @@ pair_everyday_q4_k_m: &q4_k_m
   "median speedup": 1.07
   "speedup of the slowest *": 0.78
   "speed as a multiple of the release's": 1.06
-  "speed relative to the last release": 0.84
+  "speed relative to the last release": 0.99
   "accepted length *": 1.07
 
 pair_everyday_q4_k_m_speedup: *q4_k_m
