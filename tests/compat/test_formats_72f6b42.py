@@ -92,6 +92,14 @@ def test_an_interrupted_run_from_the_released_general_draft_resumes_although_tha
     assert (stored.run / "state.pt").exists()
 
 
+@pytest.mark.parametrize("missing", ["config.json", "model.safetensors"])
+def test_a_damaged_copy_of_the_released_general_draft_does_not_prevent_a_new_run(missing):
+    general = resolver.LocalModel(Path("target"), "general", adapter=resolver.GENERAL_ADAPTER)
+    without_copy = run_keys(Path("answers.jsonl"), general, 20)
+    shutil.copytree("draft", RELEASED_GENERAL_DRAFT, ignore=shutil.ignore_patterns(missing))
+    assert run_keys(Path("answers.jsonl"), general, 20) == without_copy
+
+
 def test_the_learner_promotes_a_draft_model_version_and_continues_from_it():
     config, folder = LearnerConfig(**EXPECTED["learner"] | {"epochs": 0.1}), LearningFolder("learn")
     assert_keeps(folder.read().status(EXPECTED["time"]), EXPECTED["status"])

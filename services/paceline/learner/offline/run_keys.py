@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from paceline.engine.loader import resolver
@@ -9,6 +10,7 @@ from paceline.engine.loader.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.learner.offline.workspace import key_of
+from paceline.types.errors import PacelineError
 
 # The `weights_sha256` of the general draft in each release that bundled other weights.
 _EARLIER_GENERAL_WEIGHTS = (
@@ -18,17 +20,22 @@ _EARLIER_GENERAL_WEIGHTS = (
 
 def run_keys(answers_file: Path, draft: LocalModel, minutes: float) -> list[str]:
     """Return the key of a new run, followed by the keys that earlier releases gave to the same command."""
-    folders = [draft.folder, *_earlier_general_drafts(draft)]
-    return [key_of((answers_file.name, fingerprint(folder, draft.layers), minutes)) for folder in folders]
+    fingerprints = [fingerprint(draft.folder, draft.layers), *_earlier_fingerprints(draft)]
+    return [key_of((answers_file.name, value, minutes)) for value in fingerprints]
 
 
-def _earlier_general_drafts(draft: LocalModel) -> list[Path]:
-    """A run stores all trained weights, so it can continue although the draft that it began with has been replaced.
+def _earlier_fingerprints(draft: LocalModel) -> list[str]:
+    """For the general draft, return the fingerprints that it had in earlier releases.
 
-    Merging rounds differently on each processor, so only the cached copy of that draft has the right fingerprint.
+    A run stores all trained weights, so it can continue although the draft that it began with has been replaced.
+    Merging an adapter can round differently on each processor, so the fingerprints come from the cached merged models.
     """
     if draft.adapter != resolver.GENERAL_ADAPTER:
         return []
     current = read_adapter(resolver.GENERAL_ADAPTER)
-    earlier = [current.model_copy(update={"weights_sha256": digest}) for digest in _EARLIER_GENERAL_WEIGHTS]
-    return [folder for folder in map(resolver.merged_folder, earlier) if folder.is_dir()]
+    fingerprints = []
+    for digest in _EARLIER_GENERAL_WEIGHTS:
+        folder = resolver.merged_folder(current.model_copy(update={"weights_sha256": digest}))
+        with suppress(PacelineError, OSError):  # a missing or damaged copy must not prevent a new run
+            fingerprints.append(fingerprint(folder, draft.layers))
+    return fingerprints
