@@ -278,8 +278,10 @@ native_peers_demo:
   "idle verifier's MB *": 540
   "plain decoding *": 0.69
 
-native_peers_everyday_q4_k_m:
+native_peers_everyday_q4_k_m: &everyday_peers
   "speed as a multiple *": 1.38
+
+native_peers_everyday_q4_k_m_zen3: *everyday_peers
 
 own_head:
   "sampled, speed *": 1.62
