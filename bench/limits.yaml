@@ -374,9 +374,11 @@ pair_everyday_bf16: &bf16
   "median speedup": 1.31
   "speedup of the slowest *": 0.94
   "speed as a multiple of the release's": 0.96
+  "speed relative to the last release": 0.97
   "accepted length *": 1.07  # from Q4_K_M
 
 pair_everyday_bf16_speedup: *bf16
+pair_everyday_bf16_previous: *bf16
 pair_everyday_bf16_avx2: *bf16
 pair_everyday_bf16_avx2_speedup: *bf16
 
