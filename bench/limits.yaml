@@ -404,6 +404,10 @@ pair_everyday_q4_k_m_previous: *q4_k_m
 pair_everyday_q4_k_m_avx2: *q4_k_m
 pair_everyday_q4_k_m_avx2_speedup: *q4_k_m
 
+pair_everyday_q4_k_m_accepted:
+  "relative accepted length in English": 0.94
+  "relative accepted length outside English": 0.99
+
 pair_everyday_smollm2_360m_instruct_bf16:
   "accepted length *": 0.98
 
