@@ -37,7 +37,7 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.loader import resolver
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.params import SamplingParams
 

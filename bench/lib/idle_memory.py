@@ -12,7 +12,7 @@ import torch
 from paceline.engine.layers.block_formats import BlockFormat
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import resolver
-from paceline.engine.loader.weights import Weights
+from paceline.engine.loader.checkpoint.weights import Weights
 
 from bench.lib.checkout import RunningCluster
 

@@ -19,8 +19,8 @@ import transformers
 from paceline.drafters.hidden.mtp.config import has_head
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.loader import resolver
-from paceline.engine.loader.gguf_header import read_header
-from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
+from paceline.engine.loader.gguf.header import read_header
+from paceline.engine.loader.gguf.tokenizer import gguf_tokenizer_files
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser

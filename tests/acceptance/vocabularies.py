@@ -7,9 +7,9 @@ user-defined token whole. Only the exceptions in the support matrix are refused.
 import sys
 from pathlib import Path
 
-from paceline.engine.loader.gguf_header import read_header
-from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.gguf_vocabulary import TokenType
+from paceline.engine.loader.gguf.header import read_header
+from paceline.engine.loader.gguf.tokenizer import gguf_tokenizer_files
+from paceline.engine.loader.gguf.vocabulary import TokenType
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 

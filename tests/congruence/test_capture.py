@@ -18,7 +18,7 @@ from paceline.datasets import TargetCache
 from paceline.datasets.journal import journals
 from paceline.datasets.journal import load as load_journal
 from paceline.datasets.verify import verify
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.resolver import fetch
 from paceline.files.completions import load
 from paceline.router.grpc.service import grpc_ingress

@@ -16,10 +16,11 @@ from huggingface_hub import split_torch_state_dict_into_shards
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.convert import convert_gguf, main
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader import model_files, resolver
-from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_checks import check_header
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint import model_files
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.checks import check_header
+from paceline.engine.loader.gguf.reader import read_gguf
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest

@@ -9,13 +9,13 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.convert import main
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, CONFIG, read_json
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.gguf.reader import read_gguf
+from paceline.engine.loader.gguf.tokenizer import write_gguf_tokenizer
 from paceline.engine.loader.identity import fingerprint, is_same_model
-from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json
-from paceline.engine.loader.weights import Weights
 
 from tests.congruence.blocks_kit import gguf_values, random_blocks
 from tests.congruence.engine_tiny import COMMON, greedy_slice, plan, random_tokens, tiny_model

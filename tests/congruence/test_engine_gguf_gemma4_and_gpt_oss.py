@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 from paceline.engine.convert import convert_gguf
-from paceline.engine.loader.gguf_checks import check_header
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.checks import check_header
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.gemma4_and_gpt_oss import save_model

@@ -9,8 +9,8 @@ import gguf
 import numpy as np
 import pytest
 import torch
-from paceline.engine.loader.gguf_checks import check_header
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.checks import check_header
 from paceline.engine.loader.identity import fingerprint
 
 from tests.congruence.engine_tiny import random_tokens

@@ -8,13 +8,13 @@ import pytest
 import torch
 from paceline.engine.convert import convert_gguf
 from paceline.engine.layers.block_formats import GGUF_FORMATS
-from paceline.engine.loader import gguf_blocks
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_bytes, stored_tensor_names
+from paceline.engine.loader.checkpoint.weight_links import LINKS, OWN_TENSORS
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.engine.loader.folder_check import check_folder
-from paceline.engine.loader.gguf_header import read_header
+from paceline.engine.loader.gguf import blocks as gguf_blocks
+from paceline.engine.loader.gguf.header import read_header
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.model_files import CONFIG, read_json, stored_bytes, stored_tensor_names
-from paceline.engine.loader.weight_links import LINKS, OWN_TENSORS
-from paceline.engine.loader.weights import Weights
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence import test_engine_formats, test_engine_gguf_start

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import torch
 import transformers
-from paceline.engine.loader.gguf_checks import check_header, check_stored_header
-from paceline.engine.loader.gguf_header import Header, TensorEntry
-from paceline.engine.loader.gguf_ollama import translate
-from paceline.engine.loader.gguf_settings import build_config
-from paceline.engine.loader.gguf_vocabulary import TokenType, read_vocabulary
+from paceline.engine.loader.defaults.template_advice import missing_template_advice
+from paceline.engine.loader.gguf.checks import check_header, check_stored_header
+from paceline.engine.loader.gguf.header import Header, TensorEntry
+from paceline.engine.loader.gguf.ollama import translate
+from paceline.engine.loader.gguf.settings import build_config
+from paceline.engine.loader.gguf.vocabulary import TokenType, read_vocabulary
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.loader.template_advice import missing_template_advice
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence import test_engine_gguf_hybrids as llama_cpp

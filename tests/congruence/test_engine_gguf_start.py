@@ -15,9 +15,9 @@ from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.convert import convert_gguf
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
-from paceline.engine.loader.gguf_checks import check_header
-from paceline.engine.loader.gguf_header import TENSOR_TYPES, read_header
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.checks import check_header
+from paceline.engine.loader.gguf.header import TENSOR_TYPES, read_header
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.text.readiness import check_prompts

@@ -10,7 +10,7 @@ import pytest
 import torch
 import transformers
 from paceline.engine.layers import attention
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.models import llama
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import ShapeProbe

@@ -7,8 +7,8 @@ from paceline.engine.checks.first_load import LoadChecks
 from paceline.engine.convert import main
 from paceline.engine.layers.matrix import StoredMatrix
 from paceline.engine.layers.projection import Projector
-from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.tokenizer import write_gguf_tokenizer
 from paceline.engine.loader.resolver import GENERAL, LocalModel, resolve
 from paceline.engine.models import llama
 from paceline.engine.models.layer_sample import representatives

@@ -11,7 +11,7 @@ from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.plan import KvCosts, KvDemand, plan_cache
 from paceline.engine.layers import attention
 from paceline.engine.layers.recurrent import replace_recurrent_layers
-from paceline.engine.loader.cache_shape import cache_shape
+from paceline.engine.loader.checkpoint.cache_shape import cache_shape
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.checkpoint import Checkpoint

@@ -29,7 +29,7 @@ from paceline.engine.layers.activations import Activation
 from paceline.engine.layers.block_formats import FORMATS
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
-from paceline.engine.loader.model_files import EARLIER_BLOCK_TYPES
+from paceline.engine.loader.checkpoint.model_files import EARLIER_BLOCK_TYPES
 from torch import Tensor
 
 from tests.congruence.blocks_kit import random_blocks, stored

@@ -6,10 +6,10 @@ import pytest
 import torch
 import transformers
 from paceline.engine.convert import convert_gguf
-from paceline.engine.loader.gguf_checks import check_header
-from paceline.engine.loader.gguf_header import read_header
-from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.gguf.checks import check_header
+from paceline.engine.loader.gguf.header import read_header
+from paceline.engine.loader.gguf.tokenizer import gguf_tokenizer_files
 from tokenizers import Tokenizer
 
 from bench.lib.real_models import gemma_3_270m

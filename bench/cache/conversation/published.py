@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from paceline.engine.kv_cache.plan import KvCosts
-from paceline.engine.loader.cache_shape import cache_shape
+from paceline.engine.loader.checkpoint.cache_shape import cache_shape
 
 STEP_TOKENS = 256  # the verifier's default
 

@@ -10,7 +10,7 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
-from paceline.engine.loader.weights import Weights
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.sampling.sampler import Row, sample
 from paceline.types.params import SamplingParams
 from torch import Tensor

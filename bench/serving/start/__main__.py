@@ -27,8 +27,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint.model_files import weight_files
 from paceline.engine.loader.footprint import file_bytes
-from paceline.engine.loader.model_files import weight_files
 from paceline_client import Client, Speculation
 
 from bench.engine.families.random_files import random_file

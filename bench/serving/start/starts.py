@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
-from paceline.engine.loader import cache_folder, cached_models, packed_file, resolver
+from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader.storage import cached_models, packed_file
 from paceline_client import Client
 
 from bench.lib.checkout import RunningCluster, checkout_environment, paceline_up

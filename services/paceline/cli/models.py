@@ -7,8 +7,9 @@ import time
 
 import click
 
-from paceline.engine.loader import cache_folder, cached_models, resolver
+from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.folder_check import check_folder
+from paceline.engine.loader.storage import cached_models
 from paceline.runtime.reminders import Reminders
 from paceline.terminal.errors import handle_cli_errors
 from paceline.terminal.table import printable

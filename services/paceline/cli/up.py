@@ -20,8 +20,8 @@ from paceline.cli.stop_signals import stopping_on_signals
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
-from paceline.engine.loader.template_advice import missing_template_advice
-from paceline.engine.loader.template_files import load_template
+from paceline.engine.loader.defaults.template_advice import missing_template_advice
+from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Observer, Restart, StartFailed

@@ -18,7 +18,7 @@ from paceline.draft.engine_thread import EngineThread
 from paceline.draft.merged_copy import delete_abandoned_copies
 from paceline.draft.service import DraftService
 from paceline.draft.version_kinds import Build, HiddenVersions, ModelVersions, expected_size
-from paceline.engine.loader.adapter import is_adapter
+from paceline.engine.loader.checkpoint.adapter import is_adapter
 from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.learner_store.state import LearningState, Version
 from paceline.runtime.rate_limited_log import RateLimitedLogger

@@ -18,9 +18,9 @@ from paceline.engine.layers import attention
 from paceline.engine.layers.experts import fused_experts
 from paceline.engine.layers.recurrent import replace_recurrent_layers
 from paceline.engine.loader import subprocesses
-from paceline.engine.loader.hugging_face import load_config, truncate
-from paceline.engine.loader.model_files import CONFIG, read_json
-from paceline.engine.loader.weights import as_invalid_request, meta_model
+from paceline.engine.loader.checkpoint.hugging_face import load_config, truncate
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
+from paceline.engine.loader.checkpoint.weights import as_invalid_request, meta_model
 from paceline.engine.models import llama
 from paceline.types.errors import InvalidRequest, Unsupported, UnsupportedModel
 

@@ -21,13 +21,7 @@ from transformers import AutoTokenizer
 from paceline.engine.checks import reference
 from paceline.engine.layers.block_formats import GGUF_FORMATS
 from paceline.engine.loader import resolver, subprocesses
-from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_blocks import GgufModel
-from paceline.engine.loader.gguf_header import read_header
-from paceline.engine.loader.gguf_ollama import translate
-from paceline.engine.loader.gguf_origin import naming_an_equivalent
-from paceline.engine.loader.gguf_tokenizer import write_gguf_tokenizer
-from paceline.engine.loader.model_files import (
+from paceline.engine.loader.checkpoint.model_files import (
     CONFIG,
     EARLIER_BLOCK_TYPES,
     INDEX,
@@ -35,8 +29,14 @@ from paceline.engine.loader.model_files import (
     pickled_files,
     read_json,
 )
-from paceline.engine.loader.model_types import OWN_MODEL_TYPES
-from paceline.engine.loader.weights import as_invalid_request, load_pickled
+from paceline.engine.loader.checkpoint.model_types import OWN_MODEL_TYPES
+from paceline.engine.loader.checkpoint.weights import as_invalid_request, load_pickled
+from paceline.engine.loader.gguf.blocks import GgufModel
+from paceline.engine.loader.gguf.header import read_header
+from paceline.engine.loader.gguf.ollama import translate
+from paceline.engine.loader.gguf.origin import naming_an_equivalent
+from paceline.engine.loader.gguf.reader import read_gguf
+from paceline.engine.loader.gguf.tokenizer import write_gguf_tokenizer
 
 
 def convert_gguf(source: Path, target: Path, *, expand: bool = True, kept_types: Collection[str] = ()) -> None:

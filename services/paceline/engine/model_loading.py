@@ -21,14 +21,15 @@ from paceline.engine.checks.quality import Quality
 from paceline.engine.hardware import processor
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import cache_folder, packed_file, resolver
+from paceline.engine.loader import cache_folder, resolver
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
+from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.suppressed_tokens import suppressed_tokens
+from paceline.engine.loader.storage import packed_file
+from paceline.engine.loader.storage.weight_cache import WeightCache
 from paceline.engine.loader.tokenizer import end_token_ids
-from paceline.engine.loader.weight_cache import WeightCache
-from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models import llama
 from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.prepare import TorchOptions, WarmStart

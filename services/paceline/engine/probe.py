@@ -23,8 +23,8 @@ from paceline.engine.layers import recurrent
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.experts import EXPERTS, ROUTERS
 from paceline.engine.layers.linear import linear_weights
-from paceline.engine.loader.model_types import RECURRENT_LAYER_TYPES
-from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.loader.checkpoint.model_types import RECURRENT_LAYER_TYPES
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.models.layer_sample import only_layers, representatives
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import Described, InvalidRequest, Unsupported, UnsupportedModel

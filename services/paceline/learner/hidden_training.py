@@ -16,7 +16,7 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.untrained import default_config
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import is_adapter
+from paceline.engine.loader.checkpoint.adapter import is_adapter
 from paceline.learner import data
 from paceline.learner.interface import Trained
 from paceline.learner.responses import HELD_OUT, TRAINING, TooFewResponses, evaluated, with_replay

@@ -12,7 +12,7 @@ import torch
 from paceline.config.learner import LearnerConfig
 from paceline.engine.devices import require_device
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import is_adapter, read_adapter
+from paceline.engine.loader.checkpoint.adapter import is_adapter, read_adapter
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import served_files

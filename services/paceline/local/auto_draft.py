@@ -12,7 +12,7 @@ from paceline.config.draft import DraftConfig
 from paceline.drafters.hidden.mtp.config import MTP, has_head
 from paceline.drafters.selection import draft_weights
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local import catalogue

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from paceline.engine.loader import gguf_files, ollama, resolver
+from paceline.engine.loader import ollama, resolver
 from paceline.engine.loader.footprint import Footprint, bytes_per_value
-from paceline.engine.loader.hub_id import HubId
+from paceline.engine.loader.gguf import files as gguf_files
+from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.tokenizer import has_chat_template
 from paceline.local.spec import SHIPPED
 

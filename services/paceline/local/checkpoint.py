@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from paceline.engine.loader.cache_shape import dimension
+from paceline.engine.loader.checkpoint.cache_shape import dimension
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
 from paceline.engine.loader.footprint import file_bytes, footprint
-from paceline.engine.loader.model_files import CONFIG, read_json
 from paceline.engine.loader.resolver import LocalModel
 
 

@@ -7,9 +7,10 @@ import os
 from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import cache_folder, hub, resolver, subprocesses
+from paceline.engine.loader import cache_folder, resolver, subprocesses
 from paceline.engine.loader.footprint import file_bytes
-from paceline.engine.loader.hub_client import Unreachable
+from paceline.engine.loader.hub import download as hub
+from paceline.engine.loader.hub.client import Unreachable
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local.adapted_drafts import find_adapted

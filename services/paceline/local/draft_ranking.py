@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from paceline.engine.loader.adapter import DRAFT_TOKENS
+from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import DraftKind
 from paceline.runtime.cores import useful_threads

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from paceline.config.learner import LearnerConfig
 from paceline.drafters.selection import checkpoint_kind
-from paceline.engine.loader.adapter import is_adapter
+from paceline.engine.loader.checkpoint.adapter import is_adapter
 from paceline.learner_store.draft_model import tunable_draft_model
 from paceline.learner_store.folder import LearningFolder
 from paceline.learner_store.identity import default_folder

@@ -10,10 +10,10 @@ from paceline.config.common import EngineConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
+from paceline.engine.loader.checkpoint.model_types import KNOWN_MODEL_TYPES
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.model_files import CONFIG, read_json
-from paceline.engine.loader.model_types import KNOWN_MODEL_TYPES
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import vocabularies_differ
 from paceline.types.errors import PacelineError

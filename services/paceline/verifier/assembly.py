@@ -19,9 +19,9 @@ from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
+from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.overrides import Overrides
-from paceline.engine.loader.template_files import load_template
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.prefix_cache.disk_store import DiskStore

@@ -19,9 +19,9 @@ from paceline.engine import numerics, round_probe
 from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
 from paceline.engine.layers.projection import Projector
+from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
-from paceline.engine.loader.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.tokenizer import end_token_ids
 from paceline.runtime.process import NOTE
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paceline.engine.loader.model_files import CONFIG, read_json
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
 
 _TEXT_TYPES = ("qwen3_5_text", "qwen3_5_moe_text")
 _ORIGINAL = {

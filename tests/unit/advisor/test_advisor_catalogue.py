@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from paceline.engine.loader.hub_id import HubId
+from paceline.engine.loader.hub.ids import HubId
 from paceline.local.catalogue import published_drafters, siblings
 
 SMOL = ["SmolLM2-135M-Instruct", "SmolLM2-360M-Instruct"]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import yaml
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import AdapterConfig, read_adapter
+from paceline.engine.loader.checkpoint.adapter import AdapterConfig, read_adapter
 from paceline.engine.loader.footprint import footprint
 from paceline.local.adapted_drafts import install_adapted, target_folder
 from paceline.local.auto_draft import choose_draft, is_choice_open

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from paceline.engine.loader.model_files import BLOCK_FORMATS, NUM_PARAMETERS
+from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, NUM_PARAMETERS
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.inventory import Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit

@@ -11,7 +11,7 @@ from paceline.cli.main import paceline
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.loader import cache_folder, resolver
-from paceline.engine.loader.weight_cache import WeightCache
+from paceline.engine.loader.storage.weight_cache import WeightCache
 
 from tests.congruence.test_engine_gguf_blocks import write_quantised
 from tests.unit.engine.test_weight_cache import save_model

@@ -13,7 +13,8 @@ import transformers
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader import gguf_files, resolver
+from paceline.engine.loader import resolver
+from paceline.engine.loader.gguf import files as gguf_files
 from paceline.local.catalogue import assistant, published_drafters
 from paceline.types.errors import Unsupported
 

@@ -1,7 +1,7 @@
 import pytest
 from paceline.advisor.emit.names import foreign, portable
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 
 

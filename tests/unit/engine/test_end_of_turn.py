@@ -9,7 +9,7 @@ import torch
 import transformers
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
-from paceline.engine.loader.model_files import GENERATION
+from paceline.engine.loader.checkpoint.model_files import GENERATION
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import end_token_ids, tokenizer_files
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers

@@ -11,9 +11,9 @@ import pytest
 import torch
 import transformers
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader.hub_client import Unreachable, connected
-from paceline.engine.loader.hub_id import HubId
-from paceline.engine.loader.hub_progress import HubProgress
+from paceline.engine.loader.hub.client import Unreachable, connected
+from paceline.engine.loader.hub.ids import HubId
+from paceline.engine.loader.hub.progress import HubProgress
 from paceline.types.errors import Unavailable
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model

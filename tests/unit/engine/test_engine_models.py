@@ -18,8 +18,8 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import cache_folder, identity, resolver
-from paceline.engine.loader.hugging_face import load_model
-from paceline.engine.loader.model_files import read_eos_token_ids
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.checkpoint.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.process import WARNING
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported

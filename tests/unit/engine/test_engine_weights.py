@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from paceline.engine.loader.model_files import INDEX
-from paceline.engine.loader.weights import Weights
+from paceline.engine.loader.checkpoint.model_files import INDEX
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.types.errors import InvalidRequest
 from safetensors.torch import save_file
 

@@ -5,9 +5,9 @@ import random
 from itertools import pairwise
 
 import pytest
-from paceline.engine.loader.gguf_pre_tokenizers import PRE_TOKENIZERS
-from paceline.engine.loader.gguf_tokenizer import gguf_tokenizer_files
-from paceline.engine.loader.gguf_vocabulary import TokenType
+from paceline.engine.loader.gguf.pre_tokenizers import PRE_TOKENIZERS
+from paceline.engine.loader.gguf.tokenizer import gguf_tokenizer_files
+from paceline.engine.loader.gguf.vocabulary import TokenType
 from paceline.text.codec import TextCodec, load_tokenizer, token_table
 from paceline.text.output_processor import BYTE_SYMBOLS
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.engine.loader.model_files import BLOCK_FORMATS
-from paceline.engine.loader.weights import MAX_MAPPED_EMBEDDING_BYTES, Weights
+from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS
+from paceline.engine.loader.checkpoint.weights import MAX_MAPPED_EMBEDDING_BYTES, Weights
 
 from tests.congruence.blocks_kit import gguf_values, random_blocks
 

@@ -5,12 +5,12 @@ import json
 import pytest
 from paceline.engine.fake.tokenizer import IM_END, fake_tokenizer_files
 from paceline.engine.loader import ollama
-from paceline.engine.loader.family_sampling import FAMILIES, family_of
-from paceline.engine.loader.model_files import FROM_GGUF
+from paceline.engine.loader.checkpoint.model_files import FROM_GGUF
+from paceline.engine.loader.defaults.family_sampling import FAMILIES, family_of
+from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
+from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.overrides import Overrides
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.loader.suppressed_tokens import suppressed_tokens
-from paceline.engine.loader.template_files import load_template
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest

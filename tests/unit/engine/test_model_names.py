@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from paceline.advisor.emit.names import foreign
 from paceline.cli import models
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.engine.loader import gguf_files
-from paceline.engine.loader.hub_id import HubId
+from paceline.engine.loader.gguf import files as gguf_files
+from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.names import parse
 from paceline.local import catalogue
 from paceline.terminal.sizes import model_size

@@ -8,7 +8,7 @@ import pytest
 import torch
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader.weight_cache import WeightCache
+from paceline.engine.loader.storage.weight_cache import WeightCache
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest

@@ -2,7 +2,7 @@
 
 import pytest
 from paceline.config.learner import LearnerConfig
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.learner.cycle import run_cycle
 from paceline.learner.responses import HELD_OUT, TRAINING
 from paceline.learner.run import CacheSummary, Origin, Run

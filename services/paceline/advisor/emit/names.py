@@ -8,7 +8,9 @@ from pathlib import Path
 
 from paceline.advisor.advice import DrafterOption, Target
 from paceline.advisor.emit.settings import Command, Inexpressible, Note
-from paceline.engine.loader import gguf_files, hub, resolver
+from paceline.engine.loader import resolver
+from paceline.engine.loader.gguf import files as gguf_files
+from paceline.engine.loader.hub import download as hub
 
 
 @dataclass(frozen=True, slots=True)

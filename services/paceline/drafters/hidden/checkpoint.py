@@ -24,11 +24,11 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader import model_files
+from paceline.engine.loader.checkpoint import model_files
+from paceline.engine.loader.checkpoint.model_files import CONFIG, pickled_files
+from paceline.engine.loader.checkpoint.weights import Weights, as_invalid_request, load_pickled
 from paceline.engine.loader.identity import fingerprint, is_same_model
-from paceline.engine.loader.model_files import CONFIG, pickled_files
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.loader.weights import Weights, as_invalid_request, load_pickled
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"

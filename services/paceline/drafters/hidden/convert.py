@@ -21,9 +21,9 @@ from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, LM_HEAD_TENSOR, TargetWeights
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.loader.weights import as_invalid_request
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 SPECULATORS = "speculators"

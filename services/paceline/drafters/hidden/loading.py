@@ -34,10 +34,10 @@ from paceline.engine.backends.registry import BackendChoice
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.graphs import Capture
 from paceline.engine.layers.projection import Projector
-from paceline.engine.loader.model_files import GENERATION
+from paceline.engine.loader.checkpoint.model_files import GENERATION
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weights import as_invalid_request
 from paceline.types.errors import InvalidRequest
 
 

@@ -13,7 +13,7 @@ from paceline.drafters.hidden.mtp.backend import MtpBackend
 from paceline.drafters.hidden.mtp.config import read_config
 from paceline.drafters.hidden.mtp.network import MtpNetwork
 from paceline.drafters.hidden.mtp.projector import read_projector
-from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.prepare import TorchOptions
 
 

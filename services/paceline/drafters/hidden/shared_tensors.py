@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.engine.loader.model_files import weight_files
+from paceline.engine.loader.checkpoint.model_files import weight_files
 from paceline.runtime.reloader import file_signature
 
 # Weak, so that a tensor is freed with the last drafter that uses it.

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from torch import Tensor
 
-from paceline.engine.loader.model_files import CONFIG, read_json
-from paceline.engine.loader.weights import Weights
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.types.errors import Described, InvalidRequest
 
 EMBEDDING_TENSOR = "embed_tokens.weight"

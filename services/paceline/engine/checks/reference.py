@@ -30,10 +30,11 @@ from paceline.engine import probe
 from paceline.engine.layers import attention
 from paceline.engine.layers.linear import select_outputs
 from paceline.engine.layers.matrix import StoredMatrix
-from paceline.engine.loader import cache_folder, reference_files, subprocesses
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader import cache_folder, subprocesses
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.checkpoint.weights import as_invalid_request
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.loader.storage import reference_files
 from paceline.engine.models.layer_sample import only_layers, replaced_forward, representatives, stand_ins
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import Described, InvalidRequest

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.checkpoint.weight_links import has_links
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weight_links import has_links
 from paceline.types.errors import InvalidRequest, reason_of
 
 

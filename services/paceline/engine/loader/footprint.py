@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paceline.engine.kv_cache.shapes import CacheShape
-from paceline.engine.loader.cache_shape import cache_shape, dimension
-from paceline.engine.loader.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, stored_bytes
-from paceline.engine.loader.model_types import has_mxfp4_experts
+from paceline.engine.loader.checkpoint.cache_shape import cache_shape, dimension
+from paceline.engine.loader.checkpoint.model_files import CONFIG, GROWTH_BYTES, NUM_PARAMETERS, read_json, stored_bytes
+from paceline.engine.loader.checkpoint.model_types import has_mxfp4_experts
 from paceline.engine.loader.resolver import LocalModel
 
 _QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.67}  # per weight, with scales

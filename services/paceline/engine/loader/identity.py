@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from paceline.engine.loader import cache_folder, resolver
-from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
-from paceline.engine.loader.weight_links import CHUNK_BYTES, has_links, read_links
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.checkpoint.weight_links import CHUNK_BYTES, has_links, read_links
 from paceline.types.errors import InvalidRequest
 
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}

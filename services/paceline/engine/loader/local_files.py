@@ -7,8 +7,8 @@ import os
 import re
 from pathlib import Path
 
-from paceline.engine.loader import gguf_files
-from paceline.engine.loader.model_files import CONFIG, is_checkpoint, refuse_peft_adapter
+from paceline.engine.loader.checkpoint.model_files import CONFIG, is_checkpoint, refuse_peft_adapter
+from paceline.engine.loader.gguf import files as gguf_files
 from paceline.types.errors import InvalidRequest, reason_of
 
 _HUB_CACHE_FOLDER = re.compile(r"models--(.+)")

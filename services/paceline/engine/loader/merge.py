@@ -14,9 +14,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from paceline.engine.loader import subprocesses
-from paceline.engine.loader.adapter import DOWN, UP, read_adapter
-from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.model_files import (
+from paceline.engine.loader.checkpoint.adapter import DOWN, UP, read_adapter
+from paceline.engine.loader.checkpoint.model_files import (
     BLOCK_FORMATS,
     CONFIG,
     NUM_PARAMETERS,
@@ -24,7 +23,8 @@ from paceline.engine.loader.model_files import (
     copy_metadata,
     read_json,
 )
-from paceline.engine.loader.weights import Weights, as_invalid_request
+from paceline.engine.loader.checkpoint.weights import Weights, as_invalid_request
+from paceline.engine.loader.identity import fingerprint
 from paceline.types.errors import Described, InvalidRequest
 
 

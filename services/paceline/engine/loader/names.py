@@ -11,10 +11,11 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.loader import gguf_files, local_files, ollama
-from paceline.engine.loader.adapter import is_adapter
-from paceline.engine.loader.hub_id import HubId
-from paceline.engine.loader.model_files import CONFIG
+from paceline.engine.loader import local_files, ollama
+from paceline.engine.loader.checkpoint.adapter import is_adapter
+from paceline.engine.loader.checkpoint.model_files import CONFIG
+from paceline.engine.loader.gguf import files as gguf_files
+from paceline.engine.loader.hub.ids import HubId
 from paceline.types.errors import InvalidRequest
 
 DEMO = "demo"

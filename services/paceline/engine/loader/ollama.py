@@ -11,7 +11,7 @@ import os
 import re
 from pathlib import Path
 
-from paceline.engine.loader.model_files import read_json
+from paceline.engine.loader.checkpoint.model_files import read_json
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
 
 BLOB_NAME = re.compile(r"sha256[-:]([0-9a-f]{64})")

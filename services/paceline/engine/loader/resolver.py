@@ -15,12 +15,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.loader import gguf_checks, hub, ollama
-from paceline.engine.loader.adapter import AdapterConfig, read_adapter
+from paceline.engine.loader import ollama
 from paceline.engine.loader.cache_folder import cache_entry, cache_root, cached_digest, ensure_built, state_key
-from paceline.engine.loader.gguf_files import gguf_shards as gguf_shards
-from paceline.engine.loader.hub_id import HubId
-from paceline.engine.loader.model_files import (
+from paceline.engine.loader.checkpoint.adapter import AdapterConfig, read_adapter
+from paceline.engine.loader.checkpoint.model_files import (
     BLOCK_FORMATS,
     CONFIG,
     EARLIER_BLOCK_TYPES,
@@ -30,6 +28,11 @@ from paceline.engine.loader.model_files import (
     read_json,
     stored_bytes,
 )
+from paceline.engine.loader.checkpoint.weight_links import has_links, read_links
+from paceline.engine.loader.gguf import checks as gguf_checks
+from paceline.engine.loader.gguf.files import gguf_shards as gguf_shards
+from paceline.engine.loader.hub import download as hub
+from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.names import DEMO as DEMO
 from paceline.engine.loader.names import DEMO_MODEL_ID as DEMO_MODEL_ID
 from paceline.engine.loader.names import DEMO_REPOSITORY as DEMO_REPOSITORY
@@ -43,7 +46,6 @@ from paceline.engine.loader.names import parse as parse
 from paceline.engine.loader.names import quantised_model_id as quantised_model_id
 from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.subprocesses import run_reader
-from paceline.engine.loader.weight_links import has_links, read_links
 from paceline.types.errors import InvalidRequest, Unavailable
 
 Progress = Callable[[str], None]
@@ -245,7 +247,7 @@ def _linked(gguf: Path, progress: Progress) -> Path:
         progress(f"indexing {gguf.name}, on its first load only")
         model, tokenizer = staging / "model", staging / "tokenizer"
         with ThreadPoolExecutor(1) as pool:  # the tokenizer is built while the other process imports transformers
-            building = pool.submit(run_reader, "loader.gguf_tokenizer", gguf, [str(gguf), str(tokenizer)])
+            building = pool.submit(run_reader, "loader.gguf.tokenizer", gguf, [str(gguf), str(tokenizer)])
             convert("gguf-links", gguf, model)
             building.result()
         for path in tokenizer.iterdir():

@@ -10,11 +10,11 @@ from functools import lru_cache
 from pathlib import Path
 
 from paceline.engine.loader import resolver
-from paceline.engine.loader.model_files import FROM_GGUF, GENERATION, read_eos_token_ids
+from paceline.engine.loader.checkpoint.model_files import FROM_GGUF, GENERATION, read_eos_token_ids
+from paceline.engine.loader.defaults.sampling_sources import sampling_sources
+from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.overrides import Overrides
 from paceline.engine.loader.resolver import LocalModel, Progress
-from paceline.engine.loader.sampling_sources import sampling_sources
-from paceline.engine.loader.template_files import load_template
 from paceline.text.chat import ChatTemplate
 from paceline.text.codec import TOKENIZER_FILE, TextCodec
 from paceline.text.end_of_turn import with_ends_of_turn

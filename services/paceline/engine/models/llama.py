@@ -15,9 +15,14 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine.layers.attention import attention_function
-from paceline.engine.loader.hugging_face import check_truncation
-from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
-from paceline.engine.loader.weights import Weights, as_invalid_request, is_dropped_layer, require_exact_weights
+from paceline.engine.loader.checkpoint.hugging_face import check_truncation
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_eos_token_ids, read_json
+from paceline.engine.loader.checkpoint.weights import (
+    Weights,
+    as_invalid_request,
+    is_dropped_layer,
+    require_exact_weights,
+)
 from paceline.types.errors import Described, InvalidRequest
 
 _SUPPORTED_VALUES = {  # the first value is the default

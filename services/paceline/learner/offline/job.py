@@ -12,7 +12,7 @@ from statistics import fmean
 
 import torch
 
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import served_files
 from paceline.files import completions

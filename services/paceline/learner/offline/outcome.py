@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.loader.adapter import DRAFT_TOKENS
+from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
 from paceline.training.adaptation.scores import Score
 
 MIN_GAIN = 1.01  # less is not worth a new model id

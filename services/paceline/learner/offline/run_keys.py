@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.learner.offline.workspace import key_of

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 
-from paceline.engine.loader import gguf_files, resolver
+from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.gpu.inventory import Inventory, incompatibility

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from paceline.engine.loader.cache_shape import FULL, RECURRENT, SLIDING, layer_config, layer_kinds
+from paceline.engine.loader.checkpoint.cache_shape import FULL, RECURRENT, SLIDING, layer_config, layer_kinds
 from paceline.engine.loader.footprint import bytes_per_value
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.vllm_launch import num_ranks, value_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from paceline.engine.loader.model_files import CONFIG, read_json, stored_tensor_names
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_tensor_names
 from paceline.local.gpu.speedup import HEAD_KINDS
 from paceline.types.params import MAX_DRAFT_TOKENS
 

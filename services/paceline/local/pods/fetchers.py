@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from paceline.engine.loader import resolver
-from paceline.engine.loader.hub_client import is_lasting
-from paceline.engine.loader.model_files import CONFIG, INDEX, read_json
-from paceline.engine.loader.model_types import may_have_prediction_head
+from paceline.engine.loader.checkpoint.model_files import CONFIG, INDEX, read_json
+from paceline.engine.loader.checkpoint.model_types import may_have_prediction_head
+from paceline.engine.loader.hub.client import is_lasting
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.subprocesses import ToolFailed
 from paceline.local.draft_downloads import Fetcher, Unusable

@@ -14,14 +14,15 @@ from safetensors.torch import save
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from paceline.engine.loader import families, resolver
-from paceline.engine.loader.adapter import DOWN, UP, AdapterConfig, read_adapter
-from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader import resolver
+from paceline.engine.loader.checkpoint import families
+from paceline.engine.loader.checkpoint.adapter import DOWN, UP, AdapterConfig, read_adapter
+from paceline.engine.loader.checkpoint.hugging_face import load_model
+from paceline.engine.loader.checkpoint.model_files import CONFIG, SAFETENSORS, read_json
+from paceline.engine.loader.checkpoint.weights import Weights, require_exact_weights
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import read_update
-from paceline.engine.loader.model_files import CONFIG, SAFETENSORS, read_json
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weights import Weights, require_exact_weights
 from paceline.files.atomic import write_atomically
 from paceline.training.adaptation.examples import MAX_ANSWER_TOKENS, MAX_PROMPT_TOKENS
 from paceline.training.precision import compute_dtype

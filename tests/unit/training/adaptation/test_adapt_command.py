@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 from paceline.engine.loader import resolver
-from paceline.engine.loader.adapter import read_adapter
+from paceline.engine.loader.checkpoint.adapter import read_adapter
 from paceline.files import completions
 from paceline.learner.offline.__main__ import main
 from paceline.learner.offline.budget import Budget, held_out_conversations

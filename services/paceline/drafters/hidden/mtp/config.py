@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.drafters.hidden.base_config import get_field
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json, stored_tensor_names
+from paceline.engine.loader.checkpoint.model_types import PREDICTION_HEAD, may_have_prediction_head
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.model_files import CONFIG, read_json, stored_tensor_names
-from paceline.engine.loader.model_types import PREDICTION_HEAD, may_have_prediction_head
 from paceline.engine.loader.resolver import LocalModel
 from paceline.types.errors import InvalidRequest
 

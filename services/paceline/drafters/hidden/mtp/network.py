@@ -22,9 +22,9 @@ from paceline.engine.backends.interface import PredictionInput
 from paceline.engine.interface import DraftSequence, HiddenStatesSpec, Slice, StepPlan
 from paceline.engine.layers.linear import DraftLogits, select_outputs
 from paceline.engine.layers.matrix import Matrix
-from paceline.engine.loader.hugging_face import load_prediction_layer
-from paceline.engine.loader.model_types import PREDICTION_HEAD
-from paceline.engine.loader.weights import Weights, require_exact_weights
+from paceline.engine.loader.checkpoint.hugging_face import load_prediction_layer
+from paceline.engine.loader.checkpoint.model_types import PREDICTION_HEAD
+from paceline.engine.loader.checkpoint.weights import Weights, require_exact_weights
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.probe import GREEDY
 from paceline.engine.torch_engine import TorchEngine

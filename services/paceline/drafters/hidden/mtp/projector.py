@@ -7,10 +7,10 @@ from pathlib import Path
 
 from paceline.drafters.hidden.mtp.config import MTP, read_config
 from paceline.engine.layers.projection import Projector
-from paceline.engine.loader import families
+from paceline.engine.loader.checkpoint import families
+from paceline.engine.loader.checkpoint.model_files import CONFIG, read_json
+from paceline.engine.loader.checkpoint.weights import Weights
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.model_files import CONFIG, read_json
-from paceline.engine.loader.weights import Weights
 
 _FINAL_NORM = "model.norm.weight"
 

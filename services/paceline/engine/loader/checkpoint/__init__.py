@@ -1,0 +1,1 @@
+"""Reads a model folder: its files, configuration and tensors."""

@@ -1,0 +1,1 @@
+"""A model's defaults for generation: sampling, suppressed tokens and the chat template."""

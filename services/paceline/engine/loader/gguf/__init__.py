@@ -1,0 +1,1 @@
+"""Reads GGUF files, and converts them to model folders."""

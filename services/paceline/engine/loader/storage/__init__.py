@@ -1,0 +1,1 @@
+"""What Paceline keeps for models in its cache folder, and how that is listed and removed."""
