@@ -12,8 +12,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
-from paceline.runtime.compute import limit_openmp_spinning
-from paceline.runtime.heap import loading
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.threads.compute import limit_openmp_spinning
 
 from tests import cpu_time, scheduling, signals, suites
 

@@ -24,7 +24,7 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service

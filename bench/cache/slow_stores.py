@@ -24,7 +24,7 @@ from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
 from paceline.types.params import SamplingParams

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import psutil
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.interpreter import module_command
 
 from bench.lib.machine import ROOT
 from bench.lib.progress import log_elapsed

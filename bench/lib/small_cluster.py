@@ -20,9 +20,9 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN, Keys
-from paceline.runtime import trust
-from paceline.runtime.server import WorkerServer
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc import trust
+from paceline.runtime.rpc.server import WorkerServer
+from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.worker.service import WorkerService
 from paceline.verifier import assembly as verifying
 from paceline.verifier import service as verifier_service

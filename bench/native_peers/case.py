@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 from paceline.engine.loader import resolver
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 from paceline.types.workers import AUTO
 
 from bench.lib import stats

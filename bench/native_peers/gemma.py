@@ -16,7 +16,7 @@ from argparse import Namespace
 from contextlib import aclosing
 from pathlib import Path
 
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 
 from bench.everyday import figures, workload
 from bench.everyday.client import Endpoint

@@ -36,9 +36,9 @@ import psutil
 from paceline.cli.drain import drain, load_trust
 from paceline.local.child import Child, ProcessSpec
 from paceline.redis_client.local_server import LocalRedisServer
-from paceline.runtime.calls import HEALTH_CHECK
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.ports import authority, is_everywhere, is_loopback
+from paceline.runtime.machine.ports import authority, is_everywhere, is_loopback
+from paceline.runtime.rpc.calls import HEALTH_CHECK
+from paceline.runtime.rpc.certificates import Certificates
 from paceline_client import AsyncClient
 from redis import Redis
 

@@ -15,7 +15,7 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import Variant
 from paceline.engine.backends.interface import FallbackReason
 from paceline.engine.interface import Slice, StepPlan
-from paceline.runtime.process import WARNING
+from paceline.runtime.programs.process import WARNING
 from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(1000, 1040))  # arbitrary tokens

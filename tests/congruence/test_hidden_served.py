@@ -15,7 +15,7 @@ import grpc
 import pytest
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
-from paceline.runtime.trust import OPEN, Connect
+from paceline.runtime.rpc.trust import OPEN, Connect
 from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 from paceline_client import AsyncClient, Speculation

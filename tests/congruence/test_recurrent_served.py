@@ -13,7 +13,7 @@ from paceline.draft.engines import load_draft_engine
 from paceline.engine.kv_cache.states import StateCapacity
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unsupported
 from paceline.types.messages import Verdict
 from paceline.verifier.native.kv_connector import KvConnector

@@ -19,7 +19,7 @@ from typing import Any
 
 import httpx
 import pytest
-from paceline.runtime.ports import authority, shared_socket
+from paceline.runtime.machine.ports import authority, shared_socket
 
 from tests.deploy.helm import Object, containers, tool
 from tests.deploy.pods import Pod

@@ -28,7 +28,7 @@ from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.local.pods.__main__ import cli as plan_command
 from paceline.local.pods.settings import PodPlan
 from paceline.router.routes.loading import read_routes_config
-from paceline.runtime.command import service_command
+from paceline.runtime.programs.command import service_command
 from paceline.telemetry.metrics import METRICS
 from paceline.types.errors import InvalidRequest
 

@@ -13,7 +13,7 @@ from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from paceline.telemetry import names
 from paceline.types.params import SpeculationMode, SpeculationParams
 

@@ -11,7 +11,7 @@ from paceline.config.verifier import CacheConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import RoundBatch
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
 from paceline.types.messages import Verdict
 from paceline.v1 import verifier_pb2 as pb

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 import transformers
-from paceline.runtime.process import parse_ready
+from paceline.runtime.programs.process import parse_ready
 from paceline.types.params import SamplingParams
 from prometheus_client.parser import text_string_to_metric_families
 

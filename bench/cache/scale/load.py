@@ -18,7 +18,7 @@ from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.prefix_cache.tiers import RETRY_S
 from paceline.router.router import Router
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.types.errors import PacelineError
 from paceline.types.requests import Request, SamplingRequest
 from paceline.v1 import verifier_pb2 as pb

@@ -19,7 +19,7 @@ from paceline.drafters.hidden import mtp_loading
 from paceline.drafters.hidden.backend import BlockRequest, Drafting
 from paceline.drafters.hidden.mtp.backend import MtpBackend
 from paceline.drafters.hidden.mtp.network import MtpNetwork
-from paceline.runtime import command
+from paceline.runtime.programs import command
 from torch import Tensor
 
 ACCEPTANCE = 0.8  # of each token, if those before it are accepted

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from paceline.engine.loader import resolver
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 
 from bench.everyday.options import BF16, Q4_K_M, gguf_file
 from bench.lib import machine

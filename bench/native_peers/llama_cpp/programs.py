@@ -14,7 +14,7 @@ from pathlib import Path
 
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 from paceline.types.errors import Unavailable
 
 from bench.lib import machine

@@ -19,6 +19,10 @@ _ENGINES = (
     "services/paceline/sampling/noise.py",
     "services/paceline/simulation/replay.py",
 )
+# Our engines and the call counter import these by their present names.
+_RENAMED_MODULES = {
+    "paceline.runtime.resources": "paceline.runtime.machine.resources",
+}
 _CLOCK_FILE = "services/paceline/simulation/events.py"
 # Our engines count their work on the clock. The baseline's simulator needs the other fields of its own.
 _COUNTING_CLOCK = """
@@ -43,6 +47,7 @@ def _with_our_engines(checkout: Path) -> Path:
     def build(staging: Path) -> Path:
         for folder in _FOLDERS:
             shutil.copytree(checkout / folder, staging / "source" / folder)
+        _rename_modules(staging / "source")
         for path in engines:
             shutil.copy(path, staging / "source" / path.relative_to(ROOT))
         with (staging / "source" / _CLOCK_FILE).open("a") as source:
@@ -52,3 +57,17 @@ def _with_our_engines(checkout: Path) -> Path:
     digest = hashlib.sha256(b"".join(map(Path.read_bytes, engines)) + _COUNTING_CLOCK.encode()).hexdigest()[:12]
     name = f"pace-{source_digest(checkout)}-{digest}"
     return cache_folder.ensure_built(cache_folder.cache_root().absolute() / "bench" / name, build, log_elapsed)
+
+
+def _rename_modules(checkout: Path) -> None:
+    """Move the modules that still have their released names, and update the imports of them."""
+    for old_name, new_name in _RENAMED_MODULES.items():
+        old_path = checkout / "services" / old_name.replace(".", "/")
+        new_path = checkout / "services" / new_name.replace(".", "/")
+        for suffix in ("", ".py"):  # a package or a module
+            if old_path.with_suffix(suffix).exists():
+                new_path.parent.mkdir(exist_ok=True)
+                old_path.with_suffix(suffix).rename(new_path.with_suffix(suffix))
+        for path in checkout.rglob("*.py"):
+            source = path.read_text(encoding="utf-8")
+            path.write_text(source.replace(f"from {old_name}", f"from {new_name}"), encoding="utf-8")

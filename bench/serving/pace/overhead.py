@@ -14,7 +14,7 @@ import httpx
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats

@@ -18,7 +18,7 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.router.router import Router
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
 from paceline.types.requests import Committed, Request, SamplingRequest, Started

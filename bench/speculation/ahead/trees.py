@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.resources import available_cpus
 from paceline.speculation.cost import CostCurve
 from paceline.types.params import SamplingParams
 

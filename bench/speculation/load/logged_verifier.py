@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from paceline.runtime.compute import limit_openmp_spinning
+from paceline.runtime.threads.compute import limit_openmp_spinning
 
 
 def main() -> None:

@@ -20,8 +20,8 @@ from paceline.advisor.report.terminal import render_text
 from paceline.advisor.store import open_store
 from paceline.engine.loader import cache_folder
 from paceline.evaluation.report_file import check_destination
-from paceline.runtime.compute import limit_openmp_spinning
-from paceline.runtime.heap import loading
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.threads.compute import limit_openmp_spinning
 from paceline.terminal.errors import Failure, exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.progress import percent_progress

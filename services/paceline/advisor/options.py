@@ -12,8 +12,8 @@ from paceline.advisor.emit import SYSTEMS
 from paceline.config.common import WEIGHTS
 from paceline.files.prompts import PromptFormat
 from paceline.local.gpu.cards import CARDS
-from paceline.runtime.arguments import Command
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.prompt_options import prompt_format_options
 
 DEFAULT_LOADS = (1, 8, 32)
 DEFAULT_MAX_TOKENS = 400

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from paceline.runtime.process import WARNING
+from paceline.runtime.programs.process import WARNING
 from paceline.terminal.progress import Show
 
 

@@ -1,6 +1,6 @@
 """``python -m paceline.autoscaler``: the entry point that the Helm chart runs."""
 
-from paceline.runtime import command
+from paceline.runtime.programs import command
 from paceline.scaling.autoscaler.main import main
 
 if __name__ == "__main__":

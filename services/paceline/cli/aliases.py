@@ -1,4 +1,4 @@
-"""Deprecated commands of released versions. ``runtime.aliases`` has the table of deprecated options.
+"""Deprecated commands of released versions. ``runtime.programs.aliases`` has the table of deprecated options.
 
 The command line is translated before click parses it, so old names never appear in help or in shell completion.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from paceline.runtime.aliases import OPTION_ALIASES
+from paceline.runtime.programs.aliases import OPTION_ALIASES
 from paceline.types.deprecation import warn_renamed
 
 _DATASET_PLAN_OPTIONS = {"--hidden-size", "--layers", "--samples", "--length", "--shard-bytes", "--out"}

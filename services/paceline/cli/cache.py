@@ -32,8 +32,8 @@ from paceline.prefix_cache.segment_file import Frame
 from paceline.prefix_cache.store import RecordLocation
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
-from paceline.runtime.prompt_options import prompt_format_options
-from paceline.runtime.trust import Trust
+from paceline.runtime.programs.prompt_options import prompt_format_options
+from paceline.runtime.rpc.trust import Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.progress import Step, count_progress, percent_progress
 from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size

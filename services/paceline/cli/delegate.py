@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.interpreter import module_command
 from paceline.terminal.errors import require
 
 

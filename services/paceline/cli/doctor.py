@@ -26,8 +26,8 @@ from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.loader import cache_folder, resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
-from paceline.runtime.interpreter import module_command
-from paceline.runtime.ports import require_free
+from paceline.runtime.machine.ports import require_free
+from paceline.runtime.programs.interpreter import module_command
 from paceline.terminal.errors import Failure, handle_cli_errors
 from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.vllm_adapter import release

@@ -13,7 +13,7 @@ from paceline_client.transport import describe_grpc_error
 
 from paceline.cli.options import POSITIVE
 from paceline.config.common import ClusterTls
-from paceline.runtime.trust import NO_TLS, VARIABLE, Trust
+from paceline.runtime.rpc.trust import NO_TLS, VARIABLE, Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
 from paceline.terminal.tls import tls_problem
 from paceline.types.errors import InvalidRequest

@@ -24,7 +24,7 @@ from paceline.evaluation.grading import Grader, Scores, load_answered_prompts, u
 from paceline.evaluation.report import CONTINUATION, PLAIN, Case, Evaluation
 from paceline.evaluation.report_file import check_destination, write_report
 from paceline.files.prompts import PromptFormat, load_prompts
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
 from paceline.terminal.progress import Step, count_progress
 from paceline.terminal.table import printable

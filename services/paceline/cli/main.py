@@ -12,10 +12,10 @@ except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
-from paceline.runtime.arguments import print_deprecation_warnings
-from paceline.runtime.heap import GC_THRESHOLD
-from paceline.runtime.key_log import ignore_unwritable_key_log
-from paceline.runtime.process import exit_on_sigterm_as_pid_1
+from paceline.runtime.machine.heap import GC_THRESHOLD
+from paceline.runtime.programs.arguments import print_deprecation_warnings
+from paceline.runtime.programs.key_log import ignore_unwritable_key_log
+from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
 from paceline.terminal.internal_errors import report_internal_errors
 
 COMMANDS = {

@@ -10,7 +10,7 @@ import click
 from paceline.engine.loader import cache_folder, resolver
 from paceline.engine.loader.folder_check import check_folder
 from paceline.engine.loader.storage import cached_models
-from paceline.runtime.reminders import Reminders
+from paceline.runtime.programs.reminders import Reminders
 from paceline.terminal.errors import handle_cli_errors
 from paceline.terminal.table import printable
 from paceline.types.errors import InvalidRequest, NotFound

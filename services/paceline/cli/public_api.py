@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.command import Progress
-from paceline.runtime.ports import is_loopback, require_free
+from paceline.runtime.machine.ports import is_loopback, require_free
+from paceline.runtime.programs.command import Progress
 from paceline.types.errors import InvalidRequest
 
 KEY_VARIABLE = "VLLM_API_KEY"

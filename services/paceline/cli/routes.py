@@ -13,7 +13,7 @@ from paceline.router.routes import training
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.routes.loading import load_routes, read_routes_config
 from paceline.router.routes.schema import RouteRule
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.terminal.errors import BadInput, handle_cli_errors
 from paceline.terminal.table import printable, table
 from paceline.types.errors import InvalidRequest

@@ -12,8 +12,8 @@ from typing import IO, cast
 from rich.console import Console
 
 from paceline.local.child import ChildState
-from paceline.runtime.process import NOTE
-from paceline.runtime.reminders import Reminders
+from paceline.runtime.programs.process import NOTE
+from paceline.runtime.programs.reminders import Reminders
 
 
 class _LossyStderr:

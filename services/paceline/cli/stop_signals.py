@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from paceline.cli.start_progress import StartProgress
 from paceline.local.cluster import LocalCluster
-from paceline.runtime.process import handled_signals
+from paceline.runtime.programs.process import handled_signals
 from paceline.terminal.errors import FAILED, INTERRUPTED
 
 DUPLICATE_WINDOW_S = 2.0  # a wrapper such as `timeout` or `uv run` forwards a signal that this process also gets

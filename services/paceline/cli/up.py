@@ -28,7 +28,7 @@ from paceline.local.child import NEVER, ChildState, Observer, Restart, StartFail
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import configures_head
-from paceline.runtime.command import exit_now
+from paceline.runtime.programs.command import exit_now
 from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from http import HTTPStatus
 
 from paceline.discovery.kube import KubeError, Object, connected
-from paceline.runtime.ports import authority
+from paceline.runtime.machine.ports import authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.workers import Member, Side
 

@@ -22,9 +22,9 @@ from google.protobuf.json_format import MessageToDict
 
 from paceline.config.common import RedisRegistry, WorkerConfig
 from paceline.redis_client.client import RedisClient
-from paceline.runtime.ports import authority, is_everywhere
+from paceline.runtime.machine.ports import authority, is_everywhere
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.runtime.worker.service import WorkerService
 from paceline.types.workers import MAX_MEMBERS, CacheTier, Member, Side
 

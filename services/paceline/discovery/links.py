@@ -20,11 +20,11 @@ from paceline_client.transport import describe_grpc_error
 
 from paceline.discovery.in_transit import TasksInTransit
 from paceline.discovery.open_batches import OpenBatcher
-from paceline.runtime.calls import readable
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.server import MAX_MESSAGE_BYTES
-from paceline.runtime.status import RETRY_AFTER_KEY, error_from
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.calls import readable
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
+from paceline.runtime.rpc.status import RETRY_AFTER_KEY, error_from
+from paceline.runtime.rpc.trust import Connect
 from paceline.text.codec import TextCodec, codec_fingerprint
 from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire

@@ -12,7 +12,7 @@ from contextlib import aclosing
 
 from paceline.config.router import RouterConfig
 from paceline.discovery import heartbeats
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.types.workers import Member, Side
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.config.draft import DraftConfig
-from paceline.runtime import command
+from paceline.runtime.programs import command
 from paceline.runtime.worker.lifecycle import run
 
 DESCRIPTION = "A draft worker: proposes tokens for many sessions at once."

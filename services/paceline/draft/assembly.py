@@ -29,9 +29,9 @@ from paceline.drafters.selection import (
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.runtime.command import Progress
-from paceline.runtime.process import WARNING
-from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import WARNING
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.runtime.worker.service import Runner
 from paceline.text import codec as text
 from paceline.types import wire

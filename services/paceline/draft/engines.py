@@ -14,8 +14,8 @@ from paceline.engine.interface import PagedEngine
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
 from paceline.learner_store.draft_model import tunable_draft_model
-from paceline.runtime.command import Progress
-from paceline.runtime.process import WARNING
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import WARNING
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.vllm_adapter import environment, release

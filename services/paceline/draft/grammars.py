@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from paceline.drafters.interface import CompiledGrammar, DraftSession
-from paceline.runtime.shares import FairExecutor
+from paceline.runtime.threads.shares import FairExecutor
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
     from paceline.engine.grammar import Grammars

@@ -25,7 +25,7 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
     PrefillReport,
 )
-from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
+from paceline.runtime.threads.failure_isolation import isolate_failures, panics_as_errors
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.draft_tree import Trees
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal

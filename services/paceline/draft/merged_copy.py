@@ -19,7 +19,7 @@ from paceline.config.draft import DraftEngineConfig
 from paceline.draft.engine_thread import LOAD_LIMIT_S
 from paceline.engine.loader import resolver
 from paceline.engine.loader.storage import reference_files
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.interpreter import module_command
 from paceline.types.errors import Unavailable
 
 MODEL = "model"

@@ -18,7 +18,7 @@ from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.merge import merge_adapter
 from paceline.engine.models import llama
 from paceline.files.atomic import write_atomically
-from paceline.runtime.process import follow_parent
+from paceline.runtime.programs.process import follow_parent
 
 
 def prepare(base: Path, adapter: Path, folder: Path, engine: DraftEngineConfig) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from paceline.engine.kv_cache.capacity import default_fraction, format_bytes
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.runtime.heap import release_free_memory
+from paceline.runtime.machine.heap import release_free_memory
 from paceline.types.errors import Unavailable
 
 MAX_LOADED = 2  # the serving version and a canary

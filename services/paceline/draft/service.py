@@ -19,9 +19,9 @@ from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import AheadResult, Drafter
-from paceline.runtime.calls import Context
-from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.rpc.calls import Context
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.service import Runner, WorkerService
 from paceline.runtime.worker.streams import RouterStream, Streams, reading
 from paceline.types import wire
@@ -405,7 +405,7 @@ class DraftService(WorkerService, DraftServiceServicer):
 
     async def _feed(self, chunks: AsyncIterator[pb.FeatureChunk], stream: FeatureStream) -> None:
         async for message in chunks:
-            if message is None:  # see ``runtime.calls``
+            if message is None:  # see ``runtime.rpc.calls``
                 continue
             try:
                 stream.charge(len(message.data))

@@ -15,11 +15,11 @@ from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.runtime.command import Progress
-from paceline.runtime.heap import loading
-from paceline.runtime.ports import Reservation
-from paceline.runtime.process import WARNING
-from paceline.runtime.reminders import Reminders
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import WARNING
+from paceline.runtime.programs.reminders import Reminders
 from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import DraftSpans

@@ -22,8 +22,8 @@ from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.tokenizer import served_files, template_beside, with_overrides
 from paceline.engine.numa import interleaved_memory
 from paceline.engine.threads import set_threads
-from paceline.runtime.heap import release_free_memory
-from paceline.runtime.process import NOTE, WARNING
+from paceline.runtime.machine.heap import release_free_memory
+from paceline.runtime.programs.process import NOTE, WARNING
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}

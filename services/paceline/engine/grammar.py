@@ -24,7 +24,7 @@ from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
 from paceline.engine.array_bounds import UNROLLS_ARRAYS, array_bound_error
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.text.codec import TOKENIZER_FILE
 from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
 from paceline.text.reuse import reusable

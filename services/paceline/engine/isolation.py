@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline.engine.interface import PagedEngine, Slice, SliceResult, StepPlan, StepResult
-from paceline.runtime.failure_isolation import isolate_failures
+from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.sampling.sampler import NO_TOKEN
 
 

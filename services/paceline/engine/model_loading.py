@@ -34,7 +34,7 @@ from paceline.engine.models import llama
 from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.prepare import TorchOptions, WarmStart
 from paceline.engine.torch_engine import TorchEngine
-from paceline.runtime.process import NOTE, WARNING
+from paceline.runtime.programs.process import NOTE, WARNING
 from paceline.types.errors import Unsupported
 
 

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from paceline.runtime.cgroups import ROOT
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.cgroups import ROOT
+from paceline.runtime.machine.resources import available_cpus
 
 MPOL_DEFAULT = 0
 MPOL_INTERLEAVE = 3

@@ -34,7 +34,7 @@ from paceline.engine.layers.linear import (
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.layers.recurrent import replace_recurrent_layers
-from paceline.runtime.process import NOTE
+from paceline.runtime.programs.process import NOTE
 from paceline.types.errors import Unsupported
 
 _MAX_VECTOR_WIDTH = 64  # elements per iteration of torch's vectorised loops; a tensor's tail takes another code path

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from paceline.runtime.resources import local_resources
+from paceline.runtime.machine.resources import local_resources
 from paceline.types.workers import ComputeResources
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine.interface import Scores, Slice, StepPlan, StepResult
-from paceline.runtime.failure_isolation import isolate_failures
+from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.sampling import batch_sampler
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.logprobs import batch_logprobs

@@ -10,7 +10,7 @@ from paceline.config.loading import load
 from paceline.engine.loader import resolver
 from paceline.learner.serving import serve
 from paceline.learner_store.identity import identity
-from paceline.runtime.command import init_service, report_error
+from paceline.runtime.programs.command import init_service, report_error
 from paceline.types.errors import PacelineError
 
 DESCRIPTION = "The learner: trains new versions of the drafter on a cluster's traffic."

@@ -18,8 +18,8 @@ from paceline.learner.responses import TooFewResponses
 from paceline.learner.run import CacheSummary, CycleResult, Origin, Run, caches_by_age, remove
 from paceline.learner_store.folder import LearningFolder, checksum
 from paceline.learner_store.state import LearningState, Version
-from paceline.runtime.command import report_error
-from paceline.runtime.process import follow_parent
+from paceline.runtime.programs.command import report_error
+from paceline.runtime.programs.process import follow_parent
 from paceline.types.errors import PacelineError
 
 MIN_RETAINED = 0.95  # of the accepted length on earlier traffic

@@ -22,10 +22,10 @@ from paceline.learner.run import Run, remove
 from paceline.learner_store.folder import PRIVATE, LearningFolder
 from paceline.learner_store.identity import identity
 from paceline.learner_store.state import LearningState
-from paceline.runtime.compute import limit_openmp_spinning
-from paceline.runtime.interpreter import module_command
-from paceline.runtime.process import announce, handled_signals
+from paceline.runtime.programs.interpreter import module_command
+from paceline.runtime.programs.process import announce, handled_signals
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.threads.compute import limit_openmp_spinning
 from paceline.types.errors import Described, InvalidRequest, Unavailable, reason_of
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from paceline.engine.loader.cache_folder import cache_root
 from paceline.local.child import ChildState, Observer, Restart
 from paceline.local.run_folder import CHECK_INTERVAL_S
 from paceline.redis_client.local_server import LocalRedisServer, find_program
-from paceline.runtime.folders import restore_private_folder
+from paceline.runtime.machine.folders import restore_private_folder
 from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"

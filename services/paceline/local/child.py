@@ -22,10 +22,10 @@ from typing import BinaryIO
 
 import psutil
 
-from paceline.runtime.command import EXIT_RETRY
-from paceline.runtime.ports import Reservation, host_of
-from paceline.runtime.process import ReadyLine, parse_address, parse_notice, parse_ready
-from paceline.runtime.stop_order import SUPERVISOR_VARIABLE, StopPipe
+from paceline.runtime.machine.ports import Reservation, host_of
+from paceline.runtime.programs.command import EXIT_RETRY
+from paceline.runtime.programs.process import ReadyLine, parse_address, parse_notice, parse_ready
+from paceline.runtime.programs.stop_order import SUPERVISOR_VARIABLE, StopPipe
 from paceline.types.errors import InvalidRequest, Unavailable
 
 POLL_S = 0.05

@@ -30,10 +30,10 @@ from paceline.local.planner import ClusterPlanner, Trial
 from paceline.local.run_folder import RunFolder
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
-from paceline.runtime import trust
-from paceline.runtime.command import Progress
-from paceline.runtime.ports import is_everywhere, require_free
-from paceline.runtime.process import ReadyLine
+from paceline.runtime.machine.ports import is_everywhere, require_free
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import ReadyLine
+from paceline.runtime.rpc import trust
 from paceline.types.errors import NotFound, PacelineError, Unavailable
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]

@@ -14,7 +14,7 @@ from paceline.engine.loader.hub.client import Unreachable
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.local.adapted_drafts import find_adapted
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.interpreter import module_command
 from paceline.types.errors import PacelineError
 
 _IMPORT_MEMORY_FACTOR = 5  # of the checkpoint's size: two float32 copies and the target's embedding

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from paceline.engine.loader.checkpoint.adapter import DRAFT_TOKENS
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import DraftKind
-from paceline.runtime.cores import useful_threads
+from paceline.runtime.machine.cores import useful_threads
 
 MIN_GAIN = 1.2  # less is within the error of the estimate
 _LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load and prefill

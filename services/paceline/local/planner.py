@@ -28,7 +28,7 @@ from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
 from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
 from paceline.local.threads import ThreadBudget, model_limits
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 from paceline.types.capabilities import NATIVE
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import AUTO

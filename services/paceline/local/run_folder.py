@@ -8,7 +8,7 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from paceline.runtime.folders import marked_in_use, restore_private_folder
+from paceline.runtime.machine.folders import marked_in_use, restore_private_folder
 
 CHECK_INTERVAL_S = 1.0
 

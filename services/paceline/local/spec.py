@@ -26,7 +26,7 @@ from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.threads import CpuAllocation, ThreadBudget
 from paceline.local.vllm_launch import LONGEST_THAT_FITS, num_processes
-from paceline.runtime.interpreter import module_arguments
+from paceline.runtime.programs.interpreter import module_arguments
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest

@@ -14,8 +14,8 @@ from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.resolver import LocalModel
-from paceline.runtime.cores import usable_cores, useful_threads
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.cores import usable_cores, useful_threads
+from paceline.runtime.machine.resources import available_cpus
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from redis.exceptions import AuthenticationError, RedisError
 
 from paceline.redis_client.bulk import BulkConnection, TlsBulkConnection
 from paceline.redis_client.url import OPTIONS_HINT, UrlError, parse_redis_url
-from paceline.runtime.ports import authority, is_loopback
+from paceline.runtime.machine.ports import authority, is_loopback
 from paceline.types.errors import Described, InvalidRequest
 
 URL_FORMS = (

@@ -19,11 +19,11 @@ from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.router.serve.checks import check_config
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
-from paceline.runtime import command, process
-from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
-from paceline.runtime.folders import marked_in_use
-from paceline.runtime.heap import loading
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.folders import marked_in_use
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.programs import command, process
+from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.types.errors import InvalidRequest, PacelineError
 
 DESCRIPTION = "Run a router, which serves the gRPC and OpenAI-compatible HTTP APIs and schedules rounds on the workers."

@@ -28,7 +28,7 @@ from paceline.router.rounds.counters import WorkerState
 from paceline.router.rounds.membership import MembershipChange, WorkerKey
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import PacelineError, Unavailable

@@ -17,8 +17,8 @@ from paceline.config.router import VllmNames
 from paceline.redis_client.availability import unavailable_by_use
 from paceline.router.rounds.counters import WorkerState
 from paceline.router.router import Router
-from paceline.runtime.breaker import BreakerState
-from paceline.runtime.status import status_of
+from paceline.runtime.rpc.breaker import BreakerState
+from paceline.runtime.rpc.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render, render_vllm
 from paceline.telemetry.registry import MetricRegistry, Scalar, SeriesKey

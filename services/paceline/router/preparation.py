@@ -29,7 +29,7 @@ from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.sampling_defaults import with_model_defaults
 from paceline.router.tenants.admission import Work, estimate_max_work
 from paceline.router.tenants.metering import PromptSize
-from paceline.runtime.offload import offload
+from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool

@@ -40,7 +40,7 @@ from paceline.router.tenants.auth import OPEN, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.speculation.steering import Steering
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paceline.config.router import RouterConfig
 from paceline.engine.loader.cache_folder import cache_root
-from paceline.runtime.trust import Trust, read_token
+from paceline.runtime.rpc.trust import Trust, read_token
 
 
 def redis_url(config: RouterConfig) -> str:

@@ -16,7 +16,7 @@ from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
 from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 
 log = logging.getLogger(__name__)
 

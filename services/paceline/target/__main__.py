@@ -2,7 +2,7 @@
 
 import runpy
 
-from paceline.runtime.command import log_deprecation_warnings
+from paceline.runtime.programs.command import log_deprecation_warnings
 from paceline.types.deprecation import warn_renamed
 
 if __name__ == "__main__":

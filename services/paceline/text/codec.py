@@ -12,7 +12,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.text.added_tokens import add_configured_tokens
 from paceline.text.chat import NO_KWARGS, ChatTemplate
 from paceline.text.chat_format import ChatFormat, detect_chat_format

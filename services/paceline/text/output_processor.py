@@ -15,7 +15,7 @@ from typing import Protocol
 
 from tokenizers import Tokenizer, decoders, pre_tokenizers
 
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.text.stop_strings import StopMatcher
 from paceline.types.errors import Described, InvalidRequest
 from paceline.types.messages import Finish, FinishReason

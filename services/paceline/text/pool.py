@@ -18,8 +18,8 @@ from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Any
 
-from paceline.runtime.interpreter import module_command
-from paceline.runtime.shares import FairExecutor
+from paceline.runtime.programs.interpreter import module_command
+from paceline.runtime.threads.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported

@@ -15,7 +15,7 @@ from itertools import chain
 from multiprocessing.connection import Connection
 from typing import Any
 
-from paceline.runtime.process import follow_parent
+from paceline.runtime.programs.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode

@@ -10,9 +10,9 @@ import click
 import torch
 
 from paceline.engine.loader import resolver
-from paceline.runtime.arguments import Command, ListOption
-from paceline.runtime.command import EXIT_INTERRUPTED, Progress, report_error
-from paceline.runtime.process import on_stop_signals
+from paceline.runtime.programs.arguments import Command, ListOption
+from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress, report_error
+from paceline.runtime.programs.process import on_stop_signals
 from paceline.training import quick as quick_run
 from paceline.training import setup
 from paceline.training.distributed import ProcessGroup

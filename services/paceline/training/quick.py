@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.runtime.command import EXIT_INTERRUPTED, Progress
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.command import EXIT_INTERRUPTED, Progress
+from paceline.runtime.programs.interpreter import module_command
 from paceline.training.prompts import DOMAINS, write_prompts
 from paceline.types.errors import PacelineError, Unavailable
 

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paceline.datasets import CorruptSample, Sample, TargetCache
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 from paceline.types.errors import Described, InvalidRequest
 
 _HELD_OUT_EVERY = 40

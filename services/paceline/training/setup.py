@@ -18,7 +18,7 @@ from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.layers.quantisation import RETIRED_DESCRIPTIONS, scheme_of
 from paceline.engine.loader import resolver
 from paceline.engine.loader.identity import fingerprint, is_same_model
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import extend_vocabulary, init_drafter
 from paceline.training.precision import compute_dtype

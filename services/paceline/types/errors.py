@@ -12,7 +12,7 @@ PacelineError
 └── Unavailable         no worker can serve this now; retrying may help
     └── Leaving         this process is shutting down: retry elsewhere immediately
 
-Anything else is a bug. ``paceline.runtime.status`` maps each to one gRPC code and one HTTP status.
+Anything else is a bug. ``paceline.runtime.rpc.status`` maps each to one gRPC code and one HTTP status.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.config.verifier import VerifierConfig
-from paceline.runtime import command
+from paceline.runtime.programs import command
 from paceline.runtime.worker.lifecycle import run
 
 DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the target model and commits the output."

@@ -31,9 +31,9 @@ from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
-from paceline.runtime.command import Progress
-from paceline.runtime.process import NOTE, WARNING
-from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import NOTE, WARNING
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
 from paceline.text.readiness import check_prompts
 from paceline.types import wire

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.worker.service import Runner
 from paceline.types.messages import SessionOpen
 from paceline.verifier.feature_sender import FeatureSender

@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc
 
-from paceline.runtime.calls import readable
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.calls import readable
+from paceline.runtime.rpc.trust import Connect
 from paceline.types.errors import PacelineError
 from paceline.types.wire import from_want, to_chunk
 from paceline.v1.draft_pb2_grpc import DraftServiceStub

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from typing import Protocol
 
-from paceline.runtime.shares import RETRY_AFTER_S, FairExecutor
+from paceline.runtime.threads.shares import RETRY_AFTER_S, FairExecutor
 from paceline.sampling.logits_processors import GrammarState
 from paceline.types.errors import Described, InvalidRequest, Overloaded, Unsupported
 from paceline.types.messages import SessionOpen

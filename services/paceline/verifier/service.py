@@ -14,9 +14,9 @@ from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import RoundEngine
 from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.calls import Context
-from paceline.runtime.compute import ComputeThread
-from paceline.runtime.trust import OPEN, Connect
+from paceline.runtime.rpc.calls import Context
+from paceline.runtime.rpc.trust import OPEN, Connect
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.service import HOUSEKEEPING_S, WorkerService
 from paceline.runtime.worker.streams import RouterStream
 from paceline.types import wire

@@ -8,11 +8,11 @@ from functools import partial
 from paceline.config.verifier import VerifierConfig
 from paceline.discovery.heartbeats import announce
 from paceline.engine.assembly import LoadedEngine
-from paceline.runtime.command import Progress
-from paceline.runtime.compute import ComputeThread
-from paceline.runtime.heap import loading
-from paceline.runtime.ports import Reservation
-from paceline.runtime.reminders import Reminders
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.reminders import Reminders
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.lifecycle import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
 from paceline.telemetry.provider import combine_observers, setup

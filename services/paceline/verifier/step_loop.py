@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from paceline.engine.round_engine import EngineFailed
-from paceline.runtime.compute import ComputeThread, with_time_limit
+from paceline.runtime.threads.compute import ComputeThread, with_time_limit
 from paceline.types.facts import StepRun
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.verifier.executor import Executor

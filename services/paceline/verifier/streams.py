@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.runtime.worker.streams import RouterStream, Streams
 from paceline.types import wire
 from paceline.types.errors import Overloaded

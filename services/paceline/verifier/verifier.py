@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from paceline.engine.interface import EngineInfo
-from paceline.runtime.failure_isolation import as_error
+from paceline.runtime.threads.failure_isolation import as_error
 from paceline.sampling.logits_processors import GrammarState
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, rows_by_lease
 from paceline.speculation.learned_cost import LearnedCostCurve

@@ -30,7 +30,7 @@ from vllm.v1.request import Request, RequestStatus
 from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundResult, StepFeatures
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain
 from paceline.speculation.draft_scheduler import DraftOffer

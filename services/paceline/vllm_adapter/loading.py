@@ -23,7 +23,7 @@ from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.tokenizer import end_token_ids
-from paceline.runtime.process import NOTE
+from paceline.runtime.programs.process import NOTE
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head

@@ -5,7 +5,7 @@ from __future__ import annotations
 from vllm.config import VllmConfig
 from vllm.platforms import current_platform
 
-from paceline.runtime.resources import available_cpus, local_resources
+from paceline.runtime.machine.resources import available_cpus, local_resources
 from paceline.types.workers import ComputeResources
 
 

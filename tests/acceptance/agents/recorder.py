@@ -13,7 +13,7 @@ from typing import Any
 
 import httpx
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 

@@ -34,7 +34,7 @@ from paceline.engine.loader.resolver import resolve
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run

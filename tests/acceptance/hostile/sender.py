@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 import grpc
-from paceline.runtime.trust import OPEN, Trust
+from paceline.runtime.rpc.trust import OPEN, Trust
 
 from bench.lib.progress import Step
 from tests.acceptance.hostile.payloads import (

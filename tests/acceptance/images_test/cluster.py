@@ -16,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import yaml
-from paceline.runtime.command import EXIT_RETRY
+from paceline.runtime.programs.command import EXIT_RETRY
 
 from tests.acceptance.images_test.build import Image
 from tests.acceptance.images_test.container_pod import ContainerPod

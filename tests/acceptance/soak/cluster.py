@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import aiohttp
 from paceline.local.child import Child, ProcessSpec
-from paceline.runtime.process import ReadyLine
+from paceline.runtime.programs.process import ReadyLine
 
 from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT

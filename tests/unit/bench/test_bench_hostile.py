@@ -11,9 +11,10 @@ from unittest.mock import AsyncMock
 import pytest
 from google.protobuf import descriptor_pool
 from paceline.router import __main__ as router_main
-from paceline.runtime import calls, command
 from paceline.runtime.http.errors import dump, error_body
+from paceline.runtime.programs import command
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.rpc import calls
 from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.v1 import common_pb2 as common

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import psutil
 import pytest
-from paceline.runtime.process import ReadyLine
+from paceline.runtime.programs.process import ReadyLine
 
 from bench.lib.checkout import checkout_environment
 from bench.lib.machine import ROOT

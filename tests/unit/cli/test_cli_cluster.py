@@ -14,8 +14,8 @@ from paceline.drafters.selection import LOOKUPS, default_drafter, drafter_names
 from paceline.local.child import NEVER, ChildState, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import SHIPPED, Configurations
-from paceline.runtime.process import ReadyLine
-from paceline.runtime.trust import VARIABLE, Trust
+from paceline.runtime.programs.process import ReadyLine
+from paceline.runtime.rpc.trust import VARIABLE, Trust
 from paceline.types.errors import InvalidRequest, NotFound, Unavailable
 
 from tests.unit.cli.cli_scripted import service_commands

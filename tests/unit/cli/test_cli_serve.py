@@ -12,7 +12,7 @@ from paceline.cli.main import paceline
 from paceline.engine.loader import resolver
 from paceline.local.memory import plan_memory
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.ports import Reservation
 from paceline.types.errors import InvalidRequest
 
 from tests.unit.cli.gpu_kit import spec_of, write_qwen3

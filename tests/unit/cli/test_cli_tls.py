@@ -16,11 +16,11 @@ from paceline.config.common import ClusterTls
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
-from paceline.runtime.server import WorkerServer
-from paceline.runtime.trust import VARIABLE, Trust
+from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.server import WorkerServer
+from paceline.runtime.rpc.trust import VARIABLE, Trust
 from paceline.terminal.tls import tls_problem
 from paceline.types.workers import Side
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server

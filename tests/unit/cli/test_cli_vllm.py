@@ -20,7 +20,7 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.memory import plan_memory
 from paceline.local.spec import Configurations
 from paceline.local.vllm_launch import num_ranks
-from paceline.runtime.cores import usable_cores
+from paceline.runtime.machine.cores import usable_cores
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES, TRIAL_VARIABLE, installed_release
 

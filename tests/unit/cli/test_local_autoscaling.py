@@ -10,7 +10,7 @@ from paceline.local.autoscaling.pools import ProcessPools
 from paceline.local.autoscaling.settings import autoscaler_config
 from paceline.local.child import ChildState, ProcessSpec
 from paceline.local.supervisor import Supervisor
-from paceline.runtime.process import ReadyLine
+from paceline.runtime.programs.process import ReadyLine
 from paceline.scaling.planning.settings import Goals, PoolLimits
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side, VerifierInfo

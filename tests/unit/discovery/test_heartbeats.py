@@ -11,7 +11,7 @@ from paceline.config.router import RouterRegistry
 from paceline.discovery.heartbeats import HeartbeatRegistry, announce
 from paceline.drafters.ngram import NgramDrafter
 from paceline.router.metrics import RouterMetrics
-from paceline.runtime.trust import OPEN, Trust
+from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.telemetry.registry import MetricRegistry
 from paceline.types.workers import Member, Side
 

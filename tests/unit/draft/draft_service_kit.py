@@ -11,7 +11,7 @@ import grpc
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import Drafter, DraftRequest
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
 from paceline.types.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.v1 import common_pb2 as common

@@ -3,7 +3,7 @@
 import pytest
 from paceline.drafters.selection import draft_weights
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.runtime.cores import usable_cores
+from paceline.runtime.machine.cores import usable_cores
 
 
 def configurations(*settings):

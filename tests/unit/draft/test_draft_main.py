@@ -17,7 +17,7 @@ from paceline.config.draft import DraftConfig
 from paceline.config.loading import parse
 from paceline.draft.__main__ import main
 from paceline.draft.assembly import assemble, describe
-from paceline.runtime.process import parse_ready
+from paceline.runtime.programs.process import parse_ready
 from paceline.sampling.sampler import SAMPLER_VERSION
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest

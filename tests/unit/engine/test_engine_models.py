@@ -21,7 +21,7 @@ from paceline.engine.loader import cache_folder, identity, resolver
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.checkpoint.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.runtime.process import WARNING
+from paceline.runtime.programs.process import WARNING
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
 from safetensors.torch import load_file, save_file
 

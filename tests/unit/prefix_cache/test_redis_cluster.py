@@ -13,7 +13,7 @@ from paceline.prefix_cache.blocks import seal, unseal
 from paceline.prefix_cache.redis_store import RedisBlockStore
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
 from paceline.redis_client.shared_hash import RedisHash
-from paceline.runtime.trust import OPEN
+from paceline.runtime.rpc.trust import OPEN
 from paceline.types.workers import Member, Side
 from redis.crc import key_slot
 

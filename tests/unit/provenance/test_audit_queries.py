@@ -18,7 +18,7 @@ from paceline.config.common import Tls
 from paceline.config.router import AuditConfig
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.certificates import Certificates
+from paceline.runtime.rpc.certificates import Certificates
 from paceline.types.errors import NotFound
 from paceline.types.facts import RequestFact
 from paceline.types.params import SamplingParams

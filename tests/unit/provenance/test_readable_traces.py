@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from paceline.config.common import Telemetry
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans

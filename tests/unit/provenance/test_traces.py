@@ -16,7 +16,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from paceline.audit.reading import find_responses
 from paceline.config.common import Telemetry
 from paceline.router.headers import parse_baggage
-from paceline.runtime.certificates import Certificates
+from paceline.runtime.rpc.certificates import Certificates
 from paceline.telemetry import names
 from paceline.telemetry.provider import extract, is_sampled, setup
 from paceline.telemetry.round_spans import TAIL_ROUNDS

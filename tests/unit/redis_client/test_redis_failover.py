@@ -19,7 +19,7 @@ from paceline.redis_client.address import Address
 from paceline.redis_client.locator import Location
 from paceline.redis_client.shared_hash import RedisHash
 from paceline.router.affinity_index import AffinityIndex
-from paceline.runtime.trust import OPEN
+from paceline.runtime.rpc.trust import OPEN
 from paceline.types.workers import Member, Side
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.runtime.server import CHANNEL_OPTIONS
+from paceline.runtime.rpc.server import CHANNEL_OPTIONS
 from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities

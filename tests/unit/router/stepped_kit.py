@@ -14,7 +14,7 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_
 from paceline.prefix_cache.blocks import make_key, make_layout_digest
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.router.router import Router
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.types.requests import Request, SamplingRequest
 from paceline.verifier import assembly
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to

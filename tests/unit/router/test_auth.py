@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.router.tenants.auth import ANONYMOUS, OPEN, AllowedHosts, Caller, load_keys
-from paceline.runtime.ports import is_loopback
+from paceline.runtime.machine.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.requests import Quota
 

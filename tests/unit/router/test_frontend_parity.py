@@ -23,9 +23,9 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.validation import MAX_ITEMS
-from paceline.runtime.calls import MAX_DETAILS_CHARS
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.rpc.calls import MAX_DETAILS_CHARS
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc

@@ -12,7 +12,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.router.grpc.service import SERVICE_NAME, GenerationService, grpc_ingress
 from paceline.router.tenants.auth import OPEN, Caller, Keys
-from paceline.runtime.status import RETRY_AFTER_KEY
+from paceline.runtime.rpc.status import RETRY_AFTER_KEY
 from paceline.types import errors
 from paceline.types.params import SpeculationMode, VerificationMode
 from paceline.types.requests import Quota, Resume

@@ -19,9 +19,9 @@ import pytest
 from paceline.router.serve.ray_environment import MAX_LOG_BYTES
 from paceline.router.serve.reaper import MARKER_VARIABLE
 from paceline.router.serve.replica_status import CONNECT_WAIT_S
-from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
-from paceline.runtime.ports import Reservation
-from paceline.runtime.process import ReadyLine, parse_ready
+from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.programs.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
+from paceline.runtime.programs.process import ReadyLine, parse_ready
 from paceline.telemetry.metrics import FIRST_TOKEN
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation

@@ -14,7 +14,7 @@ import pytest
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from paceline.types import errors
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import SpeculationMode

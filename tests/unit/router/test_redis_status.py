@@ -8,8 +8,8 @@ from paceline.discovery.heartbeats import HeartbeatRegistry
 from paceline.draft import assembly
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.runtime.server import WorkerServer
-from paceline.runtime.trust import OPEN
+from paceline.runtime.rpc.server import WorkerServer
+from paceline.runtime.rpc.trust import OPEN
 from paceline.types.workers import Member, Side
 
 from bench.lib.small_cluster import serving

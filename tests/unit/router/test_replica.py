@@ -20,7 +20,7 @@ from paceline.router.backend import Backend, LazyBackend
 from paceline.router.serve import reaper
 from paceline.router.serve.ray_environment import RayEnvironment
 from paceline.router.serve.replica import Replica
-from paceline.runtime.ports import Reservation, bracketed, shared_socket
+from paceline.runtime.machine.ports import Reservation, bracketed, shared_socket
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.types.requests import Completed, Request

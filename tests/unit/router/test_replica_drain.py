@@ -14,7 +14,7 @@ from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.ports import Reservation
 from paceline.text.pool import TextPool
 from paceline_client import AsyncClient
 

@@ -20,7 +20,7 @@ from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import Caller, Keys
 from paceline.router.tenants.rate_limit import RateLimit
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.ports import Reservation
 from paceline.telemetry.registry import MetricRegistry
 from paceline.types.requests import Request
 from paceline.v1 import generation_pb2 as generation

@@ -8,7 +8,7 @@ import pytest
 from paceline.router.grpc.wire import to_model
 from paceline.router.http.app import http_app
 from paceline.router.tenants.auth import OPEN
-from paceline.runtime.status import status_of
+from paceline.runtime.rpc.status import status_of
 from paceline.types import wire
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest, Unsupported

@@ -11,7 +11,7 @@ import pytest
 from paceline.config.router import AuditConfig, RouterConfig
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.ports import Reservation
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.errors import InvalidRequest, Unavailable
 

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from paceline.discovery.links import Info, Link, Task
-from paceline.runtime.trust import OPEN
+from paceline.runtime.rpc.trust import OPEN
 from paceline.types import wire
 from paceline.types.workers import DraftInfo, Side
 from paceline.v1 import common_pb2 as common

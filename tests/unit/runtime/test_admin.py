@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import httpx
 import pytest
 from paceline.drafters.ngram import NgramDrafter
-from paceline.runtime.trust import OPEN, Trust
+from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.runtime.worker.admin import admin_app
 
 from tests.unit.draft.draft_kit import opening

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
-from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.runtime.rpc.breaker import Breaker, BreakerState
 
 
 def breaker() -> Breaker:

@@ -16,12 +16,12 @@ from paceline.cli.drain import drain, load_trust
 from paceline.config.common import ClusterTls
 from paceline.draft.service import add_to
 from paceline.drafters.ngram import NgramDrafter
-from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
-from paceline.runtime.server import LIVENESS, WorkerServer, health_servers
-from paceline.runtime.trust import OPEN, Trust
+from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.server import LIVENESS, WorkerServer, health_servers
+from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 from paceline.v1 import draft_pb2

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unavailable
 
 

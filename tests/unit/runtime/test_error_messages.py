@@ -13,7 +13,7 @@ from paceline.config.loading import parse
 from paceline.config.verifier import VerifierConfig
 from paceline.engine.loader.subprocesses import run_reader
 from paceline.runtime.http.errors import error_body
-from paceline.runtime.status import error_from
+from paceline.runtime.rpc.status import error_from
 from paceline.types.errors import (
     Described,
     InvalidRequest,

@@ -4,7 +4,7 @@ import platform
 
 import psutil
 import pytest
-from paceline.runtime.heap import release_free_memory
+from paceline.runtime.machine.heap import release_free_memory
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from paceline.runtime.http.connections import ConnectionTracker, peer_of
 from paceline.runtime.http.server import KEEP_ALIVE_S, SPARE_CONNECTIONS, HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send

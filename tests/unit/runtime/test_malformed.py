@@ -11,8 +11,8 @@ import grpc
 import pytest
 from paceline.draft.intake import MIN_CREDIT_BYTES, WINDOW_BYTES
 from paceline.drafters.ngram import NgramDrafter
-from paceline.runtime.calls import readable
-from paceline.runtime.server import CHANNEL_OPTIONS
+from paceline.runtime.rpc.calls import readable
+from paceline.runtime.rpc.server import CHANNEL_OPTIONS
 from paceline.types import wire
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft

@@ -9,9 +9,9 @@ import pytest
 from aiohttp import test_utils, web
 from paceline.cli.provenance.jaeger import find_spans
 from paceline.cli.router_http import RouterHttp
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.key_log import ignore_unwritable_key_log
 from paceline.runtime.network_settings import proxy_variable
+from paceline.runtime.programs.key_log import ignore_unwritable_key_log
+from paceline.runtime.rpc.certificates import Certificates
 from paceline.terminal.errors import Failure
 from paceline_client import Client, RetryPolicy, UnavailableError
 from paceline_client.proxies import is_local_target

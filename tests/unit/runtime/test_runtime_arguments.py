@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from paceline.config.verifier import VerifierConfig
-from paceline.runtime.command import service_command
+from paceline.runtime.programs.command import service_command
 from paceline.training.__main__ import command as train
 from paceline.training.capture.options import command as capture
 
@@ -100,7 +100,7 @@ def test_help_and_version_exit_with_0(flag, output, capsys):
 def test_services_log_a_deprecation_as_one_line():
     script = (
         "from paceline.config.router import RouterConfig; from paceline.config.loading import load;"
-        "from paceline.runtime.command import init_service;"
+        "from paceline.runtime.programs.command import init_service;"
         "options = init_service('router', '', RouterConfig, ['--set', 'targets=[a:1]']);"
         "load(RouterConfig, options.config, options.overrides)"
     )

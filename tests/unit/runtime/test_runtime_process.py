@@ -7,8 +7,8 @@ import subprocess
 import sys
 
 import pytest
-from paceline.runtime.command import log_line
-from paceline.runtime.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_notice, parse_ready
+from paceline.runtime.programs.command import log_line
+from paceline.runtime.programs.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_notice, parse_ready
 
 from tests.waiting import FOREVER_S, until_exited
 
@@ -56,7 +56,7 @@ def test_warning_lines_are_recognised_and_no_others(capsys: pytest.CaptureFixtur
 
 CHILD = f"""
 import subprocess, sys, time
-code = "import os, sys, time; from paceline.runtime.process import follow_parent; follow_parent(int(sys.argv[1]));"
+code = "import os, sys, time; from paceline.runtime.programs.process import follow_parent; follow_parent(int(sys.argv[1]));"
 code += "print(os.getpid(), flush=True); time.sleep({FOREVER_S})"
 import os
 grandchild = subprocess.Popen([sys.executable, "-c", code, str(os.getpid())], stdout=sys.stdout)

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.runtime.status import error_from, status_of
+from paceline.runtime.rpc.status import error_from, status_of
 from paceline.types import errors
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 

@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.runtime.offload import INLINE_BYTES, offload
-from paceline.runtime.shares import FairExecutor, Shares
+from paceline.runtime.threads.offload import INLINE_BYTES, offload
+from paceline.runtime.threads.shares import FairExecutor, Shares
 from paceline.types.errors import Overloaded, Unavailable
 
 from tests.waiting import PATIENCE_S

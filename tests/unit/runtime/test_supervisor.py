@@ -14,8 +14,8 @@ import psutil
 import pytest
 from paceline.local.child import NEVER, ChildState, ProcessSpec, Restart, StartFailed
 from paceline.local.supervisor import Supervisor
-from paceline.runtime.command import EXIT_RETRY
-from paceline.runtime.process import ADDRESS_PREFIX, READY_PREFIX
+from paceline.runtime.programs.command import EXIT_RETRY
+from paceline.runtime.programs.process import ADDRESS_PREFIX, READY_PREFIX
 
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until, until_exited
 

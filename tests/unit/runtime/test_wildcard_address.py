@@ -6,8 +6,8 @@ import socket
 from contextlib import closing
 
 import pytest
-from paceline.runtime.ports import Reservation, shared_socket
-from paceline.runtime.server import health_servers
+from paceline.runtime.machine.ports import Reservation, shared_socket
+from paceline.runtime.rpc.server import health_servers
 
 
 @pytest.mark.parametrize("client", ["127.0.0.1", "::1"])

@@ -15,10 +15,10 @@ from click.testing import CliRunner
 from opentelemetry.trace import NoOpTracer
 from paceline.cli.main import paceline
 from paceline.discovery.kube import Kube, KubeError, connected
-from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
+from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.rpc.certificates import Certificates
 from paceline.scaling.autoscaler import scraping
 from paceline.scaling.autoscaler.deployments import Deployments
 from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, STATE_ANNOTATION, LeaderElector

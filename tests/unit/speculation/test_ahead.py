@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from paceline.runtime.resources import available_cpus, local_resources
+from paceline.runtime.machine.resources import available_cpus, local_resources
 from paceline.speculation.calibration import MIN_TOKENS, RunningCalibration
 from paceline.speculation.processors import may_draft_ahead
 from paceline.types import wire

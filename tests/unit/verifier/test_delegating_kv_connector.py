@@ -8,8 +8,8 @@ import pytest
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
-from paceline.runtime.compute import ComputeThread
-from paceline.runtime.trust import OPEN
+from paceline.runtime.rpc.trust import OPEN
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types import wire
 from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns

@@ -12,7 +12,7 @@ import pytest
 import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.grammar import make_grammars
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest, Overloaded, Unsupported

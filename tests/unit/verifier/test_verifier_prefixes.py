@@ -18,7 +18,7 @@ from paceline.engine.layers.projection import Projector
 from paceline.prefix_cache.blocks import Buffer
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import ChainedKey, TieredCache, WritePolicy
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.native.kv_connector import KvConnector

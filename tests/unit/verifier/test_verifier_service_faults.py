@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest, Overloaded
 from paceline.types.facts import StepRun

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from paceline.engine.interface import Slice, StepPlan, StepResult
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.types.params import SamplingParams
 from paceline.verifier.step_loop import StepLoop

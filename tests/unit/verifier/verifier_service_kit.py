@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
 from paceline.types.messages import (
     SessionOpen,

@@ -8,8 +8,8 @@ from paceline.config.draft import DraftConfig
 from paceline.draft.assembly import OfferedDrafter, describe
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.runtime.ports import Reservation
-from paceline.runtime.trust import OPEN
+from paceline.runtime.machine.ports import Reservation
+from paceline.runtime.rpc.trust import OPEN
 from paceline.runtime.worker.lifecycle import create_worker_server
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import Side, VerifierInfo

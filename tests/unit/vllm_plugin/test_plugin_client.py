@@ -8,7 +8,7 @@ import pytest
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeOptions
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 from paceline.types import wire
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams

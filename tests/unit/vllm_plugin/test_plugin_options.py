@@ -2,7 +2,7 @@ import subprocess
 import sys
 
 import pytest
-from paceline.runtime.trust import VARIABLE
+from paceline.runtime.rpc.trust import VARIABLE
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.plugin.options import parse_options
 

@@ -12,7 +12,7 @@ from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import served_files
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SamplingParams

@@ -18,7 +18,7 @@ from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.config.loading import field_help, load
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.files.traces import Trace, TraceFormat, read_trace
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.scaling.planning.settings import Profile
 from paceline.scaling.simulator.profiling import NUM_PROMPTS, measure
 from paceline.scaling.simulator.simulation import SimulationResult, simulate

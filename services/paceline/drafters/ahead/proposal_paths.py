@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paceline.drafters.ahead.lookup_paths import LookupPaths, path_length
 from paceline.drafters.interface import AheadRequest, AheadResult, Drafter, DraftRequest, DraftSession, TreeRows
-from paceline.runtime.failure_isolation import isolate_failures
+from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.pricing import FREE
 from paceline.types.draft_tree import MAX_PATH_TOKENS

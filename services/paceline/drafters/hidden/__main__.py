@@ -11,8 +11,8 @@ import torch
 
 from paceline.drafters.hidden import checkpoint, convert
 from paceline.engine.loader import resolver
-from paceline.runtime.arguments import Group
-from paceline.runtime.command import report_error
+from paceline.runtime.programs.arguments import Group
+from paceline.runtime.programs.command import report_error
 from paceline.types.errors import PacelineError
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}

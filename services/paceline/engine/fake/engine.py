@@ -28,7 +28,7 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.step_output import draw
-from paceline.runtime.resources import local_resources
+from paceline.runtime.machine.resources import local_resources
 from paceline.sampling.dense_sampler import sample_dense
 from paceline.types.messages import SAMPLER_VERSION
 

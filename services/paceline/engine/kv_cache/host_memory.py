@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from paceline.runtime.cgroups import ROOT, cgroups_of, read_system_file
+from paceline.runtime.machine.cgroups import ROOT, cgroups_of, read_system_file
 
 # By cgroup version: the limit file, the usage file, and the prefix of hierarchical counters in memory.stat.
 _NAMES = {

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.runtime.interpreter import module_command
+from paceline.runtime.programs.interpreter import module_command
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 _EXIT_INVALID_MODEL = 3
@@ -24,7 +24,9 @@ def run_reader(module: str, source: Path | str, arguments: list[str]) -> None:
     Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
     """
     failure = f"cannot read {source}"
-    done = _run(module_command("paceline.runtime.short_lived", f"paceline.engine.{module}", *arguments), failure)
+    done = _run(
+        module_command("paceline.runtime.programs.short_lived", f"paceline.engine.{module}", *arguments), failure
+    )
     if done.returncode == _EXIT_INVALID_MODEL:
         raise _refusal(source, _last_lines(done, 1))
     if done.returncode != 0:

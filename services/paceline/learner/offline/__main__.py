@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import click
 
 from paceline.learner.offline.options import Options, command
-from paceline.runtime.compute import limit_openmp_spinning
-from paceline.runtime.heap import loading
-from paceline.runtime.process import on_stop_signals
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.programs.process import on_stop_signals
+from paceline.runtime.threads.compute import limit_openmp_spinning
 from paceline.terminal.errors import exit_code_of, handle_cli_errors
 from paceline.terminal.internal_errors import report_internal_errors
 from paceline.terminal.table import printable

@@ -25,7 +25,7 @@ from paceline.learner.offline.progress import AdaptProgress
 from paceline.learner.offline.run_keys import run_keys
 from paceline.learner.offline.workspace import RunState, Workspace, open_workspace
 from paceline.local.adapted_drafts import find_adapted, install_adapted, target_folder
-from paceline.runtime.heap import release_free_memory
+from paceline.runtime.machine.heap import release_free_memory
 from paceline.training.adaptation.evaluation import Prediction, predict, score
 from paceline.training.adaptation.examples import Example, ExampleBuilder
 from paceline.training.adaptation.model import AdaptedModel

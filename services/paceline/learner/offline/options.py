@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from paceline.files.prompts import AUTO, PromptFormat
-from paceline.runtime.arguments import Command
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.prompt_options import prompt_format_options
 
 _DEFAULT_MINUTES = 20.0
 _MAX_MINUTES = 7 * 24 * 60

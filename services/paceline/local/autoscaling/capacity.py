@@ -15,8 +15,8 @@ from paceline.local.memory import has_room_for_draft
 from paceline.local.planner import ClusterPlanner
 from paceline.local.preflight import locate_models
 from paceline.local.spec import MAX_PROCESSES, ClusterSpec, Configurations
-from paceline.runtime.command import Progress
-from paceline.runtime.cores import usable_cores
+from paceline.runtime.machine.cores import usable_cores
+from paceline.runtime.programs.command import Progress
 from paceline.types.errors import InvalidRequest
 
 DEFAULT_CPU_VERIFIERS = 4  # each gets this share of the cores, so more would make a single one slow

@@ -20,9 +20,9 @@ from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import KINDS, ClusterSpec
-from paceline.runtime.command import Progress
-from paceline.runtime.process import ReadyLine
-from paceline.runtime.trust import Trust, metrics_token
+from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.process import ReadyLine
+from paceline.runtime.rpc.trust import Trust, metrics_token
 from paceline.scaling.autoscaler.endpoint import check_endpoint, serving
 from paceline.scaling.autoscaler.scraping import ROUTER, Scraper, Scrapes
 from paceline.scaling.autoscaler.service import Autoscaler

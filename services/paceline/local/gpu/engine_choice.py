@@ -11,7 +11,7 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
 from paceline.local.gpu.inventory import Inventory, incompatibility
 from paceline.local.spec import SELF, ClusterSpec, Configurations
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import release

@@ -18,9 +18,9 @@ from paceline.files.text import open_text
 from paceline.local.gpu.inventory import find_gpus
 from paceline.local.pods import cpu, gpu
 from paceline.local.pods.settings import PodPlan
-from paceline.runtime import command
-from paceline.runtime.arguments import Command
-from paceline.runtime.process import exit_on_sigterm_as_pid_1
+from paceline.runtime.programs import command
+from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
 from paceline.types.capabilities import VLLM
 from paceline.types.errors import PacelineError
 

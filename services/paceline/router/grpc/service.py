@@ -18,10 +18,10 @@ from paceline.router.keep_alive import keeping_alive
 from paceline.router.tenants.auth import Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.validation import longest_context
-from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.offload import offload
-from paceline.runtime.server import WorkerServer
+from paceline.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.server import WorkerServer
+from paceline.runtime.threads.offload import offload
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound
 from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
 from paceline.v1 import generation_pb2 as generation

@@ -45,8 +45,8 @@ from paceline.router.validation import (
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
 from paceline.runtime.http.large_json import LargeJson, dump_pieces
-from paceline.runtime.offload import offload
-from paceline.runtime.trust import is_token
+from paceline.runtime.rpc.trust import is_token
+from paceline.runtime.threads.offload import offload
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, quoted
 from paceline.types.requests import Delivery, Model, Request

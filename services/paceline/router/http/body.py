@@ -11,10 +11,10 @@ from typing import Any, TypeVar
 from starlette.requests import Request as HttpRequest
 
 from paceline.runtime.http.errors import BodyTooLarge
-from paceline.runtime.offload import offload
-from paceline.runtime.server import MAX_MESSAGE_BYTES
-from paceline.runtime.shares import RETRY_AFTER_S, Shares
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.runtime.strict_json import parse_json
+from paceline.runtime.threads.offload import offload
+from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
 from paceline.text.media import without_media
 from paceline.text.pool import TextPool
 from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, Overloaded

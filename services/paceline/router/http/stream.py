@@ -22,7 +22,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.runtime.http.chunk_writer import ChunkWriter
 from paceline.runtime.http.errors import Json, dump
 from paceline.runtime.http.large_json import PIECE_BYTES, LargeJson, dump_pieces
-from paceline.runtime.offload import offload
+from paceline.runtime.threads.offload import offload
 from paceline.types.requests import Chunk, Request, RouteChoice, Started, StreamEvent
 
 log = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from paceline.router.http.validation import StrictBody, parse_token_ids, validat
 from paceline.router.resolve import texts_to_encode, unknown_model
 from paceline.router.tenants.auth import Caller
 from paceline.router.validation import parse_text
-from paceline.runtime.offload import offload
+from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.pool import INLINE_CHARACTERS, TextPool

@@ -1,7 +1,7 @@
 """A request's outstanding call to its draft worker.
 
 After a missed deadline, rounds still request drafts but do not wait until a reply is on time again. A worker that is
-slow for all requests is handled by its circuit breaker (``runtime.breaker``).
+slow for all requests is handled by its circuit breaker (``runtime.rpc.breaker``).
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from paceline.placement.load import Prefill, VerifierLoad
 from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.router.rounds.membership import Membership
-from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.runtime.rpc.breaker import Breaker, BreakerState
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.processors import may_draft_ahead
 from paceline.types.capabilities import NATIVE

@@ -26,9 +26,9 @@ from paceline.router.routes.selection import (
     select,
     uses_token_ids,
 )
-from paceline.runtime.bounded_thread import BoundedThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.reloader import Reloader
+from paceline.runtime.threads.bounded_thread import BoundedThread
 from paceline.types.errors import InvalidRequest, NotFound, Unavailable
 from paceline.types.requests import REPLAY_OF, Model, Quota, Request, RouteChoice
 

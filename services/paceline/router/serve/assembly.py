@@ -13,7 +13,7 @@ from paceline.router.metrics import RouterMetrics
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.heap import GC_THRESHOLD
+from paceline.runtime.machine.heap import GC_THRESHOLD
 from paceline.telemetry.provider import setup
 from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans

@@ -14,9 +14,9 @@ from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
 from paceline.router.shared_state import cluster_trusts, redis_url
 from paceline.router.tenants.auth import load_keys
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.ports import host_of
-from paceline.runtime.trust import metrics_token
+from paceline.runtime.machine.ports import host_of
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.trust import metrics_token
 from paceline.types.errors import Described, InvalidRequest
 
 log = logging.getLogger(__name__)

@@ -25,8 +25,8 @@ from paceline.config.router import RouterConfig
 from paceline.router.serve import ray_patches
 from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
-from paceline.runtime.heap import loading
-from paceline.runtime.ports import Reservation
+from paceline.runtime.machine.heap import loading
+from paceline.runtime.machine.ports import Reservation
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import Unavailable
 

@@ -13,12 +13,12 @@ from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
 from paceline.router.tenants.auth import AllowedHosts, Keys, load_keys
-from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import NO_PAGES
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import shared_socket
-from paceline.runtime.server import health_servers
-from paceline.runtime.trust import metrics_token
+from paceline.runtime.machine.ports import shared_socket
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.server import health_servers
+from paceline.runtime.rpc.trust import metrics_token
 from paceline.text.pool import TextPool
 from paceline.types.errors import Unavailable
 

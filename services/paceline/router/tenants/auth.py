@@ -36,7 +36,7 @@ from paceline.router.routes.model_aliases import quota_with_model_ids
 from paceline.router.tenants.key_entry import ORDER_HINT, parse_entry
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.tenants.rate_limit import RateLimit, RateStore
-from paceline.runtime.ports import is_loopback
+from paceline.runtime.machine.ports import is_loopback
 from paceline.runtime.reloader import Reloader
 from paceline.types.errors import Described, InvalidRequest, Unauthenticated, quoted
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version

@@ -15,7 +15,7 @@ from paceline.config.router import RouterConfig
 from paceline.redis_client.client import Command, RedisClient
 from paceline.router.shared_state import redis_url
 from paceline.router.tenants.rate_limit import MINUTE_S, Charge, RateLimit
-from paceline.runtime.trust import Trust
+from paceline.runtime.rpc.trust import Trust
 
 FLUSH_INTERVAL_S = 0.25
 RETENTION_S = 86_400  # a longer debt is still known to the router that charged it

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from paceline.router.tenants.host_files import CORRUPT_MARK, PART_SUFFIXES, delete_abandoned
-from paceline.runtime.bounded_thread import BoundedThread
 from paceline.runtime.reloader import file_signature
+from paceline.runtime.threads.bounded_thread import BoundedThread
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from paceline.router.tenants.budgets.redis_store import redis_stores
 from paceline.router.tenants.budgets.stores import CounterStore
 from paceline.router.tenants.receipt_stores import ReceiptStore, RedisReceipts, ReplicatedReceipts, SqliteReceipts
 from paceline.router.tenants.shared_rates import SharedRates
-from paceline.runtime.mounts import MOUNT_TABLE, mount_of
+from paceline.runtime.machine.mounts import MOUNT_TABLE, mount_of
 from paceline.types.workers import CacheTier
 
 

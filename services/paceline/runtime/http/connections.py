@@ -15,9 +15,9 @@ from typing import Any
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from paceline.runtime.calls import SLOW_READER_S
 from paceline.runtime.http.chunk_writer import STATE_KEY, ChunkWriter
 from paceline.runtime.http.errors import error_response
+from paceline.runtime.rpc.calls import SLOW_READER_S
 from paceline.types.errors import InvalidRequest
 
 HEAD_TIMEOUT_S = 10.0

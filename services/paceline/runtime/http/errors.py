@@ -10,8 +10,8 @@ from typing import Any
 
 from starlette.responses import Response
 
-from paceline.runtime.calls import MAX_DETAILS_CHARS
-from paceline.runtime.status import status_of
+from paceline.runtime.rpc.calls import MAX_DETAILS_CHARS
+from paceline.runtime.rpc.status import status_of
 from paceline.types import errors
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from paceline.runtime.http.connections import MAX_HEAD_BYTES, Connection, ConnectionTracker
 from paceline.runtime.http.errors import error_response
-from paceline.runtime.ports import cap_by_open_files
+from paceline.runtime.machine.ports import cap_by_open_files
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 
 MAX_CONNECTIONS = 4096  # capped at half of the open-file limit

@@ -24,8 +24,8 @@ from paceline.config.common import WorkerConfig
 from paceline.runtime.http.application import Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import authority, is_loopback, shared_socket
-from paceline.runtime.trust import Trust, is_token, metrics_token
+from paceline.runtime.machine.ports import authority, is_loopback, shared_socket
+from paceline.runtime.rpc.trust import Trust, is_token, metrics_token
 from paceline.runtime.worker.service import WorkerService
 from paceline.types.errors import DeadlineExceeded, InvalidRequest
 

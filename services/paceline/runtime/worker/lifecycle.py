@@ -14,12 +14,12 @@ import uvloop
 
 from paceline.config.common import WorkerConfig
 from paceline.config.loading import load
-from paceline.runtime import command, process
-from paceline.runtime.heap import loading, release_free_memory
-from paceline.runtime.ports import Reservation, authority
-from paceline.runtime.server import WorkerServer, health_servers, stop_signals
-from paceline.runtime.stop_order import wait_for_turn
-from paceline.runtime.trust import Trust, metrics_token
+from paceline.runtime.machine.heap import loading, release_free_memory
+from paceline.runtime.machine.ports import Reservation, authority
+from paceline.runtime.programs import command, process
+from paceline.runtime.programs.stop_order import wait_for_turn
+from paceline.runtime.rpc.server import WorkerServer, health_servers, stop_signals
+from paceline.runtime.rpc.trust import Trust, metrics_token
 from paceline.runtime.worker.service import WorkerService
 from paceline.types.errors import PacelineError
 from paceline.types.workers import Side

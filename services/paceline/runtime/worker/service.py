@@ -8,8 +8,8 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Protocol
 
-from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.rpc.calls import Context, abort_on_error
 from paceline.runtime.worker.streams import RouterStream, Streams, reading
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest, draining_refusal
@@ -187,7 +187,7 @@ class WorkerService(ABC):
 
     async def _read(self, requests: AsyncIterator[Any], stream: RouterStream) -> None:
         async for message in requests:
-            if message is None:  # undecodable; see ``runtime.calls``
+            if message is None:  # undecodable; see ``runtime.rpc.calls``
                 continue
             stream.num_received_tasks += wire.count_tasks(message)
             try:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
-from paceline.runtime.calls import Context, abort_on_error
+from paceline.runtime.rpc.calls import Context, abort_on_error
 from paceline.types.errors import InvalidRequest
 
 MAX_UNSENT = 1024  # messages; more than any credit, so a full queue means that the router is stuck

@@ -11,8 +11,8 @@ from starlette.types import ASGIApp
 from paceline.runtime.http.application import Metrics, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import authority, is_loopback, require_free, shared_socket
-from paceline.runtime.trust import is_token, read_token
+from paceline.runtime.machine.ports import authority, is_loopback, require_free, shared_socket
+from paceline.runtime.rpc.trust import is_token, read_token
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.errors import InvalidRequest, Unauthenticated
 

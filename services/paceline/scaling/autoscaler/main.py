@@ -12,10 +12,10 @@ from contextlib import AsyncExitStack, suppress
 
 from paceline.config.loading import load
 from paceline.discovery.kube import KubeError, connected
-from paceline.runtime import command
+from paceline.runtime.programs import command
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.server import stop_signals
-from paceline.runtime.trust import read_token
+from paceline.runtime.rpc.server import stop_signals
+from paceline.runtime.rpc.trust import read_token
 from paceline.scaling.autoscaler.deployments import Deployments
 from paceline.scaling.autoscaler.endpoint import check_endpoint, serving
 from paceline.scaling.autoscaler.leader import RENEW_INTERVAL_S, LeaderElector

@@ -6,8 +6,8 @@ import signal
 from collections.abc import Sequence
 from functools import partial
 
-from paceline.runtime.command import EXIT_INTERRUPTED, log_line, report_error
-from paceline.runtime.process import on_stop_signals
+from paceline.runtime.programs.command import EXIT_INTERRUPTED, log_line, report_error
+from paceline.runtime.programs.process import on_stop_signals
 from paceline.training.capture.options import command
 from paceline.types.errors import PacelineError
 

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from paceline.files.prompts import AUTO, Prompt, PromptFormat, read_prompts
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 
 _PROMPTS_PER_LOG_LINE = 500_000
 

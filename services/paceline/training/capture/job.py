@@ -11,7 +11,7 @@ from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, EngineInfo
 from paceline.files.completions import CapturedCompletion, CompletionLog, load
-from paceline.runtime.command import Progress
+from paceline.runtime.programs.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
 from paceline.training.capture.conversations import Conversations, read_conversations

@@ -11,8 +11,8 @@ import click
 from paceline.config.common import WEIGHTS
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.files.prompts import PromptFormat
-from paceline.runtime.arguments import Command, ListOption
-from paceline.runtime.prompt_options import prompt_format_options
+from paceline.runtime.programs.arguments import Command, ListOption
+from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.training.capture.recipe import CaptureRecipe
 from paceline.types.errors import InvalidRequest
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from paceline.runtime.arguments import Command
-from paceline.runtime.command import report_error
+from paceline.runtime.programs.arguments import Command
+from paceline.runtime.programs.command import report_error
 from paceline.training.prompts import DOMAINS, write_prompts
 from paceline.types.errors import InvalidRequest
 

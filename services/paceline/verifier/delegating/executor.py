@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from paceline.engine.round_engine import BatchResult, RoundBatch, RoundEngine
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.worker.service import Runner
 from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier

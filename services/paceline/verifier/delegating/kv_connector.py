@@ -25,8 +25,8 @@ from paceline.engine.numerics import prefix_class
 from paceline.engine.round_engine import BatchResult, EngineFailed, RoundBatch
 from paceline.prefix_cache.blocks import make_key, make_layout_digest, seal
 from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache, WritePolicy
-from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unavailable
 from paceline.types.messages import SessionOpen
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase, PausesSessions

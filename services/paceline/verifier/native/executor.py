@@ -10,8 +10,8 @@ from functools import partial
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
 from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.compute import ComputeThread
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.trust import Connect
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp

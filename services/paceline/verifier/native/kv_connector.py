@@ -26,7 +26,7 @@ from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import HEADER_BYTES, make_layout_digest, seal_in_place
 from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache, WritePolicy
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.cache_salt import tenant_of
 from paceline.types.messages import SessionOpen
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase

@@ -14,7 +14,7 @@ from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import make_layout_digest
 from paceline.prefix_cache.tiers import Payloads, PrefixMatch, TieredCache
-from paceline.runtime.compute import ComputeThread
+from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.native.block_keys import block_keys
 
 _Page = dict[str, memoryview]  # by segment, without those that the tier lacks

@@ -11,8 +11,8 @@ from pydantic import Field, field_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import ClusterTls
 from paceline.config.loading import parse
-from paceline.runtime.ports import host_of
-from paceline.runtime.trust import VARIABLE, Trust
+from paceline.runtime.machine.ports import host_of
+from paceline.runtime.rpc.trust import VARIABLE, Trust
 from paceline.speculation.processors import AheadMode
 from paceline.types.errors import InvalidRequest
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.trust import Connect
 from paceline.types.workers import VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import Session

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 
 from paceline.discovery.links import DraftAdapter, Info, Link
-from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.trust import Connect
+from paceline.runtime.rpc.breaker import Breaker, BreakerState
+from paceline.runtime.rpc.trust import Connect
 from paceline.speculation.draft_buffer import DraftBuffer, rows_by_lease
 from paceline.speculation.processors import may_draft_ahead
 from paceline.speculation.tree_timing import DraftRoundTrip

@@ -13,7 +13,7 @@ from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.tenants.budgets.file_store import MERGE_INTERVAL_S, SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.storage import TenantStorage
-from paceline.runtime.mounts import MOUNT_TABLE
+from paceline.runtime.machine.mounts import MOUNT_TABLE
 from paceline.types.requests import Budget, Quota
 
 from tests.redis_servers import redis_client, redis_server, run_command

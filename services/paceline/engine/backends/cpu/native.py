@@ -26,8 +26,8 @@ from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmu
 from paceline.engine.hardware import processor
 from paceline.engine.layers.activations import Activation
 from paceline.engine.loader import cache_folder, subprocesses
-from paceline.runtime.command import log_line
-from paceline.runtime.process import NOTE
+from paceline.runtime.programs.command import log_line
+from paceline.runtime.programs.process import NOTE
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.runtime.reminders import MAX_SILENCE_S, Reminders
+from paceline.runtime.programs.reminders import MAX_SILENCE_S, Reminders
 
 
 class HubProgress(Reminders):

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from paceline.runtime.aliases import OPTION_ALIASES
+from paceline.runtime.programs.aliases import OPTION_ALIASES
 from paceline.types.deprecation import PacelineDeprecationWarning, warn_renamed
 
 _OPTION = re.compile(r"--?[A-Za-z]\S*|--")  # a negative number is a value

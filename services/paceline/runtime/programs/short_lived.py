@@ -1,6 +1,6 @@
 """Runs a module whose time goes mostly into importing torch and transformers, without the usual clean-up.
 
-python -m paceline.runtime.short_lived MODULE ARGUMENTS...
+python -m paceline.runtime.programs.short_lived MODULE ARGUMENTS...
 """
 
 from __future__ import annotations

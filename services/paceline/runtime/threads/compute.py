@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.types.errors import Unavailable
 
 T = TypeVar("T")

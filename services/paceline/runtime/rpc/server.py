@@ -11,11 +11,11 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from paceline.runtime.calls import REQUEST_TIMEOUT_S, CallLimiter, Context
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.ports import authority, cap_by_open_files
-from paceline.runtime.process import handled_signals
-from paceline.runtime.unknown_methods import server
+from paceline.runtime.machine.ports import authority, cap_by_open_files
+from paceline.runtime.programs.process import handled_signals
+from paceline.runtime.rpc.calls import REQUEST_TIMEOUT_S, CallLimiter, Context
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.unknown_methods import server
 
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 STOP_GRACE_S = 5.0

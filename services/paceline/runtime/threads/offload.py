@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from paceline.runtime.shares import FairExecutor
+from paceline.runtime.threads.shares import FairExecutor
 
 T = TypeVar("T")
 

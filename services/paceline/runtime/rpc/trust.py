@@ -22,10 +22,10 @@ from typing import Any, cast
 import grpc
 
 from paceline.config.common import ClusterTls, ServiceConfig
-from paceline.runtime.calls import HEALTH_CHECK, AuthInterceptor, Context, Continuation, Handler, Metadata, abort
-from paceline.runtime.certificates import Certificates
-from paceline.runtime.ports import host_of, is_loopback
-from paceline.runtime.server import CHANNEL_OPTIONS
+from paceline.runtime.machine.ports import host_of, is_loopback
+from paceline.runtime.rpc.calls import HEALTH_CHECK, AuthInterceptor, Context, Continuation, Handler, Metadata, abort
+from paceline.runtime.rpc.certificates import Certificates
+from paceline.runtime.rpc.server import CHANNEL_OPTIONS
 from paceline.types.errors import Described, InvalidRequest, Unauthenticated, quoted, reason_of
 from paceline.types.workers import Side
 

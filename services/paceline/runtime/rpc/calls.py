@@ -13,7 +13,7 @@ import grpc
 from grpc_health.v1 import health
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.status import RETRY_AFTER_KEY, status_of
+from paceline.runtime.rpc.status import RETRY_AFTER_KEY, status_of
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unauthenticated, Unavailable
 
 log = logging.getLogger(__name__)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from paceline.runtime.cgroups import ROOT, cgroups_of, read_system_file
-from paceline.runtime.resources import available_cpus
+from paceline.runtime.machine.cgroups import ROOT, cgroups_of, read_system_file
+from paceline.runtime.machine.resources import available_cpus
 
 _MIN_THREADS = 2  # one thread cannot use a core's memory bandwidth, and a barrier of two is cheap
 _PARAMETERS_PER_THREAD = 16_000_000  # with fewer, a small model's matmuls have about one panel for each thread

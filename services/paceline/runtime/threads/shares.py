@@ -9,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
-from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.runtime.threads.failure_isolation import panics_as_errors
 from paceline.types.errors import Overloaded, Unavailable
 
 T = TypeVar("T")

@@ -14,9 +14,9 @@ import click
 
 from paceline.config.base import StrictConfig
 from paceline.config.loading import field_help
-from paceline.runtime import process
-from paceline.runtime.arguments import Command, redirect_deprecation_warnings
-from paceline.runtime.key_log import ignore_unwritable_key_log
+from paceline.runtime.programs import process
+from paceline.runtime.programs.arguments import Command, redirect_deprecation_warnings
+from paceline.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import InvalidRequest
 

@@ -1,0 +1,1 @@
+"""What this machine offers a process: cores, memory, storage and ports."""

@@ -1,0 +1,1 @@
+"""gRPC servers and calls: limits, authentication, status codes and circuit breakers."""

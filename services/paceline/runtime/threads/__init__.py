@@ -1,0 +1,1 @@
+"""Runs blocking work off the event loop, with bounds and fair shares."""
