@@ -33,7 +33,7 @@ from typing import Any
 import grpc
 import httpx
 import psutil
-from paceline.cli.drain import drain, load_trust
+from paceline.cli.operations.drain import drain, load_trust
 from paceline.local.child import Child, ProcessSpec
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.runtime.machine.ports import authority, is_everywhere, is_loopback

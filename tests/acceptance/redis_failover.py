@@ -38,7 +38,7 @@ from typing import Any
 from urllib.parse import quote
 
 import httpx
-from paceline.cli.status import STATUS_PATH
+from paceline.cli.operations.status import STATUS_PATH
 from paceline.local.child import Child, ProcessSpec
 from paceline_client import AsyncClient
 from redis.crc import key_slot

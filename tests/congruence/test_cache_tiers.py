@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
+from paceline.cli.operations.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline.prefix_cache.blocks import KEY_BYTES, seal
 from paceline.prefix_cache.segment_folder import METADATA_FILE

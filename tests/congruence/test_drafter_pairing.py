@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.cli.status import STATUS_PATH, unused_drafter_lines
+from paceline.cli.operations.status import STATUS_PATH, unused_drafter_lines
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from paceline.cli.status import STATUS_PATH, parse_cache_tiers
+from paceline.cli.operations.status import STATUS_PATH, parse_cache_tiers
 from paceline_client import AsyncClient
 from paceline_client import PacelineError as ClientError
 

@@ -46,8 +46,15 @@ COMMANDS = {
     "models": "Fetch, list and remove models on this machine.",
     "doctor": "Check that this machine can run Paceline.",
 }
-_PACKAGES = dict.fromkeys(("plan", "simulate", "autoscale"), "planning.")
-_PACKAGES |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails", "usage"), "provenance.")
+_COMMANDS_BY_PACKAGE = {
+    "serving": ("serve", "up"),
+    "generation": ("generate", "chat", "eval"),
+    "operations": ("status", "drain", "cache", "routes", "models", "doctor"),
+    "training": ("adapt", "dataset", "train", "learn", "drafter"),
+    "provenance": ("audit", "replay", "failures", "trace", "guardrails", "usage"),
+    "planning": ("advise", "plan", "simulate", "autoscale"),
+}
+_PACKAGES = {name: package for package, names in _COMMANDS_BY_PACKAGE.items() for name in names}
 
 
 class LazyGroup(click.Group):
@@ -70,7 +77,7 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         try:
-            command = importlib.import_module(f"paceline.cli.{_PACKAGES.get(cmd_name, '')}{cmd_name}").command
+            command = importlib.import_module(f"paceline.cli.{_PACKAGES[cmd_name]}.{cmd_name}").command
         except ModuleNotFoundError as error:
             message = f"{cmd_name} requires {error.name}; in the Paceline checkout, run pip install '.[all]'"
             raise click.ClickException(message) from error

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from paceline.cli.drain import drain, load_trust
+from paceline.cli.operations.drain import drain, load_trust
 
 from bench.lib.progress import log_elapsed
 from tests.acceptance.chaos.faults import signal_all

@@ -21,7 +21,7 @@ from paceline.advisor.prediction import estimate_gain
 from paceline.advisor.recommendation import Constraints, recommend, settings_for
 from paceline.advisor.report.content import recommendation_facts
 from paceline.advisor.workload import stratified_sample
-from paceline.cli import up
+from paceline.cli.serving import up
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.vllm_launch import head_model

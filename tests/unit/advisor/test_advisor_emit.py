@@ -13,7 +13,7 @@ import pytest
 import yaml
 from paceline.advisor.advice import DrafterOption, Method, Target
 from paceline.advisor.emit import SYSTEMS, up_command
-from paceline.cli import up
+from paceline.cli.serving import up
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
 from paceline.engine.loader.resolver import DEMO_REPOSITORY, DEMO_REVISION
 from paceline.local.auto_draft import is_choice_open

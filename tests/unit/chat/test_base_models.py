@@ -7,7 +7,7 @@ import shlex
 import pytest
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.cli.welcome import measure_speedup, next_steps
+from paceline.cli.serving.welcome import measure_speedup, next_steps
 from paceline.engine.fake.tokenizer import IM_START
 from tokenizers import Tokenizer, processors
 

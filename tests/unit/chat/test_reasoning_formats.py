@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from paceline.cli.status import chat_format_lines
+from paceline.cli.operations.status import chat_format_lines
 from paceline.config.router import RouterConfig
 from paceline.text.chat_format import KNOWN_MARKERS, ChatFormat
 from paceline.text.chat_output import ChatOutputParser, OutputSpec

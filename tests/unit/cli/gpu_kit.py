@@ -4,7 +4,7 @@ import json
 import re
 import sys
 
-from paceline.cli import up
+from paceline.cli.serving import up
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.local.planner import ClusterPlanner
 from paceline.vllm_adapter.release import SUPPORTED_RELEASES

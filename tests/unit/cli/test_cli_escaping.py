@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 import pytest
 from click.testing import CliRunner
-from paceline.cli.eval_demo import compare
 from paceline.cli.main import paceline
+from paceline.cli.serving.eval_demo import compare
 
 from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, completed, started, tokens
 

@@ -13,9 +13,9 @@ from typing import Any
 import click
 import pytest
 from click.testing import CliRunner
-from paceline.cli import doctor
-from paceline.cli.doctor import Check, Severity
 from paceline.cli.main import COMMANDS, paceline
+from paceline.cli.operations import doctor
+from paceline.cli.operations.doctor import Check, Severity
 from paceline.engine.loader.resolver import demo_folder
 
 from tests.waiting import PATIENCE_S, bounded
@@ -81,7 +81,7 @@ def test_an_unknown_command_is_bad_input() -> None:
 def test_an_internal_error_is_one_line() -> None:
     code = (
         "import sys, click\nfrom paceline.cli import main\n"
-        "sys.modules['paceline.cli.up'] = type('M', (), {'command': click.Command('up', callback=lambda: 1 / 0)})\n"
+        "sys.modules['paceline.cli.serving.up'] = type('M', (), {'command': click.Command('up', callback=lambda: 1 / 0)})\n"
         "sys.argv = ['paceline', 'up']\nmain.main()"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE_S, check=False)

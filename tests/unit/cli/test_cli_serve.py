@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from paceline.cli import public_api
 from paceline.cli.main import paceline
+from paceline.cli.serving import public_api
 from paceline.engine.loader import resolver
 from paceline.local.memory import plan_memory
 from paceline.local.spec import ClusterSpec, Configurations

@@ -10,7 +10,7 @@ import sys
 
 import psutil
 import pytest
-from paceline.cli.stop_signals import demands_kill
+from paceline.cli.serving.stop_signals import demands_kill
 from paceline.local.child import ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.run_folder import RunFolder

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
-from paceline.cli.status import STATUS_PATH, audit_lines, mode_lines
+from paceline.cli.operations.status import STATUS_PATH, audit_lines, mode_lines
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics

@@ -9,8 +9,8 @@ from functools import partial
 import psutil
 import pytest
 from click.testing import CliRunner
-from paceline.cli.doctor import Severity, check_vllm
 from paceline.cli.main import paceline
+from paceline.cli.operations.doctor import Severity, check_vllm
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 
-from paceline.cli.welcome import DecodeTiming, active_drafters, format_speedup, measure_speedup, next_steps
+from paceline.cli.serving.welcome import DecodeTiming, active_drafters, format_speedup, measure_speedup, next_steps
 from paceline.local.spec import ClusterSpec, Configurations
 
 from tests.unit.cli.cli_scripted import Scripted

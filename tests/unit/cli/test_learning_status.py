@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from paceline.cli.learning_status import learning_lines
+from paceline.cli.operations.learning_status import learning_lines
 
 
 def learning(**fields: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 import safetensors.numpy
 from click.testing import CliRunner
 from paceline.advisor.emit.names import foreign
-from paceline.cli import models
+from paceline.cli.operations import models
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import test_utils, web
-from paceline.cli.status import guardrail_lines
+from paceline.cli.operations.status import guardrail_lines
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import describe_refusal, read_rules
 from paceline.router.serve.checks import check_config

@@ -12,7 +12,7 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.cli.drain import drain, load_trust
+from paceline.cli.operations.drain import drain, load_trust
 from paceline.config.common import ClusterTls
 from paceline.draft.service import add_to
 from paceline.drafters.ngram import NgramDrafter

@@ -7,8 +7,8 @@ from importlib.util import find_spec
 
 import pytest
 from aiohttp import test_utils, web
+from paceline.cli.common.router_http import RouterHttp
 from paceline.cli.provenance.jaeger import find_spans
-from paceline.cli.router_http import RouterHttp
 from paceline.runtime.network_settings import proxy_variable
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
 from paceline.runtime.rpc.certificates import Certificates

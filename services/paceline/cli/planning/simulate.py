@@ -14,7 +14,7 @@ import click
 import yaml
 from paceline_client import AsyncClient
 
-from paceline.cli.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
 from paceline.config.loading import field_help, load
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.files.traces import Trace, TraceFormat, read_trace

@@ -12,8 +12,8 @@ from paceline_client import Client, Generation, InvalidRequestError, NotFoundErr
 
 from paceline.audit.reading import AuditedResponse
 from paceline.audit.records import hash_tokens
-from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.options import address_option
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.options import address_option
 from paceline.cli.provenance import render
 from paceline.terminal.errors import FAILED, handle_cli_errors
 from paceline.terminal.table import printable

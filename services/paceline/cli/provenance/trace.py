@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from paceline.audit.filters import parse_since
-from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.options import api_key_option
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.options import api_key_option
+from paceline.cli.common.router_http import DEFAULT_HTTP_URL, RouterHttp
 from paceline.cli.provenance import render
 from paceline.cli.provenance.jaeger import MALFORMED, Span, find_spans, id_tags
-from paceline.cli.router_http import DEFAULT_HTTP_URL, RouterHttp
 from paceline.telemetry import names
 from paceline.telemetry.traced_tokens import TracedToken, read_tokens
 from paceline.terminal.errors import Failure, handle_cli_errors

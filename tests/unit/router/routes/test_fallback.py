@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.audit.reading import find_responses
-from paceline.cli.status import route_and_budget_lines
+from paceline.cli.operations.status import route_and_budget_lines
 from paceline.evaluation.conversations import PromptOptions, run_conversation
 from paceline.files.prompts import Prompt
 from paceline.router.http.app import http_app

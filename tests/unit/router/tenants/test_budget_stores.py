@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 import pytest
-from paceline.cli.status import route_and_budget_lines
+from paceline.cli.operations.status import route_and_budget_lines
 from paceline.config.router import RouterConfig
 from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.tenants.budgets.file_store import MERGE_INTERVAL_S, SqliteCounters

@@ -16,8 +16,8 @@ import click
 from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
-from paceline.cli.delegate import exec_module
-from paceline.cli.options import json_option
+from paceline.cli.common.delegate import exec_module
+from paceline.cli.common.options import json_option
 from paceline.datasets import TargetCache
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan

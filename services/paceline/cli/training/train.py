@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from paceline.cli.delegate import exec_module
+from paceline.cli.common.delegate import exec_module
 
 
 @click.command("train", add_help_option=False, context_settings={"ignore_unknown_options": True})

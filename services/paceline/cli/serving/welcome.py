@@ -13,8 +13,8 @@ from typing import Literal
 
 from paceline_client import AsyncClient, Chunk, PacelineError, Speculation
 
-from paceline.cli.options import DEFAULT_GRPC_ADDRESS
-from paceline.cli.streaming import INTERACTIVE_RETRY
+from paceline.cli.common.options import DEFAULT_GRPC_ADDRESS
+from paceline.cli.common.streaming import INTERACTIVE_RETRY
 from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import LOOKUPS, auto_model, default_drafter, drafter_names
 from paceline.types.messages import HEAD

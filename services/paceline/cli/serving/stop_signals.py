@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Iterator
 
-from paceline.cli.start_progress import StartProgress
+from paceline.cli.serving.start_progress import StartProgress
 from paceline.local.cluster import LocalCluster
 from paceline.runtime.programs.process import handled_signals
 from paceline.terminal.errors import FAILED, INTERRUPTED

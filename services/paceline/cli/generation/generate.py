@@ -11,8 +11,8 @@ from typing import Any
 import click
 from paceline_client import Client, InvalidRequestError, Stream
 
-from paceline.cli.ingress_tls import IngressTls
-from paceline.cli.streaming import (
+from paceline.cli.common.ingress_tls import IngressTls
+from paceline.cli.common.streaming import (
     INTERACTIVE_RETRY,
     StreamedOutput,
     build_request,

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import click
 
-from paceline.cli.delegate import exec_module
-from paceline.cli.learning_status import learning_lines
+from paceline.cli.common.delegate import exec_module
+from paceline.cli.operations.learning_status import learning_lines
 from paceline.learner_store.folder import LearningFolder
 from paceline.learner_store.identity import default_root
 from paceline.learner_store.state import LearningState

@@ -11,7 +11,7 @@ import click
 import grpc
 from paceline_client.transport import describe_grpc_error
 
-from paceline.cli.options import POSITIVE
+from paceline.cli.common.options import POSITIVE
 from paceline.config.common import ClusterTls
 from paceline.runtime.rpc.trust import NO_TLS, VARIABLE, Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors

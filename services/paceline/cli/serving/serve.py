@@ -1,5 +1,5 @@
 """``paceline serve``, which is ``paceline up`` under the name that other servers use."""
 
-from paceline.cli.up import command
+from paceline.cli.serving.up import command
 
 __all__ = ["command"]

@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from paceline.cli.streaming import INTERACTIVE_RETRY
-from paceline.cli.welcome import DecodeTiming, timed_completion
+from paceline.cli.common.streaming import INTERACTIVE_RETRY
+from paceline.cli.serving.welcome import DecodeTiming, timed_completion
 from paceline.terminal.controls import escape_controls
 from paceline.terminal.errors import Failure
 from paceline.terminal.paint import SourceColorizer, legend

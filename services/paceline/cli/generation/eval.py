@@ -14,9 +14,9 @@ from typing import Any, Literal, cast
 import click
 from paceline_client import AsyncClient, Model, Speculation
 
-from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
-from paceline.cli.streaming import parse_speculation
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
+from paceline.cli.common.streaming import parse_speculation
 from paceline.evaluation.baseline import Report, check_drafters, load_baseline
 from paceline.evaluation.conversations import ConversationResult, PromptOptions, run_conversation
 from paceline.evaluation.gate import Comparison, Tolerances, compare

@@ -12,13 +12,13 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from paceline.cli import public_api, vllm_syntax
-from paceline.cli.eval_demo import compare
-from paceline.cli.generation_flags import generation_settings
-from paceline.cli.start_progress import StartProgress
-from paceline.cli.stop_signals import stopping_on_signals
-from paceline.cli.streaming import stdout_uses_color
-from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
+from paceline.cli.common.streaming import stdout_uses_color
+from paceline.cli.serving import public_api, vllm_syntax
+from paceline.cli.serving.eval_demo import compare
+from paceline.cli.serving.generation_flags import generation_settings
+from paceline.cli.serving.start_progress import StartProgress
+from paceline.cli.serving.stop_signals import stopping_on_signals
+from paceline.cli.serving.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
 from paceline.engine.loader.defaults.template_advice import missing_template_advice
 from paceline.engine.loader.defaults.template_files import load_template

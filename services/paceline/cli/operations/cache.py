@@ -17,11 +17,11 @@ import click
 import grpc
 from paceline_client import AsyncClient, Speculation
 
-from paceline.cli.drain import load_trust, require_address, tls_option, token_option, worker_failure
-from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
-from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
-from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
+from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
+from paceline.cli.operations.drain import load_trust, require_address, tls_option, token_option, worker_failure
+from paceline.cli.operations.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 from paceline.evaluation.conversations import PromptOptions, run_conversation

@@ -10,8 +10,8 @@ import click
 from paceline_client import Client, GenerateOptions, InvalidRequestError
 from paceline_client import PacelineError as ClientError
 
-from paceline.cli.ingress_tls import IngressTls
-from paceline.cli.streaming import (
+from paceline.cli.common.ingress_tls import IngressTls
+from paceline.cli.common.streaming import (
     INTERACTIVE_RETRY,
     StreamedOutput,
     build_request,

@@ -16,11 +16,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.learning_status import learning_lines
-from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
-from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
-from paceline.cli.speculation_stats import SpeculationStats
+from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
+from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
+from paceline.cli.operations.learning_status import learning_lines
+from paceline.cli.operations.speculation_stats import SpeculationStats
 from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING

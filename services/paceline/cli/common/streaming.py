@@ -22,8 +22,8 @@ from paceline_client import (
 )
 from paceline_client import PacelineError as ClientError
 
-from paceline.cli.ingress_tls import tls_options
-from paceline.cli.options import address_option, api_key_option, model_option
+from paceline.cli.common.ingress_tls import tls_options
+from paceline.cli.common.options import address_option, api_key_option, model_option
 from paceline.terminal.controls import escape_controls
 from paceline.terminal.paint import SourceColorizer, legend, use_color
 from paceline.terminal.table import printable

@@ -22,7 +22,7 @@ import click
 import grpc
 from paceline_client.proxies import DIRECT
 
-from paceline.cli.streaming import stdout_uses_color
+from paceline.cli.common.streaming import stdout_uses_color
 from paceline.engine.loader import cache_folder, resolver
 from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
@@ -95,7 +95,7 @@ def check_packages() -> Iterator[Check]:
     """Check the `all` extra's packages against their minimum versions and, in a checkout, constraints.txt."""
     wanted = dict(_required("paceline"))
     # vLLM pins its own dependencies, and installing ours over them would break it.
-    pins = {} if release.installed_release() else _pins(Path(__file__).parents[3] / "constraints.txt")
+    pins = {} if release.installed_release() else _pins(Path(__file__).parents[4] / "constraints.txt")
     differing = []
     for name, min_version in sorted(wanted.items()):
         try:

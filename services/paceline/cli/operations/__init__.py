@@ -1,0 +1,1 @@
+"""Commands that inspect and maintain a cluster or this machine."""

@@ -1,0 +1,1 @@
+"""``paceline serve``, which runs a cluster on this machine."""
