@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.session import SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
 from paceline.types.messages import (
     DraftResult,
     Proposal,

@@ -19,7 +19,7 @@ from paceline.learner.serving import owning
 from paceline.learner_store.folder import LearningFolder
 from paceline.learner_store.identity import default_folder
 from paceline.learner_store.traffic import list_traffic
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.budgets.file_store import SqliteCounters
 from paceline.router.tenants.budgets.ledger import BudgetLedger
 from paceline.router.tenants.receipt_stores import SqliteReceipts

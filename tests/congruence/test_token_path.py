@@ -26,7 +26,7 @@ MODEL_SPECIFIC = ("engine/", "sampling/", "drafters/")  # not traced
 # Only speed decides whether a timer fires during the traced rounds, or a follow-up step is planned in time.
 TIMING_DEPENDENT = (
     "router/rounds/expiry.py",
-    "router/rounds/modes.py",  # it measures only steps that report a duration
+    "router/rounds/workers/modes.py",  # it measures only steps that report a duration
     "router/rounds/verifier_placement.py",
     "router/tenants/budgets/ledger.py",
     "router/tenants/metering.py",

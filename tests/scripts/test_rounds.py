@@ -12,8 +12,8 @@ import pytest
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.session import SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.capabilities import VLLM, Capabilities
 from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 from paceline.router.rounds.actions import Open
-from paceline.router.rounds.membership import MembershipChange
-from paceline.router.rounds.session import Phase, SessionSpec
+from paceline.router.rounds.sessions.session import Phase, SessionSpec
+from paceline.router.rounds.workers.membership import MembershipChange
 from paceline.simulation.router import VirtualRouter
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.draft_tree import Commits, Trees, TreeUpdate

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.errors import Overloaded, PacelineError, Unavailable
 from paceline.types.messages import MAX_CREDIT
 from paceline.types.params import SpeculationMode, SpeculationParams

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from paceline.placement.start import LatencyTargets
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import Side

@@ -8,7 +8,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import CPU_WINDOW_TOKENS
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.recording import Exchange, Prediction, Recording

@@ -12,7 +12,7 @@ from statistics import geometric_mean
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.recording import Recording

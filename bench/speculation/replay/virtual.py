@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from paceline.router.rounds.counters import RoundCounters
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.services import FREE_SERVICES, ServiceTimes

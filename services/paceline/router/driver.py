@@ -25,9 +25,9 @@ from paceline.discovery.sources import members
 from paceline.router.chat.formats import chat_format_of, format_warnings
 from paceline.router.rounds.actions import Actions, Open
 from paceline.router.rounds.counters import WorkerState
-from paceline.router.rounds.membership import MembershipChange, WorkerKey
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
+from paceline.router.rounds.workers.membership import MembershipChange, WorkerKey
+from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
 from paceline.runtime.rpc.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.types.draft_tree import Trees

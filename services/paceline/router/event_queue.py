@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from paceline.router.pacer import Pacer
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.messages import Finish
 from paceline.types.requests import Chunk, Committed, Completed, Delivery, Event, Started, StreamEvent
 from paceline.types.workers import VerifierInfo

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.prediction import PredictionUsage
 from paceline.types.requests import Chunk, Completed, StreamEvent
 

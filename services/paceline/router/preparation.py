@@ -22,8 +22,8 @@ from paceline.router.resolve import (
     resolve_model,
     texts_to_encode,
 )
-from paceline.router.rounds.session import SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
 from paceline.router.routes.fallback import possible_attempts
 from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.sampling_defaults import with_model_defaults

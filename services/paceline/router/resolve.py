@@ -8,8 +8,8 @@ from dataclasses import fields, replace
 
 from paceline.config.router import RouterConfig
 from paceline.router.chat.turn import ChatTurn
-from paceline.router.rounds.session import SessionSpec
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.workers.table import Workers
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits, require_text_fits, truncate
 from paceline.text.infill import infill_stop_tokens

@@ -30,7 +30,7 @@ from paceline.router.rounds.counters import RouterStats
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.records import best_effort
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.workers.table import Workers
 from paceline.router.routes.model_aliases import alias_cards
 from paceline.router.routes.table import RouteTable
 from paceline.router.sessions import Sessions

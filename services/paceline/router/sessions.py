@@ -11,7 +11,7 @@ from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
 from paceline.router.pacer import Pacer
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.text.codec import TextCodec
 from paceline.types.errors import NotFound, PacelineError, StaleLease
 from paceline.types.facts import RequestFact

@@ -12,7 +12,7 @@ from functools import partial
 from paceline.config.router import RouterConfig
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.events import Action, Device, EventQueue, StepClock
 from paceline.simulation.nodes import ROUTER, DraftNode, Host, VerifierNode
 from paceline.simulation.router import VirtualRouter

@@ -9,7 +9,7 @@ from functools import partial
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.workers.table import Workers
 from paceline.simulation.events import EventQueue
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import PacelineError

@@ -17,7 +17,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import Device, EventQueue, StepClock
 from paceline.simulation.recording import Exchange, Prediction, Recording

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import Device, EventQueue, StepClock
 from paceline.simulation.services import FREE_SERVICES, CpuTime, Interpreter

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.recording import Exchange

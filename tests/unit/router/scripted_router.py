@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.router.chat.turn import ChatTurn
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import TokenReader

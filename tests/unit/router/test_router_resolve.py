@@ -12,7 +12,7 @@ from paceline.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.router.resolve import resolve
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.workers.table import Workers
 from paceline.router.sampling_defaults import with_model_defaults
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts

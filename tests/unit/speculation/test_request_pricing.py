@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 import pytest
-from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.pricing import FREE, Prices
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing

@@ -11,7 +11,7 @@ from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.router.rounds.draft_requests import truncate_to_vocab
+from paceline.router.rounds.drafts.requests import truncate_to_vocab
 from paceline.text.codec import TextCodec
 from paceline.types import wire
 from paceline.types.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask

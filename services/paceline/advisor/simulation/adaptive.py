@@ -13,7 +13,7 @@ from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.simulation.cluster import VirtualCluster
 from paceline.simulation.events import StepClock
 from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Recording

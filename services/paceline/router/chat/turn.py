@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import chain
 
 from paceline.router.chat.tool_plan import plan_tools
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, ChunkReader, OutputSpec
 from paceline.text.codec import TextCodec

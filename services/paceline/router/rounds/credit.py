@@ -9,9 +9,9 @@ the next round has begun.
 
 from __future__ import annotations
 
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.controller import Mode
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal, VerifyTask
 

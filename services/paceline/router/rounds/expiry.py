@@ -11,16 +11,16 @@ from __future__ import annotations
 
 from functools import partial
 
-from paceline.router.rounds.leases import Leases
-from paceline.router.rounds.round_state import RoundTimes
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.leasing import Leasing
+from paceline.router.rounds.sessions.round_progress import RoundTimes
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
 
 _AWAITING_STEP = frozenset({Phase.READY, Phase.VERIFYING})
 
 
 class Expiry:
-    def __init__(self, state: RoundsState, leases: Leases) -> None:
+    def __init__(self, state: RoundsState, leases: Leasing) -> None:
         self._state = state
         self._leases = leases
 

@@ -12,10 +12,10 @@ from paceline.placement.load import VerifierLoad
 from paceline.placement.overload_queue import HeldRequest, OverloadQueue
 from paceline.placement.start import LatencyTargets
 from paceline.router.rounds.counters import QueueTotals
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
-from paceline.router.rounds.workers import KnownVerifier
+from paceline.router.rounds.workers.table import KnownVerifier
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 

@@ -20,12 +20,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.router.rounds.credit import CreditGrants
-from paceline.router.rounds.drafting import Drafting
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.leases import Leases
+from paceline.router.rounds.drafts.drafting import Drafting
+from paceline.router.rounds.leasing import Leasing
 from paceline.router.rounds.records import RoundRecords, network_us
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.types.draft_tree import FRACTIONS
 from paceline.types.errors import StaleLease, dead_end
@@ -54,7 +54,7 @@ class RoundLoop:
         self,
         state: RoundsState,
         records: RoundRecords,
-        leases: Leases,
+        leases: Leasing,
         verifiers: VerifierPlacement,
         *,
         drafting: Drafting,

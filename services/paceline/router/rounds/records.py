@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable, Sequence
 
 from paceline.router.rounds.actions import RoundObserver
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.types.facts import Placement, RoundFact
 from paceline.types.messages import Timing
 

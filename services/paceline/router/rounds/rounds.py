@@ -15,19 +15,19 @@ from collections.abc import Callable, Collection, Sequence
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState, ModeState, QueueTotals
 from paceline.router.rounds.credit import CreditGrants
-from paceline.router.rounds.draft_placement import DraftPlacement
-from paceline.router.rounds.drafting import Drafting
+from paceline.router.rounds.drafts.drafting import Drafting
+from paceline.router.rounds.drafts.placement import DraftPlacement
+from paceline.router.rounds.drafts.relay import Relay
 from paceline.router.rounds.expiry import Expiry
 from paceline.router.rounds.holding import Holding
-from paceline.router.rounds.leases import Leases
+from paceline.router.rounds.leasing import Leasing
 from paceline.router.rounds.loop import RoundLoop
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.relay import Relay
-from paceline.router.rounds.session import Phase, Session, SessionSpec
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.session import Phase, Session, SessionSpec
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.workers.table import Workers
 from paceline.speculation.steering import Steering
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
@@ -66,7 +66,7 @@ class Rounds:
         self.cohorts = state.cohorts
         self.counters = state.counters
         self._records = RoundRecords(state, observers, traced=traced)
-        self._leases = Leases(state, self._records)
+        self._leases = Leasing(state, self._records)
         self._expiry = Expiry(state, self._leases)
         self._verifiers = VerifierPlacement(state, self._records, self._leases, self._resume_session)
         grants = CreditGrants(state, round_spans=self._records.traced)

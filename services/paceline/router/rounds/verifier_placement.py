@@ -22,14 +22,14 @@ from functools import partial
 
 from paceline.placement.affinity import HASH_BLOCK_TOKENS, Affinity
 from paceline.placement.load import Prefill
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.leases import Leases, Place
-from paceline.router.rounds.modes import VerifierModes
+from paceline.router.rounds.leasing import Leasing, Place
 from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.workers import KnownVerifier, least_loaded
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.cohorts import Cohorts
+from paceline.router.rounds.workers.modes import VerifierModes
+from paceline.router.rounds.workers.table import KnownVerifier, least_loaded
 from paceline.speculation.cost import CostCurve
 from paceline.types.errors import (
     InvalidRequest,
@@ -49,7 +49,7 @@ MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this
 
 
 class VerifierPlacement:
-    def __init__(self, state: RoundsState, records: RoundRecords, leases: Leases, resume: Place) -> None:
+    def __init__(self, state: RoundsState, records: RoundRecords, leases: Leasing, resume: Place) -> None:
         self._state = state
         self._records = records
         self._leases = leases

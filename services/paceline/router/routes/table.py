@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from paceline.config.router import RouterConfig
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.workers.table import Workers
 from paceline.router.routes.archive import RouteArchive
 from paceline.router.routes.loading import Routes, load_routes, read_routes_config
 from paceline.router.routes.model_aliases import routes_with_model_ids

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.admission import Admission, Ticket, Work
 from paceline.router.tenants.budgets.ledger import CLOSE_TIMEOUT_S, FLUSH_INTERVAL_S, BudgetLedger
 from paceline.router.tenants.meter import ChoiceMeter, Meter

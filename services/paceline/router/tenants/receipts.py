@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from paceline.audit.records import hash_tokens, sampling_options
 from paceline.audit.resumes import MAX_FREE_RESUMES, ResumeHistory
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.router.tenants.receipt_stores import ReceiptStore
 from paceline.runtime.threads.offload import offload
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from paceline.router.rounds.cohorts import Cohorts
+from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.types.moving_average import Ema

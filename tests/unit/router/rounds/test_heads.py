@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from paceline.router.rounds.heads import draft_sources
-from paceline.router.rounds.session import Phase, SessionSpec
+from paceline.router.rounds.drafts.heads import draft_sources
+from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.messages import HEAD, DraftResult, Proposal
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams

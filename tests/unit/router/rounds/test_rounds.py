@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from paceline.discovery.links import from_draft_results, from_verify_results
 from paceline.router.rounds import rounds
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import Phase
-from paceline.router.rounds.state import MIN_TIMERS_TO_PRUNE
+from paceline.router.rounds.sessions.session import Phase
+from paceline.router.rounds.shared_state import MIN_TIMERS_TO_PRUNE
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types import wire
 from paceline.types.facts import RoundFact

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from paceline.placement.load import Prefill
-from paceline.router.rounds.workers import Workers, least_loaded
+from paceline.router.rounds.workers.table import Workers, least_loaded
 from paceline.types.errors import NotFound
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 

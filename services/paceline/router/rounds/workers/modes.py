@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.session import Session
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.controller import Measurement, Mode
 from paceline.speculation.mode_choice import ModeChoice
 from paceline.types.messages import StepReport, Verdict, VerifyResult

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.types.draft_tree import Commits, DraftTree, Trees, TreeUpdate
 from paceline.types.messages import StepReport, Verdict, VerifyResult
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.placement.affinity import prefix_hashes
-from paceline.router.rounds.attempts import Attempts
-from paceline.router.rounds.draft_slot import DraftSlot
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.round_state import GrantedCredit, RoundTimes
+from paceline.router.rounds.sessions.attempts import Attempts
+from paceline.router.rounds.sessions.draft_slot import DraftSlot
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.round_progress import GrantedCredit, RoundTimes
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing

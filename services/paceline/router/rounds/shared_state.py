@@ -7,12 +7,12 @@ import logging
 from collections.abc import Callable
 
 from paceline.router.rounds.actions import Actions
-from paceline.router.rounds.cohorts import Cohorts
 from paceline.router.rounds.counters import RoundCounters
-from paceline.router.rounds.modes import VerifierModes
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.workers.cohorts import Cohorts
+from paceline.router.rounds.workers.modes import VerifierModes
+from paceline.router.rounds.workers.table import Workers
 from paceline.types.workers import VerifierInfo
 
 log = logging.getLogger(__name__)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from paceline.router.rounds.draft_prefill import defers_prefill
-from paceline.router.rounds.heads import DraftSources, draft_sources
-from paceline.router.rounds.leases import Leases
-from paceline.router.rounds.relay import Relay
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.workers import KnownDraftWorker
+from paceline.router.rounds.drafts.heads import DraftSources, draft_sources
+from paceline.router.rounds.drafts.prefill import defers_prefill
+from paceline.router.rounds.drafts.relay import Relay
+from paceline.router.rounds.leasing import Leasing
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.table import KnownDraftWorker
 from paceline.speculation.head import shared_acceptance
 from paceline.speculation.request_pricing import DrafterStats
 from paceline.speculation.steering import ANY, DraftLimits, Scope, Steering
@@ -23,7 +23,7 @@ from paceline.types.workers import DrafterInfo, DraftInfo, HeadInfo, Side, versi
 
 
 class DraftPlacement:
-    def __init__(self, state: RoundsState, leases: Leases, relay: Relay) -> None:
+    def __init__(self, state: RoundsState, leases: Leasing, relay: Relay) -> None:
         self._state = state
         self._leases = leases
         self._relay = relay

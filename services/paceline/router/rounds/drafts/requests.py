@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.draft_prefill import verifier_load
-from paceline.router.rounds.lease import Lease
+from paceline.router.rounds.drafts.prefill import verifier_load
 from paceline.router.rounds.policy import RoundPolicy
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.workers import KnownDraftWorker, Workers
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.workers.cohorts import Cohorts
+from paceline.router.rounds.workers.table import KnownDraftWorker, Workers
 from paceline.speculation.pricing import FREE, Prices
 from paceline.types.messages import EMPTY_PROPOSAL, DraftTask, Proposal, VerifierLoad
 

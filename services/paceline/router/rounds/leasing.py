@@ -12,11 +12,11 @@ from dataclasses import replace
 from functools import partial
 
 from paceline.router.rounds.actions import Open
-from paceline.router.rounds.lease import Lease
 from paceline.router.rounds.records import RoundRecords
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.workers import KnownDraftWorker, KnownVerifier
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
 from paceline.types.errors import PacelineError
 from paceline.types.messages import SessionOpen
 from paceline.types.workers import Release, Side
@@ -30,7 +30,7 @@ MAX_BACKOFF_DOUBLINGS = 16
 Place = Callable[[Session, float], None]
 
 
-class Leases:
+class Leasing:
     def __init__(self, state: RoundsState, records: RoundRecords) -> None:
         self._state = state
         self._records = records

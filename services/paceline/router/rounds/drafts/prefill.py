@@ -9,12 +9,12 @@ A request with a fixed K needs drafts from its first round on, so its prefill is
 
 from __future__ import annotations
 
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.usable_modes import mode_choice
-from paceline.router.rounds.workers import Workers
+from paceline.router.rounds.drafts.usable_modes import mode_choice
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.cohorts import Cohorts
+from paceline.router.rounds.workers.table import Workers
 from paceline.speculation.controller import Mode
 from paceline.types.messages import VerifierLoad
 from paceline.types.workers import DrafterInfo

@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from paceline.router.rounds.cohorts import Cohorts
-from paceline.router.rounds.draft_placement import DraftPlacement
-from paceline.router.rounds.draft_requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
-from paceline.router.rounds.lease import Lease
+from paceline.router.rounds.drafts.placement import DraftPlacement
+from paceline.router.rounds.drafts.requests import cancel_ahead, request_ahead, request_drafts, usable_proposal
+from paceline.router.rounds.drafts.usable_modes import mode_choice
 from paceline.router.rounds.records import network_us
-from paceline.router.rounds.session import Phase, Session
-from paceline.router.rounds.state import RoundsState
-from paceline.router.rounds.usable_modes import mode_choice
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.session import Phase, Session
+from paceline.router.rounds.shared_state import RoundsState
+from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.calibration import RunningCalibration
 from paceline.speculation.controller import Mode
 from paceline.types.messages import (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paceline.router.rounds.session import Session
-from paceline.router.rounds.state import RoundsState
+from paceline.router.rounds.sessions.session import Session
+from paceline.router.rounds.shared_state import RoundsState
 from paceline.speculation.controller import Mode
 from paceline.speculation.mode_choice import ModeChoice
 from paceline.speculation.steering import LOOKUP_MODELS

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from paceline.router.rounds.lease import Lease
-from paceline.router.rounds.pending_draft import PendingDraft
+from paceline.router.rounds.sessions.lease import Lease
+from paceline.router.rounds.sessions.pending_draft import PendingDraft
 from paceline.speculation.controller import Mode
 from paceline.speculation.mode_choice import ModeChoice
 from paceline.types.draft_tree import MAX_PATH_TOKENS, Trees, first_path

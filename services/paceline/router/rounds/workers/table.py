@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
 from paceline.placement.load import Prefill, VerifierLoad
-from paceline.router.rounds.cohorts import DEADLINE_SLACK_S
-from paceline.router.rounds.membership import Membership
+from paceline.router.rounds.workers.cohorts import DEADLINE_SLACK_S
+from paceline.router.rounds.workers.membership import Membership
 from paceline.runtime.rpc.breaker import Breaker, BreakerState
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.processors import may_draft_ahead

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from paceline.router.rounds.session import SessionSpec
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.steering import Scope, Steering
 from paceline.types.messages import HEAD
 from paceline.types.params import SpeculationMode

@@ -1,0 +1,1 @@
+"""The router's state for each worker: membership, load, batches and modes."""
