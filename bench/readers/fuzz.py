@@ -20,7 +20,7 @@ from paceline.files.traces import read_trace
 from paceline.guardrails.rules import read_rules
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.router.tenants.auth import load_keys
-from paceline.scaling.simulator.sweep import Sweep
+from paceline.scaling.capacity_simulator.sweep import Sweep
 from paceline.types.errors import InvalidRequest
 
 HANG_CPU_S = 10.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
-from paceline.scaling.simulator.workload import Arrivals, Floats
+from paceline.scaling.capacity_simulator.workload import Arrivals, Floats
 
 MIN_PEAK_TO_MEAN, MAX_PEAK_TO_MEAN = 10, 20
 BACKGROUND_SHARE = 0.1  # of all requests

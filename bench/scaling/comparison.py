@@ -21,9 +21,9 @@ from statistics import fmean
 from typing import NamedTuple
 
 from paceline.placement.load import VerifierLoad
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import Scaler, simulate
 from paceline.scaling.planning.settings import Goals, PoolLimits
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import Scaler, simulate
 from paceline.types.workers import Side
 
 from bench.lib.checkout import RELEASE_VERSION

@@ -7,8 +7,8 @@ from functools import cache
 from types import ModuleType
 
 from paceline.placement.load import PREFILL_TOKENS_PER_SESSION, Prefill, VerifierLoad
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import Scaler
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import Scaler
 
 from bench.lib.checkout import RELEASE, release_checkout
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from paceline.files.traces import read_trace
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.workload import Arrivals
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.workload import Arrivals
 
 from bench.scaling.baselines import MAX_WORKERS
 from bench.scaling.bursts import Bursts

@@ -29,11 +29,11 @@ import numpy as np
 from paceline.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
+from paceline.scaling.capacity_simulator.profiling import TimedCompletion, measure, time_completion
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import simulate
+from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.settings import Profile
-from paceline.scaling.simulator.profiling import TimedCompletion, measure, time_completion
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import simulate
-from paceline.scaling.simulator.workload import Arrivals
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import stats

@@ -22,10 +22,10 @@ import aiohttp
 import numpy as np
 from paceline.local.autoscaling.cluster import AutoscaledCluster
 from paceline.local.spec import ClusterSpec
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import simulate
+from paceline.scaling.capacity_simulator.workload import Arrivals, Workload, build_arrivals
 from paceline.scaling.planning.start_time import StartTime
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import simulate
-from paceline.scaling.simulator.workload import Arrivals, Workload, build_arrivals
 from paceline.types.workers import Side
 
 from bench.lib import stats

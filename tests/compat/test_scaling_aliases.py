@@ -11,7 +11,7 @@ import yaml
 from paceline.config.aliases import CONFIG_KEYS
 from paceline.config.loading import load, parse
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
-from paceline.scaling.simulator.sweep import Sweep
+from paceline.scaling.capacity_simulator.sweep import Sweep
 from paceline.types.deprecation import PacelineDeprecationWarning
 
 from tests.deploy import helm

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from paceline.round_simulator.router import VirtualRouter
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.sessions.session import Phase, SessionSpec
 from paceline.router.rounds.workers.membership import MembershipChange
-from paceline.simulation.router import VirtualRouter
 from paceline.speculation.steering import Restriction, Scope, Steering
 from paceline.types.draft_tree import Commits, Trees, TreeUpdate
 from paceline.types.errors import PacelineError

@@ -8,13 +8,13 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import CPU_WINDOW_TOKENS
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.recording import Exchange, Prediction, Recording
+from paceline.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from paceline.round_simulator.step_times import SHARED_CORES, SPARE_CORES, StepTimes
+from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import StepClock
-from paceline.simulation.recording import Exchange, Prediction, Recording
-from paceline.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, StepTimes
-from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed
 

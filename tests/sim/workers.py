@@ -20,10 +20,10 @@ from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
+from paceline.round_simulator.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.dense_sampler import sample_dense
 from paceline.sampling.sampler import Row
-from paceline.simulation.loops import DraftWorkerLoop, SendDrafts, SendVerdicts, VerifierLoop
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
 from paceline.types.draft_tree import Commits, Trees

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
-from paceline.simulation.events import EventQueue
+from paceline.round_simulator.events import EventQueue
 
 from tests.sim.provenance import Provenance
 

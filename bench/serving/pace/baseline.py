@@ -17,13 +17,14 @@ _FOLDERS = (*SOURCE_FOLDERS, "bench")
 _ENGINES = (
     "services/paceline/engine/fake/*.py",
     "services/paceline/sampling/noise.py",
-    "services/paceline/simulation/replay.py",
+    "services/paceline/round_simulator/replay.py",
 )
 # Our engines and the call counter import these by their present names.
 _RENAMED_MODULES = {
     "paceline.runtime.resources": "paceline.runtime.machine.resources",
+    "paceline.simulation": "paceline.round_simulator",
 }
-_CLOCK_FILE = "services/paceline/simulation/events.py"
+_CLOCK_FILE = "services/paceline/round_simulator/events.py"
 # Our engines count their work on the clock. The baseline's simulator needs the other fields of its own.
 _COUNTING_CLOCK = """
 class StepClock(StepClock):

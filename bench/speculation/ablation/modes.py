@@ -12,18 +12,18 @@ from statistics import geometric_mean
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import StepClock
-from paceline.simulation.recording import Recording
-from paceline.simulation.replay import ReplayDraftModel, ReplayTarget
-from paceline.simulation.workers import (
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.recording import Recording
+from paceline.round_simulator.replay import ReplayDraftModel, ReplayTarget
+from paceline.round_simulator.workers import (
     CPU_STEP_TOKENS,
     GPU_STEP_TOKENS,
     SimulatedDraftWorker,
     simulated_draft_worker,
     simulated_verifier,
 )
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.speculation.controller import Mode
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import ComputeResources

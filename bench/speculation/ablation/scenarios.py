@@ -8,8 +8,8 @@ from typing import Literal, NamedTuple
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
 from paceline.local.gpu.step_time import GpuModel
-from paceline.simulation.services import FREE_SERVICES, MEASURED_SERVICES, ServiceTimes
-from paceline.simulation.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
+from paceline.round_simulator.services import FREE_SERVICES, MEASURED_SERVICES, ServiceTimes
+from paceline.round_simulator.step_times import SHARED_CORES, Overheads, StepTimes, gpu_step_times
 
 from bench.speculation.ablation import cases
 from bench.speculation.ablation.traffic import Kind

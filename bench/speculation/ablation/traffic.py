@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Literal
 
-from paceline.simulation.recording import Exchange, Prediction, Recording
+from paceline.round_simulator.recording import Exchange, Prediction, Recording
 from paceline.types.params import SamplingParams
 
 from bench.speculation.replay import recording as ranks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 
-from paceline.simulation.services import MEASURED_SERVICES, ServiceTimes
+from paceline.round_simulator.services import MEASURED_SERVICES, ServiceTimes
 from paceline.types.params import SpeculationMode, SpeculationParams
 
 from bench.lib import stats

@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS
-from paceline.simulation.services import FREE_SERVICES
+from paceline.round_simulator.services import FREE_SERVICES
 
 from bench.lib import stats
 from bench.speculation.pools import in_engine

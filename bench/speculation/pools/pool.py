@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from paceline.engine.interface import RUNNERS_UP
 from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
-from paceline.simulation.services import MEASURED_SERVICES, ServiceTimes
-from paceline.simulation.step_times import Overheads, gpu_step_times
+from paceline.round_simulator.services import MEASURED_SERVICES, ServiceTimes
+from paceline.round_simulator.step_times import Overheads, gpu_step_times
 from paceline.types.params import SpeculationParams
 
 from bench.speculation.pools.fleets import H100, MAX_STREAMS, Pair, Point, Rental, streams_that_fit

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from string import ascii_lowercase
 
-from paceline.simulation import recording as tokens
-from paceline.simulation.events import StepClock
-from paceline.simulation.replay import ReplayDraftModel, ReplayTarget
-from paceline.simulation.step_times import StepTimes
+from paceline.round_simulator import recording as tokens
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.replay import ReplayDraftModel, ReplayTarget
+from paceline.round_simulator.step_times import StepTimes
 from paceline.types.params import SamplingParams
 
 from bench.speculation.replay.recording import Position, Recording

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import uvloop
 from paceline.draft import service as draft_service
 from paceline.engine.fake.engine import fake_tokenizer_files
+from paceline.round_simulator.events import StepClock
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.runtime.worker.service import WorkerService
-from paceline.simulation.events import StepClock
 from paceline.verifier import service as verifier_service
 
 from bench.lib.small_cluster import serving

@@ -20,7 +20,7 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import RUNNERS_UP, Engine
 from paceline.engine.loader import cache_folder
-from paceline.simulation.recording import Exchange, Prediction
+from paceline.round_simulator.recording import Exchange, Prediction
 from paceline.text.codec import TextCodec, vocabularies_differ
 from paceline.types.params import SamplingParams
 

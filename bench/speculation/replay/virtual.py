@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import count
 
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.services import FREE_SERVICES, ServiceTimes
+from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.router.rounds.counters import RoundCounters
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import StepClock
-from paceline.simulation.services import FREE_SERVICES, ServiceTimes
-from paceline.simulation.step_times import Overheads, StepTimes
 from paceline.speculation.processors import AheadMode
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event

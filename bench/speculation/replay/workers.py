@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from paceline.drafters.model import DEVICE_STEP_TOKENS, ModelDrafter
-from paceline.simulation.replay import ReplayEngine
-from paceline.simulation.workers import (
+from paceline.round_simulator.replay import ReplayEngine
+from paceline.round_simulator.workers import (
     GPU_STEP_TOKENS,
     SimulatedDraftWorker,
     SimulatedVerifier,

@@ -18,7 +18,7 @@ from paceline.local.catalogue import PublishedDrafter, published_heads
 from paceline.local.gpu.model_size import STEP_TOKENS
 from paceline.local.gpu.speedup import HEAD_KINDS, Drafting, head_drafting, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 
 
 class HeadEstimate(NamedTuple):

@@ -17,9 +17,9 @@ from paceline.engine.loader import resolver
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.cards import Card
 from paceline.local.gpu.step_time import GpuModel
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.round_simulator.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.runtime.machine.cores import usable_cores
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.simulation.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes, gpu_step_times
 from paceline.types.errors import Described, InvalidRequest
 
 

@@ -20,7 +20,7 @@ from paceline.engine.loader import resolver
 from paceline.files.prompts import Prompt, load_prompts
 from paceline.local.gpu.cards import CARDS
 from paceline.local.spec import NO_MODEL
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 

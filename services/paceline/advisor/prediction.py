@@ -13,7 +13,7 @@ from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simu
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
 from paceline.advisor.workload import traffic_weights
 from paceline.engine.loader.footprint import Footprint
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
 
 # Standard deviations of the logarithm of a gain.
 MEASURED_COST_ERROR = 0.07  # covers what the simulation leaves out; a higher measured timing noise replaces it

@@ -27,9 +27,9 @@ from paceline.advisor.store import ResultStore
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
 from paceline.local.catalogue import published_drafters
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.round_simulator.step_times import StepTimes
 from paceline.runtime.machine.cores import usable_cores
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.simulation.step_times import StepTimes
 from paceline.terminal.sizes import format_bytes
 from paceline.types.errors import PacelineError
 

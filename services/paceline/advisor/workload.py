@@ -14,7 +14,7 @@ from paceline.audit.reading import AuditedResponse, Search, read_events, read_re
 from paceline.audit.records import Record
 from paceline.config.common import WEIGHTS
 from paceline.files.prompts import Prompt
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest, quoted
 from paceline.types.params import SamplingParams

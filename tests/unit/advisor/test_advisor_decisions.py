@@ -25,7 +25,7 @@ from paceline.cli.serving import up
 from paceline.local.gpu.cards import CARDS
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.vllm_launch import head_model
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 from paceline.types.params import SamplingParams

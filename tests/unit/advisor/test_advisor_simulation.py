@@ -17,12 +17,12 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import Device, EventQueue, StepClock
+from paceline.round_simulator.recording import Exchange, Prediction, Recording
+from paceline.round_simulator.step_times import Overheads, StepTimes
+from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import Device, EventQueue, StepClock
-from paceline.simulation.recording import Exchange, Prediction, Recording
-from paceline.simulation.step_times import Overheads, StepTimes
-from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed
 

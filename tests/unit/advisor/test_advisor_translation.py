@@ -11,7 +11,7 @@ from paceline.advisor.gpu_costs import GpuReport
 from paceline.advisor.measurement.scoring import steps_per_target_token
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 from paceline.types.params import SamplingParams
 from transformers import LlamaConfig
 

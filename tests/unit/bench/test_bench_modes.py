@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import Device, EventQueue, StepClock
+from paceline.round_simulator.services import FREE_SERVICES, CpuTime, Interpreter
+from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import Device, EventQueue, StepClock
-from paceline.simulation.services import FREE_SERVICES, CpuTime, Interpreter
-from paceline.simulation.step_times import Overheads, StepTimes
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed
 

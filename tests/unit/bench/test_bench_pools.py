@@ -4,8 +4,8 @@ import random
 from dataclasses import replace
 
 import pytest
-from paceline.simulation.recording import Prediction
-from paceline.simulation.services import FREE_SERVICES
+from paceline.round_simulator.recording import Prediction
+from paceline.round_simulator.services import FREE_SERVICES
 
 from bench.speculation.pools import in_engine
 from bench.speculation.pools.comparison import Comparison

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.recording import Exchange
+from paceline.round_simulator.replay import ReplayTarget
+from paceline.round_simulator.step_times import SHARED_CORES, StepTimes
+from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import StepClock
-from paceline.simulation.recording import Exchange
-from paceline.simulation.replay import ReplayTarget
-from paceline.simulation.step_times import SHARED_CORES, StepTimes
-from paceline.simulation.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
 from paceline.speculation.steering import Steering
 from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Committed, Completed

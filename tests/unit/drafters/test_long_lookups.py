@@ -3,9 +3,9 @@
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.drafters.model import ModelDrafter
-from paceline.simulation.recording import Prediction, Recording
-from paceline.simulation.replay import ReplayDraftModel
-from paceline.simulation.step_times import Overheads, StepTimes
+from paceline.round_simulator.recording import Prediction, Recording
+from paceline.round_simulator.replay import ReplayDraftModel
+from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.speculation.steering import Restriction, Scope
 from paceline.types.params import SpeculationMode, SpeculationParams
 

@@ -12,7 +12,7 @@ from paceline.config.router import RouterConfig
 from paceline.files.strict_yaml import YamlError, parse_yaml
 from paceline.guardrails.rules import read_rules
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.scaling.simulator.sweep import Sweep
+from paceline.scaling.capacity_simulator.sweep import Sweep
 from paceline.types.errors import InvalidRequest
 
 from bench.readers.limits import alias_bomb

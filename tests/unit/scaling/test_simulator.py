@@ -12,10 +12,10 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
+from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.settings import PerfModel, Profile
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import SimulationResult, simulate
-from paceline.scaling.simulator.workload import Arrivals
 from paceline.types.workers import Side
 
 from tests.deploy import helm

@@ -6,12 +6,12 @@ import math
 
 import numpy as np
 import pytest
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import simulate
+from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.arrivals import ArrivalForecast
 from paceline.scaling.planning.settings import Goals, Profile
 from paceline.scaling.planning.signals import Activity, Forecast
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import simulate
-from paceline.scaling.simulator.workload import Arrivals
 from paceline.types.workers import Side
 
 from bench.scaling.bursts import Bursts

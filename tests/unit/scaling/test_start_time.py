@@ -1,12 +1,12 @@
 """The planner measures how long workers take to start."""
 
 import pytest
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import simulate
 from paceline.scaling.planning.planner import Planner, Reason
 from paceline.scaling.planning.settings import Goals, Profile
 from paceline.scaling.planning.signals import PoolSize
 from paceline.scaling.planning.start_time import StartTime
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import simulate
 
 
 @pytest.mark.parametrize(

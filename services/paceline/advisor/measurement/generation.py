@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paceline.advisor.measurement.prefill import prefill, run_step
 from paceline.engine.interface import Engine, Slice
-from paceline.simulation.recording import Exchange
+from paceline.round_simulator.recording import Exchange
 
 MAX_BATCH_SIZE = 64
 

@@ -30,8 +30,8 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.interface import Engine
 from paceline.local.spec import SELF_WEIGHTS
-from paceline.simulation.recording import Exchange, Prediction, Recording
-from paceline.simulation.step_times import StepTimes
+from paceline.round_simulator.recording import Exchange, Prediction, Recording
+from paceline.round_simulator.step_times import StepTimes
 from paceline.text.codec import codec_fingerprint
 from paceline.types.errors import InvalidRequest
 from paceline.verifier import assembly as verifying

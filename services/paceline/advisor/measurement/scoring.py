@@ -12,7 +12,7 @@ from paceline.drafters.interface import Drafter, DraftRequest, DraftSession, Fea
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import RUNNERS_UP, Engine, Slice
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, Prediction
 from paceline.types.messages import PrefixDigest, SparseDistribution
 
 _SESSION = "scoring"

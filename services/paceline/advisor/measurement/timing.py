@@ -19,8 +19,8 @@ from paceline.advisor.workload import traffic_weights
 from paceline.drafters.interface import FEATURE_BYTES, Drafter, DraftRequest, FeatureDrafter, Features
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange
-from paceline.simulation.step_times import StepTimes
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.round_simulator.step_times import StepTimes
 from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")

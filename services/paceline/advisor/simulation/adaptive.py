@@ -13,18 +13,18 @@ from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.cluster import VirtualCluster
-from paceline.simulation.events import StepClock
-from paceline.simulation.recording import MAX_DRAFT_TOKENS, Exchange, Recording
-from paceline.simulation.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
-from paceline.simulation.step_times import Overheads, StepTimes
-from paceline.simulation.workers import (
+from paceline.round_simulator.cluster import VirtualCluster
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, Recording
+from paceline.round_simulator.replay import ReplayBlockDrafter, ReplayDraftModel, ReplayTarget
+from paceline.round_simulator.step_times import Overheads, StepTimes
+from paceline.round_simulator.workers import (
     CPU_STEP_TOKENS,
     GPU_STEP_TOKENS,
     simulated_draft_worker,
     simulated_verifier,
 )
+from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Completed, Event
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.simulation.recording import Exchange, RoundCounts
-from paceline.simulation.step_times import StepTimes
+from paceline.round_simulator.recording import Exchange, RoundCounts
+from paceline.round_simulator.step_times import StepTimes
 
 
 class FixedLengthModel:

@@ -19,10 +19,10 @@ from paceline.config.loading import field_help, load
 from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.files.traces import Trace, TraceFormat, read_trace
 from paceline.runtime.programs.prompt_options import prompt_format_options
+from paceline.scaling.capacity_simulator.profiling import NUM_PROMPTS, measure
+from paceline.scaling.capacity_simulator.simulation import SimulationResult, simulate
+from paceline.scaling.capacity_simulator.sweep import Sweep, helm_values
 from paceline.scaling.planning.settings import Profile
-from paceline.scaling.simulator.profiling import NUM_PROMPTS, measure
-from paceline.scaling.simulator.simulation import SimulationResult, simulate
-from paceline.scaling.simulator.sweep import Sweep, helm_values
 from paceline.terminal.errors import Failure, handle_cli_errors, require
 from paceline.terminal.progress import percent_progress
 from paceline.terminal.table import table
@@ -115,7 +115,9 @@ def command(
     for time_s, decision in results[shown].decisions if explain else ():
         click.echo(f"{time_s:6.0f} s  {decision}", err=as_json)
     for path in (
-        importlib.import_module("paceline.scaling.simulator.plots").draw(results, shown, plots) if plots else ()
+        importlib.import_module("paceline.scaling.capacity_simulator.plots").draw(results, shown, plots)
+        if plots
+        else ()
     ):
         click.echo(f"written: {path}", err=True)
     click.echo(f"cheapest variant with {sweep.attainment:g} % SLO attainment: {chosen or 'none'}", err=True)

@@ -11,14 +11,14 @@ import numpy as np
 
 from paceline.files.traces import read_trace
 from paceline.placement.load import VerifierLoad
+from paceline.scaling.capacity_simulator.ceiling import best_possible_share
+from paceline.scaling.capacity_simulator.exact import ExactCluster
+from paceline.scaling.capacity_simulator.fluid import FluidCluster
+from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, SimulatedCluster
+from paceline.scaling.capacity_simulator.workload import Arrivals, Floats, TraceReader, build_arrivals
 from paceline.scaling.planning.planner import Decision, Planner
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity, Observation, PoolSize, ratio
-from paceline.scaling.simulator.ceiling import best_possible_share
-from paceline.scaling.simulator.exact import ExactCluster
-from paceline.scaling.simulator.fluid import FluidCluster
-from paceline.scaling.simulator.scenario import Latencies, Scenario, SimulatedCluster
-from paceline.scaling.simulator.workload import Arrivals, Floats, TraceReader, build_arrivals
 from paceline.types.workers import Side
 
 MAX_DRAIN_S = 3600.0  # simulated time allowed after the last arrival

@@ -8,10 +8,10 @@ from functools import partial
 
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.simulation.events import Action, Device, EventQueue, StepClock
-from paceline.simulation.loops import DraftWorkerLoop, VerifierLoop
-from paceline.simulation.services import Interpreter, ServiceTimes
-from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
+from paceline.round_simulator.events import Action, Device, EventQueue, StepClock
+from paceline.round_simulator.loops import DraftWorkerLoop, VerifierLoop
+from paceline.round_simulator.services import Interpreter, ServiceTimes
+from paceline.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.types.draft_tree import Commits, Trees, count_sessions
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
 

@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.simulation.events import Action, Device
+from paceline.round_simulator.events import Action, Device
 
 
 class CpuTime(NamedTuple):

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from paceline.scaling.capacity_simulator.simulation import SimulationResult
 from paceline.scaling.planning.signals import ratio
-from paceline.scaling.simulator.simulation import SimulationResult
 from paceline.types.workers import Side
 
 

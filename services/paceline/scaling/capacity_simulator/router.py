@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from paceline.placement.load import Prefill, VerifierLoad
 from paceline.placement.overload_queue import HeldRequest, OverloadQueue
 from paceline.placement.start import LatencyTargets
-from paceline.scaling.simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.scenario import Scenario
 
 
 class SimulatedRouter:

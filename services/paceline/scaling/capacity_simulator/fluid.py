@@ -15,11 +15,11 @@ from functools import partial
 
 import numpy as np
 
+from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, best_k
+from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.policies import draft_wait_s
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity
-from paceline.scaling.simulator.scenario import Latencies, Scenario, best_k
-from paceline.scaling.simulator.workload import Arrivals
 
 
 class FluidCluster:

@@ -10,9 +10,9 @@ import numpy as np
 from pydantic import Field
 
 from paceline.config.base import StrictConfig
+from paceline.scaling.capacity_simulator.workload import Arrivals, Floats, Workload
 from paceline.scaling.planning.settings import Goals, PerfModel, Profile
 from paceline.scaling.planning.signals import Activity
-from paceline.scaling.simulator.workload import Arrivals, Floats, Workload
 
 
 class Incident(StrictConfig):

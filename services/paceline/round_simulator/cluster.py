@@ -10,15 +10,15 @@ from dataclasses import replace
 from functools import partial
 
 from paceline.config.router import RouterConfig
+from paceline.round_simulator.events import Action, Device, EventQueue, StepClock
+from paceline.round_simulator.nodes import ROUTER, DraftNode, Host, VerifierNode
+from paceline.round_simulator.router import VirtualRouter
+from paceline.round_simulator.services import FREE_SERVICES, Interpreter, ServiceTimes
+from paceline.round_simulator.step_times import Overheads
+from paceline.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.router.rounds.actions import Open
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.simulation.events import Action, Device, EventQueue, StepClock
-from paceline.simulation.nodes import ROUTER, DraftNode, Host, VerifierNode
-from paceline.simulation.router import VirtualRouter
-from paceline.simulation.services import FREE_SERVICES, Interpreter, ServiceTimes
-from paceline.simulation.step_times import Overheads
-from paceline.simulation.workers import SimulatedDraftWorker, SimulatedVerifier
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
 from paceline.types import wire

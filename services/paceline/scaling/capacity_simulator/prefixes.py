@@ -11,8 +11,8 @@ from itertools import takewhile
 
 from paceline.placement.affinity import Affinity
 from paceline.placement.load import Prefill
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.workload import Arrivals
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.workload import Arrivals
 
 
 class PrefixCaches:

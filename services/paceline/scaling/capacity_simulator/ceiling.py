@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from paceline.scaling.capacity_simulator.prefixes import PrefixCaches
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.workload import Arrivals
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import ratio
-from paceline.scaling.simulator.prefixes import PrefixCaches
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.workload import Arrivals
 
 
 def best_possible_share(scenario: Scenario, arrivals: Arrivals) -> float:

@@ -14,9 +14,9 @@ from paceline.config.aliases import rename_overrides
 from paceline.config.loading import build
 from paceline.config.values import Override
 from paceline.files.strict_yaml import Node
+from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.scaling.capacity_simulator.simulation import SimulationResult
 from paceline.scaling.planning.settings import PoolLimits
-from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import SimulationResult
 from paceline.types.errors import InvalidRequest
 
 MAX_VARIANTS = 1000

@@ -6,11 +6,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
 
+from paceline.round_simulator.events import EventQueue
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.workers.table import Workers
-from paceline.simulation.events import EventQueue
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask

@@ -22,9 +22,9 @@ from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.simulation.events import StepClock
-from paceline.simulation.recording import Exchange, Recording
-from paceline.simulation.step_times import StepTimes
+from paceline.round_simulator.events import StepClock
+from paceline.round_simulator.recording import Exchange, Recording
+from paceline.round_simulator.step_times import StepTimes
 from paceline.speculation.length import DraftLength, LengthPolicy
 from paceline.types.messages import Proposal
 
