@@ -78,7 +78,7 @@ help:
 ##@ Main targets
 
 run: demo-model ## Run the demo model with and without speculation, side by side
-	$(BIN)/paceline up --demo --engine native
+	$(BIN)/paceline serve --demo --engine native
 
 test: demo-model .tools/helm ## Test every package, and a failover with a real model (a few minutes)
 	$(BIN)/python -m pytest $(PARALLEL) --suite fast
@@ -126,7 +126,7 @@ clean: ## Remove the virtual environments, wheels and caches
 ##@ Running and building
 
 run-large: install ## Run the demo with a 1.7B target and a 135M draft model (downloads 3.7 GB)
-	$(BIN)/paceline up --demo --engine native --model HuggingFaceTB/SmolLM2-1.7B-Instruct \
+	$(BIN)/paceline serve --demo --engine native --model HuggingFaceTB/SmolLM2-1.7B-Instruct \
 	  --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
 
 proto: install ## Regenerate the protobuf stubs
@@ -135,8 +135,8 @@ proto: install ## Regenerate the protobuf stubs
 pages: install ## Regenerate the reference pages and the Helm values
 	$(BIN)/python -m tools.docs.generated
 
-wheel: install ## Build a wheel with compiled kernels into dist/
-	$(BIN)/python -m hatchling build -t wheel
+wheel: install ## Build a wheel with the kernels of all processors into dist/
+	PACELINE_ALL_KERNELS=1 $(BIN)/python -m hatchling build -t wheel
 
 ##@ More tests
 

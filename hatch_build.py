@@ -1,9 +1,11 @@
 """A hatchling build hook that compiles the CPU kernels into the wheel, and puts its copy of the SDK on the path.
 
-Editable installs and source distributions compile nothing; there, the kernels are built on first use.
+By default it compiles only the variants that this machine uses, which is all that ``pip install`` needs. A wheel for
+other machines needs $PACELINE_ALL_KERNELS=1. Editable installs and source distributions compile nothing; there, the
+kernels are built on first use.
 
-``python hatch_build.py FOLDER`` only compiles. A build with $PACELINE_KERNEL_BUILD_DIR set to that folder reuses the
-libraries, which lets the Dockerfile cache them in a layer.
+``python hatch_build.py FOLDER`` only compiles all variants. A build with $PACELINE_KERNEL_BUILD_DIR set to that folder
+reuses the libraries, which lets the Dockerfile cache them in a layer.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ from hatchling.builders.config import BuilderConfig
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 VARIANTS = "services/paceline/engine/backends/cpu/variants.py"
+HARDWARE = "services/paceline/engine/hardware.py"
+ALL_KERNELS_ENV = "PACELINE_ALL_KERNELS"
 CARRIED = "paceline/engine/backends/cpu/kernels/built"  # the libraries' folder in a wheel
 BUNDLED_SDK = "paceline/_sdk"
 _TIMEOUT_S = 600.0  # for one compiler run
@@ -51,7 +55,7 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
     PLUGIN_NAME = "custom"
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile every kernel variant and add it to the wheel. Aborts the build on failure."""
+        """Compile the kernels and add them to the wheel. Aborts the build on failure."""
         if version == "editable":
             return
         self._folder = tempfile.TemporaryDirectory()  # must exist until the wheel is written
@@ -59,14 +63,19 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
         path_file.write_text(f"{BUNDLED_SDK}\n", encoding="utf-8")
         build_data.setdefault("force_include", {})[str(path_file)] = path_file.name
         build_folder = Path(os.environ.get("PACELINE_KERNEL_BUILD_DIR") or self._folder.name).resolve()
+        root = Path(self.root)
+        is_for_distribution = os.environ.get(ALL_KERNELS_ENV, "") not in {"", "0"}
+        cpu_flags = None if is_for_distribution else _load(root / HARDWARE).processor().flags
         try:
-            built = compiled(Path(self.root), build_folder, os.environ.get("CXX", "c++"))
-            if not built:  # there are no kernels for this architecture
+            built = compiled(root, build_folder, os.environ.get("CXX", "c++"), cpu_flags)
+            if not built:  # there are no kernels for this processor
                 return
             tag = platform_tag(built)
         except CannotBuild as error:
             self._folder.cleanup()
             self.app.abort(str(error))
+        if not is_for_distribution:
+            tag = f"linux_{platform.machine()}"  # which PyPI refuses
         build_data["tag"] = f"py3-none-{tag}"  # the kernels do not use Python's ABI
         build_data["pure_python"] = False
         build_data["force_include"].update({str(path): f"{CARRIED}/{path.name}" for path in built})
@@ -76,16 +85,22 @@ class KernelsHook(BuildHookInterface[BuilderConfig]):
             self._folder.cleanup()
 
 
-def compiled(root: Path, folder: Path, compiler: str) -> list[Path]:
-    """Compile this architecture's variants that ``folder`` lacks, and return all libraries. Raises CannotBuild."""
+def compiled(root: Path, folder: Path, compiler: str, cpu_flags: frozenset[str] | None = None) -> list[Path]:
+    """Compile the variants that ``folder`` lacks, and return all libraries. Raises CannotBuild.
+
+    These are the variants that a processor with ``cpu_flags`` uses, or else all of this architecture.
+    """
     found = shutil.which(compiler)
     if found is None:
         raise CannotBuild(
             f"the wheel needs compiled kernels, but there is no C++ compiler {compiler}: install g++. "
             "For the SDK alone, install clients/python"
         )
-    variants = _variants(root)
-    wanted = [variant for variant in variants.VARIANTS if variant.machine == platform.machine()]
+    variants = _load(root / VARIANTS)
+    if cpu_flags is None:
+        wanted = [variant for variant in variants.VARIANTS if variant.machine == platform.machine()]
+    else:
+        wanted = variants.preferred(cpu_flags)
 
     def build(variant: Any) -> Path:
         target: Path = folder / variant.name / variant.bundled.name
@@ -118,9 +133,9 @@ def platform_tag(libraries: Iterable[Path]) -> str:
     return f"linux_{platform.machine()}"
 
 
-def _variants(root: Path) -> ModuleType:
-    """Load the variants module by path, because importing Paceline would require torch."""
-    spec = importlib.util.spec_from_file_location("paceline_variants", root / VARIANTS)
+def _load(path: Path) -> ModuleType:
+    """Load a module by its path, because importing Paceline would require torch."""
+    spec = importlib.util.spec_from_file_location(f"paceline_{path.stem}", path)
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

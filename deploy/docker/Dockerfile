@@ -16,7 +16,7 @@ ENV GRPC_VERBOSITY=ERROR
 # They copy it, because buildah 1.28 mounts a cached stage without its last layer.
 FROM ${BUILDER_IMAGE} AS wheel
 WORKDIR /source
-ENV PIP_CONSTRAINT=/source/constraints.txt PACELINE_KERNEL_BUILD_DIR=/kernels
+ENV PIP_CONSTRAINT=/source/constraints.txt PACELINE_KERNEL_BUILD_DIR=/kernels PACELINE_ALL_KERNELS=1
 # The kernels take minutes to compile, so their layer depends on no other source.
 COPY constraints.txt hatch_build.py ./
 COPY services/paceline/engine/backends/cpu/variants.py services/paceline/engine/backends/cpu/

@@ -53,7 +53,8 @@ def run(label: str, *command: str, environment: Mapping[str, str] | None = None)
 
 def build_wheel(folder: Path) -> Path:
     started = time.perf_counter()
-    run("building the wheel", sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder))
+    command = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder))
+    run("building the wheel", *command, environment={**os.environ, "PACELINE_ALL_KERNELS": "1"})
     [wheel] = folder.glob("*.whl")
     print(f"{wheel.name}: {wheel.stat().st_size / 1e6:.1f} MB, built in {time.perf_counter() - started:.0f} s")
     with zipfile.ZipFile(wheel) as archive:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 from paceline.engine.backends.cpu import variants
+from paceline.engine.hardware import processor
 
 import hatch_build
 from hatch_build import CannotBuild, KernelsHook, compiled, platform_tag
@@ -75,12 +76,51 @@ def test_a_build_folder_keeps_only_complete_libraries(tmp_path: Path, monkeypatc
     assert {path.read_text() for path in built} == {"whole\n"}
 
     monkeypatch.setenv("CXX", "false")
+    monkeypatch.setenv("PACELINE_ALL_KERNELS", "1")
     monkeypatch.setenv("PACELINE_KERNEL_BUILD_DIR", str(tmp_path))
     data: dict[str, Any] = {}
     build = hook()
     build.initialize("standard", data)
     build.finalize("standard", data, "")
     assert set(map(str, built)) < data["force_include"].keys()
+
+
+@pytest.mark.parametrize(
+    ("best", "expected"),
+    [
+        ("avx2", ["avx2"]),
+        ("avx512", ["avx512"]),
+        ("avx512bf16", ["avx512bf16", "avx512vnni"]),  # float32 needs portable kernels
+        ("amx", ["amx", "avx512bf16", "avx512vnni"]),  # AMX may fail its self-test
+        ("neondot", ["neondot"]),
+    ],
+)
+def test_a_processor_needs_its_best_variant_of_each_numerics(best, expected):
+    [variant] = [entry for entry in variants.VARIANTS if entry.name == best]
+    assert [entry.name for entry in variants.preferred(variant.cpu_flags, variant.machine)] == expected
+
+
+@pytest.mark.skipif(not variants.runnable(processor().flags), reason="no kernels")
+def test_an_install_from_source_compiles_only_this_machines_kernels(tmp_path, monkeypatch):
+    compiler = tmp_path / "compiler"
+    compiler.write_text('#!/bin/sh\nfor target; do :; done\nprintf "\\\\0GLIBC_2.14\\\\0" >$target\n')
+    compiler.chmod(0o755)
+    monkeypatch.setenv("CXX", str(compiler))
+
+    def build(all_kernels):
+        monkeypatch.setenv("PACELINE_ALL_KERNELS", all_kernels)
+        data = {}
+        builder = hook()
+        builder.initialize("standard", data)
+        builder.finalize("standard", data, "")
+        return data["tag"], {Path(path).name for path in data["force_include"] if path.endswith(".so")}
+
+    own_tag, own = build("")
+    distributed_tag, distributed = build("1")
+    assert own == {variant.bundled.name for variant in variants.preferred(processor().flags)}
+    assert own < distributed
+    assert own_tag == f"py3-none-linux_{platform.machine()}"
+    assert distributed_tag == f"py3-none-manylinux_2_17_{platform.machine()}"
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ All ``portable`` variants give bitwise identical results: they chain fused multi
 register width. ``native`` variants use a processor's bfloat16 instructions, which are faster and round differently.
 ``amx`` adds matmuls on tiles, which round in a third way.
 
-Wheels bundle the variants of their platform. Otherwise a variant is compiled on first use.
+A variant that the installed wheel lacks is compiled on first use.
 """
 
 from __future__ import annotations
@@ -98,3 +98,11 @@ VARIANTS = (  # best first
 def runnable(flags: frozenset[str], machine: str = platform.machine()) -> tuple[Variant, ...]:
     """Return the variants that a processor supports, best first."""
     return tuple(variant for variant in VARIANTS if variant.machine == machine and variant.cpu_flags <= flags)
+
+
+def preferred(flags: frozenset[str], machine: str = platform.machine()) -> tuple[Variant, ...]:
+    """Return a processor's best variant of each numerics. It uses no other, unless ``PACELINE_KERNELS`` forces one."""
+    best: dict[str, Variant] = {}
+    for variant in runnable(flags, machine):
+        best.setdefault(variant.numerics, variant)
+    return tuple(best.values())
