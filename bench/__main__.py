@@ -10,12 +10,14 @@ import time
 from collections.abc import Mapping, Sequence
 
 from bench.catalogue import GROUPS, RUNS, SUCCESSORS, Run
+from bench.lib.missed_goals import missed_goals
 
 USAGE = """\
 Usage: python -m bench NAME [--quick] [--check] [--report] [--help]
        python -m bench all [--quick] [--check] [--report]
 
-A missed goal is printed as MISSED. --check fails only on a wrong result, or beyond a limit of bench/limits.yaml.
+Without arguments, this also lists the goals that the reports in bench/results missed.
+A run prints a missed goal as MISSED. --check fails only on a wrong result, or beyond a limit of bench/limits.yaml.
 --quick runs every case with fewer samples. `all` skips the runs that need a make target."""
 
 
@@ -49,6 +51,8 @@ def run_all(runs: Mapping[str, Run], options: Sequence[str]) -> int:
 def main(arguments: Sequence[str]) -> int:
     if not arguments or arguments[0] in ("-h", "--help"):
         print(listing())
+        if not arguments:
+            print("\nGoals that the stored reports missed:", *missed_goals(), sep="\n")
         return 0
     name, *options = arguments
     if name == "all":

@@ -1,0 +1,20 @@
+"""Lists the goals that the stored reports missed."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+RESULTS = Path(__file__).parents[1] / "results"
+_MISSED = re.compile(r"^bar: (.*) MISSED", re.MULTILINE)
+
+
+def missed_goals(folder: Path = RESULTS) -> list[str]:
+    """Return a line for each report that missed a goal, followed by those goals with their figures."""
+    lines = []
+    for report in sorted(folder.glob("*.txt")):
+        goals = _MISSED.findall(report.read_text(encoding="utf-8"))
+        if goals:
+            lines.append(f"  {report.name}")
+            lines.extend(f"    {goal}" for goal in goals)
+    return lines
