@@ -1,6 +1,6 @@
-"""Takes the README's screenshots of the web page: ``python -m tools.screenshots http://127.0.0.1:8000``.
+"""Takes the manual's screenshot of the web page: ``python -m tools.screenshots http://127.0.0.1:8000``.
 
-Use a freshly started cluster with SmolLM3-3B on an idle machine: the screenshots show its speed, and a
+Use a freshly started cluster with SmolLM3-3B on an idle machine: the screenshot shows its speed, and a
 repeated question would be drafted from its earlier answer.
 """
 
@@ -18,7 +18,7 @@ QUESTION = "Why is the sky blue? Answer in two sentences."
 
 
 def main() -> None:
-    """Capture one answer, with and without speculation, in the light and the dark theme."""
+    """Capture one answer, with and without speculation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("url", help="the cluster's HTTP ingress")
     url = parser.parse_args().url
@@ -29,8 +29,6 @@ def main() -> None:
         page.goto(url)
         _compare(page)
         page.screenshot(path=FOLDER / "page-light.png")
-        page.emulate_media(color_scheme="dark")
-        page.screenshot(path=FOLDER / "page-dark.png")
         browser.close()
 
 
