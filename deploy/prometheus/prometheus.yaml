@@ -1,5 +1,5 @@
 # Scrapes a local cluster that was started with admin ports:
-#   paceline up --set verifier.admin_port=9101 --set draft.admin_port=9102
+#   paceline serve --set verifier.admin_port=9101 --set draft.admin_port=9102
 global:
   scrape_interval: 10s
 rule_files: [alerts.yaml]

@@ -63,8 +63,8 @@ def _option_rows(command: click.Command) -> list[tuple[str, str]]:
 def _section(name: str, command: click.Command, shared: Container[tuple[str, str]]) -> Iterator[str]:
     context = click.Context(command, info_name=name, **command.context_settings)
     yield f"## {name}"
-    if name == "paceline serve":
-        yield "The same as [`paceline up`](#paceline-up)."
+    if name == "paceline up":
+        yield "Another name for [`paceline serve`](#paceline-serve)."
         return
     yield f"```text\n{name} {' '.join(command.collect_usage_pieces(context))}\n```"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):

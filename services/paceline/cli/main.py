@@ -21,8 +21,8 @@ from paceline.terminal.internal_errors import report_internal_errors
 COMMANDS = {
     "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
     "adapt": "Fine-tune a draft model for a target, without any traffic.",
-    "up": "Start a local cluster.",
-    "serve": "The same as `up`: `paceline serve MODEL`.",
+    "serve": "Start a local cluster.",
+    "up": "Another name for `serve`.",
     "generate": "Stream a completion for one prompt.",
     "chat": "Chat with a model interactively.",
     "eval": "Measure drafter acceptance and speed-up on your own prompts.",

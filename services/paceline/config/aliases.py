@@ -14,7 +14,7 @@ from paceline.types.errors import Described, InvalidRequest
 
 # Scope -> old dotted key -> new dotted key. Only the last component may differ.
 CONFIG_KEYS: dict[str, dict[str, str]] = {
-    "cluster": {"target": "verifier"},  # the sections of `paceline up`
+    "cluster": {"target": "verifier"},  # the sections of `paceline serve`
     "verifier": {"leave_s": "drain_timeout_s", "answer_gap_ms": "target_itl_ms"},
     "draft": {"leave_s": "drain_timeout_s", "continuation.without": "continuation.excluded_tenants"},
     "router": {

@@ -82,7 +82,7 @@ class EngineConfig(StrictConfig):
     GPU. With `kv_tokens`, it limits only sliding windows and recurrent states."""
     kv_max_bytes: int | None = Field(None, ge=1)
     """An upper limit on the KV cache, with its sliding windows and recurrent states; `kv_tokens` overrides it as far as
-    one request needs. `paceline up` sets it to divide memory among its workers."""
+    one request needs. `paceline serve` sets it to divide memory among its workers."""
     deterministic: bool = True
     """Use batch-invariant computation. If false, matmul shapes follow the batch size, so near-ties between tokens can
     resolve differently. Part of the numerics class."""

@@ -1,4 +1,4 @@
-"""Selects the configured registry. Each registry is a stream of complete worker lists for ``rounds.workers.membership``.
+"""Selects the configured registry, a stream of complete worker lists for ``rounds.workers.membership``.
 
 A registry whose backend is unreachable logs the error and yields nothing, so the last list stays in effect.
 """

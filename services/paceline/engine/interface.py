@@ -2,8 +2,9 @@
 
 An engine owns the weights and the KV cache. It knows nothing of rounds or stop conditions, and serves verifiers and
 draft models alike. ``step`` and ``read_features`` block and run on the thread that loaded the engine (see
-``runtime.threads.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are bookkeeping and may be
-called from another thread during a step, ``admit`` and ``free`` only for sessions that are not in that step.
+``runtime.threads.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are
+bookkeeping and may be called from another thread during a step, ``admit`` and ``free`` only for sessions that are not
+in that step.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Reports and plots for ``paceline eval`` and ``paceline up --demo``."""
+"""Reports and plots for ``paceline eval`` and ``paceline serve --demo``."""

@@ -1,6 +1,6 @@
 """What a learner's folder belongs to: one target, and its hidden-state drafter if it has one.
 
-The draft model is no part of it: `paceline up` may choose another at each start, and recorded text suits them all.
+The draft model is no part of it: `paceline serve` may choose another at each start, and recorded text suits them all.
 """
 
 from __future__ import annotations

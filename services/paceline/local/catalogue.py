@@ -1,4 +1,4 @@
-"""Drafters worth trying for a target, which ``paceline up`` chooses from and ``paceline advise`` measures.
+"""Drafters worth trying for a target, which ``paceline serve`` chooses from and ``paceline advise`` measures.
 
 A family is recognised by the target's name alone. If the tokenizers differ after all, the drafts are translated.
 """

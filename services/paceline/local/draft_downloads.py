@@ -58,7 +58,7 @@ class Fetcher:
         def build(staging: Path) -> Path:
             self._require_import_memory(published, available_bytes)
             self._progress(f"draft: importing {name}, on its first use only")
-            # Another process, so that `up` neither imports torch nor keeps the memory.
+            # Another process, so that `serve` neither imports torch nor keeps the memory.
             command = module_command("paceline.drafters.hidden", "import", "--model", str(target.folder))
             subprocesses.run_tool(
                 [*command, str(published.folder), str(staging / "out" / model_id)], "the import failed"

@@ -88,7 +88,7 @@ def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
         except StartFailed as error:
             raise (BadInput if error.returncode == BAD_INPUT else Failure)(str(error)) from error
         except UnavailableError as error:
-            advice = f"{error}; check the address, or start a cluster with `paceline up`"
+            advice = f"{error}; check the address, or start a cluster with `paceline serve`"
             raise Failure(router_tls_problem(error) or advice) from error
         except (PacelineError, ClientError) as error:
             raise Failure(str(error)) from error

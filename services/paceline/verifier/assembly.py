@@ -109,7 +109,7 @@ def _overrides(config: VerifierConfig) -> Overrides:
 
 
 def _parse_tokenizer_early(model: resolver.LocalModel) -> None:
-    """Leave results for ``reusing_tokenizers``, instead of only waiting while ``paceline up`` hashes a GGUF file."""
+    """Leave results for ``reusing_tokenizers``, instead of only waiting while ``paceline serve`` hashes a GGUF file."""
     if model.gguf is None:
         return
     files = served_files(model)

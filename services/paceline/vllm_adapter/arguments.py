@@ -76,7 +76,7 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]
     has_head = args.speculative_config is not None
     if has_head and projectors:
-        hint = "the head takes the hidden states; with `paceline up`, pass --drafter-checkpoint none"
+        hint = "the head takes the hidden states; with `paceline serve`, pass --drafter-checkpoint none"
         raise InvalidRequest("projectors", expected=f"none with {head.FIELD}", got=list(config.projectors), hint=hint)
     args.speculative_config = args.speculative_config or {
         "method": VERIFIER_METHOD,

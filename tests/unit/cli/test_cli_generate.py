@@ -198,5 +198,5 @@ def test_a_terminal_gets_colours_unless_disabled(server: Scripted, variables: di
 def test_an_unreachable_server_is_one_line_with_a_hint() -> None:
     result = CliRunner().invoke(paceline, ["generate", "p", "--address", "127.0.0.1:1"])
     assert result.exit_code == 1
-    assert result.stderr.endswith("check the address, or start a cluster with `paceline up`\n")
+    assert result.stderr.endswith("check the address, or start a cluster with `paceline serve`\n")
     assert len(result.stderr.splitlines()) == 1

@@ -208,7 +208,7 @@ def test_no_cluster_is_a_failure_that_says_what_to_do() -> None:
     result = status("127.0.0.1:1", "http://127.0.0.1:1")
     assert result.exit_code == 1
     assert "Error: cluster unreachable: " in result.stderr
-    assert result.stderr.endswith("start a cluster with `paceline up`\n")
+    assert result.stderr.endswith("start a cluster with `paceline serve`\n")
 
 
 def test_an_unwritable_audit_log_is_reported_with_its_losses() -> None:

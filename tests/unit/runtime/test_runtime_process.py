@@ -56,7 +56,8 @@ def test_warning_lines_are_recognised_and_no_others(capsys: pytest.CaptureFixtur
 
 CHILD = f"""
 import subprocess, sys, time
-code = "import os, sys, time; from paceline.runtime.programs.process import follow_parent; follow_parent(int(sys.argv[1]));"
+code = "import os, sys, time; from paceline.runtime.programs.process import follow_parent;"
+code += "follow_parent(int(sys.argv[1]));"
 code += "print(os.getpid(), flush=True); time.sleep({FOREVER_S})"
 import os
 grandchild = subprocess.Popen([sys.executable, "-c", code, str(os.getpid())], stdout=sys.stdout)

@@ -196,7 +196,7 @@ def check_ports() -> Iterator[Check]:
         try:
             require_free(name, "127.0.0.1", port)
         except InvalidRequest:
-            hint = f"unless your cluster is using it, run paceline up --{name.lower()}-port 0"
+            hint = f"unless your cluster is using it, run paceline serve --{name.lower()}-port 0"
             yield Check(Severity.WARN, f"{name} port {port}", "in use", hint)
         else:
             yield Check(Severity.OK, f"{name} port {port}", "free")

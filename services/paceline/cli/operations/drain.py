@@ -26,7 +26,7 @@ _ADDRESS_HINT = "`paceline status` lists the workers' addresses"
 _TLS_HINT = "give --tls with the folder of the admin certificate"
 RPC_ERROR_HINTS = {
     grpc.StatusCode.DEADLINE_EXCEEDED: "the worker is still draining; run this command again to wait longer",
-    grpc.StatusCode.UNAUTHENTICATED: "give --cluster-token-file; `paceline up` keeps it beside its logs, as `token`",
+    grpc.StatusCode.UNAUTHENTICATED: "give --cluster-token-file; `paceline serve` keeps it beside its logs, as `token`",
     grpc.StatusCode.UNAVAILABLE: _ADDRESS_HINT,
 }
 

@@ -64,7 +64,7 @@ def list_() -> None:
 def remove(name: str, *, dry_run: bool, force: bool) -> None:
     """Remove the conversions and packed weights that Paceline has cached for model NAME.
 
-    NAME is a model as `up` takes it, or a name from `paceline models list`. Files outside Paceline's cache,
+    NAME is a model as `serve` takes it, or a name from `paceline models list`. Files outside Paceline's cache,
     adapted drafts and the Hugging Face cache are never removed.
     """
     with _progress(f"looking for copies of {name}") as progress:

@@ -73,7 +73,9 @@ def command(
         if as_json:
             click.echo(json.dumps(status, ensure_ascii=False))
         if status["models"] is None and status["health"] is None:
-            raise Failure(f"cluster unreachable: {'; '.join(status['problems'])}; start a cluster with `paceline up`")
+            raise Failure(
+                f"cluster unreachable: {'; '.join(status['problems'])}; start a cluster with `paceline serve`"
+            )
         if not as_json:
             if watch:
                 click.clear()  # no effect unless stdout is a terminal

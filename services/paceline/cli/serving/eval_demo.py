@@ -1,4 +1,4 @@
-"""``paceline up --demo``: the same prompts with and without speculation, side by side."""
+"""``paceline serve --demo``: the same prompts with and without speculation, side by side."""
 
 from __future__ import annotations
 

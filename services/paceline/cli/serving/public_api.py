@@ -1,4 +1,4 @@
-"""Where the HTTP and gRPC APIs of ``paceline up`` listen, and who may call them."""
+"""Where the HTTP and gRPC APIs of ``paceline serve`` listen, and who may call them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The progress display of ``paceline up`` while its processes start."""
+"""The progress display of ``paceline serve`` while its processes start."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How ``paceline up`` answers SIGINT, SIGTERM and SIGHUP."""
+"""How ``paceline serve`` answers SIGINT, SIGTERM and SIGHUP."""
 
 from __future__ import annotations
 

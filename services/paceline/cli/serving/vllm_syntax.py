@@ -1,4 +1,4 @@
-"""Lets ``paceline up`` read a command line that was written for ``vllm serve``."""
+"""Lets ``paceline serve`` read a command line that was written for ``vllm serve``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Startup output of ``paceline up``: usage hints, active drafters and the measured speed-up."""
+"""Startup output of ``paceline serve``: usage hints, active drafters and the measured speed-up."""
 
 from __future__ import annotations
 

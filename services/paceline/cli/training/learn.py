@@ -16,7 +16,7 @@ from paceline.learner_store.state import LearningState
 from paceline.local.spec import SHIPPED
 from paceline.terminal.errors import BadInput, handle_cli_errors
 
-_folder_option = click.option("--folder", help="The learner's folder. [default: that of `paceline up --learn`]")
+_folder_option = click.option("--folder", help="The learner's folder. [default: that of `paceline serve --learn`]")
 
 
 @click.group("learn", invoke_without_command=True)
@@ -45,7 +45,7 @@ def command(
 ) -> None:
     """Train the drafter on a cluster's traffic, and roll out faster versions, until stopped.
 
-    For a local cluster, `paceline up --learn` does this. The subcommands control a running learner.
+    For a local cluster, `paceline serve --learn` does this. The subcommands control a running learner.
     """
     if subcommand := click.get_current_context().invoked_subcommand:
         if any((folder, tenants, model, draft_model, drafter_checkpoint, config, settings)):
@@ -54,7 +54,7 @@ def command(
     if not (config or settings or (folder and tenants)):
         raise BadInput(
             "pass --folder, and a --tenant that opted in (`default` without API keys); "
-            "for a local cluster, run `paceline up --learn` instead"
+            "for a local cluster, run `paceline serve --learn` instead"
         )
     bundled = None if config else str(SHIPPED.get(model or "demo", ""))
     checkpoint = "" if drafter_checkpoint == "none" else drafter_checkpoint or bundled
@@ -107,7 +107,9 @@ def _show(name: str | None, change: Callable[[LearningState], LearningState] | N
     candidates = [LearningFolder(name)] if name else map(LearningFolder, sorted(default_root().glob("*")))
     found = [folder for folder in candidates if folder.state_file.exists()]
     if not found:
-        raise BadInput(f"no learner has used {name or default_root()}; pass its --folder, or run `paceline up --learn`")
+        raise BadInput(
+            f"no learner has used {name or default_root()}; pass its --folder, or run `paceline serve --learn`"
+        )
     if len(found) > 1:
         raise BadInput(f"pass one --folder of: {', '.join(f'{each.root} ({each.read().model_id})' for each in found)}")
     state = found[0].read()

@@ -34,7 +34,7 @@ class Inputs:
     target: LocalModel
     draft_name: str
     draft: LocalModel  # where training starts
-    default_draft: LocalModel | None  # the draft model that `up` chooses
+    default_draft: LocalModel | None  # the draft model that `serve` chooses
     conversations: Sequence[Conversation]
     seen: frozenset[str]  # the digests of those that ``draft`` was trained on
     to_answer: Sequence[Conversation]
@@ -46,7 +46,7 @@ def prepare_inputs(options: Options, progress: Progress) -> Inputs:
     own_conversations = _read_prompts(options, progress)
     target = resolver.locate(options.model, progress)
     if not has_chat_template(target):
-        hint = "`paceline up --learn` adapts a draft to the traffic of a base model"
+        hint = "`paceline serve --learn` adapts a draft to the traffic of a base model"
         raise InvalidRequest("--model", expected="a model with a chat template", got=options.model, hint=hint)
     target = resolver.fetch_weights(target, progress)
     is_auto = options.draft_model == AUTO

@@ -36,7 +36,7 @@ class Options:
 @click.option(
     "--draft-model",
     default="auto",
-    help="Draft model to start from. `auto` is the one that `up` would choose if this command had never run.",
+    help="Draft model to start from. `auto` is the one that `serve` would choose if this command had never run.",
 )
 @click.option(
     "--minutes",
@@ -56,7 +56,7 @@ def command(**options: Any) -> Options:
     """Fine-tune a draft model on the target's answers to PROMPTS, or to bundled prompts. Needs no cluster.
 
     PROMPTS are files or folders of JSON, CSV or text files. If the result predicts held-out answers better,
-    `paceline up` uses it from then on. After an interruption, the same command resumes.
+    `paceline serve` uses it from then on. After an interruption, the same command resumes.
     """
     if math.isnan(options["minutes"]):
         raise click.UsageError("--minutes must be a number")

@@ -26,7 +26,7 @@ class Outcome:
     current: Baseline  # of the draft that would otherwise serve
     score: Score
     temperature: float
-    is_default_base: bool  # whether `up` chooses this base model for the target
+    is_default_base: bool  # whether `serve` chooses this base model for the target
     installed: Path | None = None
     written: Path | None = None
 
@@ -52,7 +52,7 @@ class Outcome:
             yield "The result is not clearly better, so the draft stays as it is."
             yield "More prompts or minutes narrow the margin. A longer run on the same prompts reuses these answers."
         elif self.is_default_base:
-            yield f"On a CPU, `paceline up` now drafts for this model with {self.installed}"
+            yield f"On a CPU, `paceline serve` now drafts for this model with {self.installed}"
         else:
             folder = shlex.quote(str(self.installed))
-            yield f"`paceline up` chooses another drafter; to use this one, add --draft-model {folder}"
+            yield f"`paceline serve` chooses another drafter; to use this one, add --draft-model {folder}"

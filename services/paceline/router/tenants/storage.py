@@ -24,7 +24,7 @@ def durability_warning(config: RouterConfig, mount_table: Path = MOUNT_TABLE) ->
     """Return why budget usage would not outlive this router's container or a reboot, or an empty string."""
     folder, url = _budget_folder(config), redis_url(config)
     place = mount_of(folder, mount_table).temporary_place
-    # A server on a Unix socket, such as that of `paceline up`, is taken to end with the router.
+    # A server on a Unix socket, such as that of `paceline serve`, is taken to end with the router.
     if not place or (url and not url.startswith("unix:")):
         return ""
     return (
