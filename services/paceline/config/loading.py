@@ -80,13 +80,17 @@ def build(kind: type[ConfigT], root: Node, overrides: Iterable[Override] = ()) -
 
     def locate(path: _Path) -> str:
         dotted = ".".join(map(str, path)) + "."
-        renames = CONFIG_KEYS.get(kind.alias_scope, {}).items()
-        old_paths = (
-            [*old.split("."), *path[new.count(".") + 1 :]] for old, new in renames if dotted.startswith(f"{new}.")
-        )
-        return max(map(root.along, [path, *old_paths]), key=len)[-1].location
+        # The user may have given the value under a deprecated name.
+        spellings: list[_Path] = [path]
+        for old, new in CONFIG_KEYS.get(kind.alias_scope, {}).items():
+            if dotted.startswith(f"{new}."):
+                below = path[new.count(".") + 1 :]
+                spellings.append([*old.split("."), *below])
+        deepest_match = max(map(root.along, spellings), key=len)
+        return deepest_match[-1].location
 
-    return _validate(kind, _expand(to_values(root, kind), (), os.environ, locate), root.source, locate)
+    values = _expand(to_values(root, kind), (), os.environ, locate)
+    return _validate(kind, values, root.source, locate)
 
 
 def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration") -> ConfigT:
@@ -111,7 +115,8 @@ def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locat
             raise InvalidRequest(field, expected="a value", got=None, hint=hint) from None
         if first["type"] == "value_error":  # our own validators raise whole sentences
             raise InvalidRequest(field, problem=str(first["ctx"]["error"]), hint=hint) from None
-        got = _HIDDEN if first["input"] and _SECRET_FIELDS.search(field) else _without_credentials(first["input"])
+        is_secret = first["input"] and _SECRET_FIELDS.search(field)
+        got = _HIDDEN if is_secret else _without_credentials(first["input"])
         raise InvalidRequest(field, expected=describe_expected(first), got=got, hint=hint) from None
 
 
@@ -126,7 +131,8 @@ def _known_field_name(kind: type[StrictConfig], path: _Path) -> str:
     """Name a field of the schema even below a key that resembles a secret, as many model ids do."""
     name = _field_name(path)
     if name == _HIDDEN and path[-1] in _parent_group(kind, path).model_fields:
-        return ".".join("*" if may_be_secret(str(part)) else escaped(str(part)) for part in path)
+        parts = ["*" if may_be_secret(part) else escaped(part) for part in map(str, path)]
+        return ".".join(parts)
     return name
 
 
@@ -139,18 +145,23 @@ def _field_name(path: _Path) -> str:
 
 def _without_credentials(value: object) -> object:
     """Return a value that an error may quote. A URL given in the wrong place must not reveal its password."""
-    if isinstance(value, Mapping) and any(may_be_secret(str(key)) or _SECRET_FIELDS.search(str(key)) for key in value):
-        return _HIDDEN
+    if isinstance(value, Mapping):
+        for key in map(str, value):
+            if may_be_secret(key) or _SECRET_FIELDS.search(key):
+                return _HIDDEN
     return _HIDDEN if _CREDENTIALS.search(quoted(value)) else value
 
 
 def _locate_inputs(group: Node, folder: Path) -> None:
     """Rewrite the relative paths of inputs that exist in ``folder`` but not in the working directory."""
-    for key, node in group.value.items() if isinstance(group.value, dict) else ():
+    if not isinstance(group.value, dict):
+        return
+    for key, node in group.value.items():
         if isinstance(node.value, str) and node.value and key.endswith(_INPUT_KEYS):
             beside = os.path.abspath(folder / node.value)
             if not os.path.exists(node.value) and os.path.exists(beside):
-                node.value = node.text = beside
+                node.value = beside
+                node.text = beside
         _locate_inputs(node, folder)
 
 
@@ -169,8 +180,10 @@ def _expand(value: Any, path: _Path, environment: Mapping[str, str], locate: _Lo
         return {key: _expand(item, (*path, key), environment, locate) for key, item in value.items()}
     if isinstance(value, list):
         return [_expand(item, (*path, index), environment, locate) for index, item in enumerate(value)]
+    if not isinstance(value, str):
+        return value
     try:
-        return expand_variables(value, environment) if isinstance(value, str) else value
+        return expand_variables(value, environment)
     except KeyError as error:
         problem = f"the environment variable {quoted(error.args[0])} is not set"
         hint = f"set it, or remove it from {locate(path)}"
@@ -189,7 +202,8 @@ def _field_lines(defaults: StrictConfig, prefix: str) -> Iterator[str]:
             yield f"  {prefix}{name}  {field.description or 'a group of fields'}"
             yield from _field_lines(default, f"{prefix}{name}.")
         else:
-            yield f"  {prefix}{name}  {' '.join((field.description or '').split())} [{json.dumps(default)}]"
+            description = " ".join((field.description or "").split())
+            yield f"  {prefix}{name}  {description} [{json.dumps(default)}]"
 
 
 def _parent_group(group: type[StrictConfig], location: Sequence[int | str]) -> type[StrictConfig]:

@@ -24,7 +24,8 @@ T = TypeVar("T")
 
 def _sampler_rows(piece: Slice) -> list[Row]:
     processors = piece.logits_processors or (None,) * piece.samples
-    drafts = (*piece.drafts, *(None,) * (piece.samples - len(piece.drafts)))
+    num_undrafted = piece.samples - len(piece.drafts)
+    drafts = (*piece.drafts, *(None,) * num_undrafted)
     first = piece.first_noise_position
     return [
         Row(piece.sampling, first + i, piece.choice, processor, draft, piece.proposes)
@@ -46,15 +47,17 @@ def draw(
     """
     rows = [row for piece in plan.slices for row in _sampler_rows(piece)]
     sampled = _sampled(plan, logits)
+    drafts = _drafts_by_row(plan) if until_rejection else {}
     with suppressing(suppressed, sampled, rows):
-        drawn, failures = _draw(sampled, rows, fast, _drafts_by_row(plan) if until_rejection else {})
+        drawn, failures = _draw(sampled, rows, fast, drafts)
     samples = _split(plan, drawn.tokens)
     distributions = [tuple(item for item in part if item is not None) for part in _split(plan, drawn.distributions)]
     if not failures and any(piece.alternatives for piece in plan.slices):
         count = max(piece.alternatives for piece in plan.slices)
         likeliest = _split(plan, likeliest_tokens(sampled, rows, count))
-        parts = zip(plan.slices, likeliest, distributions, strict=True)
-        distributions = [alternatives if piece.alternatives else drafted for piece, alternatives, drafted in parts]
+        for index, piece in enumerate(plan.slices):
+            if piece.alternatives:
+                distributions[index] = likeliest[index]
     return StepResult(
         samples=samples,
         duration_s=0.0,
@@ -93,7 +96,8 @@ def _drafts_by_row(plan: StepPlan) -> dict[int, int]:
     first_row = 0
     for piece in plan.slices:
         if piece.samples > 1:
-            drafts.update(enumerate(piece.tokens[1 - piece.samples :], first_row))
+            num_drafts = piece.samples - 1
+            drafts.update(enumerate(piece.tokens[-num_drafts:], first_row))
         first_row += piece.samples
     return drafts
 
@@ -125,8 +129,11 @@ def _draw(
 
 def _errors(plan: StepPlan, tokens: Sequence[int], failures: Mapping[int, Exception]) -> tuple[Exception | None, ...]:
     """Return the failure of each slice's first row without a token. Later rows are never committed."""
-    missing = (next((row for row in part if tokens[row] == NO_TOKEN), -1) for part in _split(plan, range(len(tokens))))
-    return tuple(failures.get(row) for row in missing)
+    errors = []
+    for rows in _split(plan, range(len(tokens))):
+        missing = [row for row in rows if tokens[row] == NO_TOKEN]
+        errors.append(failures.get(missing[0]) if missing else None)
+    return tuple(errors)
 
 
 def _split(plan: StepPlan, values: Sequence[T]) -> tuple[tuple[T, ...], ...]:
@@ -138,16 +145,23 @@ def _sampled(plan: StepPlan, logits: Tensor) -> Tensor:
     """Drop the rows that only provide prompt logprobs."""
     if not any(piece.scored for piece in plan.slices):
         return logits
-    mask = [sampled for piece in plan.slices for sampled in (False,) * len(piece.scored) + (True,) * piece.samples]
+    mask: list[bool] = []
+    for piece in plan.slices:
+        mask += [False] * len(piece.scored)
+        mask += [True] * piece.samples
     return logits[torch.tensor(mask, device=logits.device)]
 
 
 def _all_scores(plan: StepPlan, samples: Sequence[Sequence[int]], logits: Tensor) -> tuple[Scores, ...]:
     if all(piece.logprobs is None and not piece.scored for piece in plan.slices):
         return ()
-    ends = accumulate((len(piece.scored) + piece.samples for piece in plan.slices), initial=0)
-    pieces = zip(plan.slices, samples, pairwise(ends), strict=True)
-    return tuple(_scores(piece, tokens, logits[start:end]) for piece, tokens, (start, end) in pieces)
+    scores = []
+    start = 0
+    for piece, tokens in zip(plan.slices, samples, strict=True):
+        end = start + len(piece.scored) + piece.samples
+        scores.append(_scores(piece, tokens, logits[start:end]))
+        start = end
+    return tuple(scores)
 
 
 def _scores(piece: Slice, tokens: Sequence[int], logits: Tensor) -> Scores:

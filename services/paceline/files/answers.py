@@ -29,7 +29,9 @@ _Answers = Iterator[tuple[int, str]]  # each with its line
 
 def read_answers(path: Path, option: str = "answers", field: str = "") -> list[str]:
     """Return the answers of a JSON, CSV or text file. ``field`` names their field or column. Raises InvalidRequest."""
-    answers, suffix, field = [], path.suffix.lower(), normalise_name(field)
+    answers = []
+    suffix = path.suffix.lower()
+    field = normalise_name(field)
     with open_text(path, option) as file:
         file.limit_size(MAX_BYTES)
         if suffix in _JSON_SUFFIXES:
@@ -56,19 +58,25 @@ def _answer(file: TextFile, line: int, members: list[tuple[str, object]], field:
         name, value = stated_answer(members, field)
     except RecordError as error:
         raise file.error(line, expected=error.expected, got=error.got, hint=error.hint) from None
-    if isinstance(value, bool) or not (optional_text(value) or "").strip():
+    if isinstance(value, bool) or not (optional_text(value) or "").strip():  # Python counts a bool as a number
         names = normalise_name(name) or field or "reference, answer or output"
         raise file.error(line, expected=f"text or a number, alone or in a field named {names}", got=dict(members))
     return str(value)
 
 
 def _table_answers(file: TextFile, suffix: str, field: str) -> _Answers:
+    wanted = (field,) if field else ANSWER_FIELDS
     for index, (line, splits) in enumerate(first_rows(file)):
-        for separator, cells in sorted(splits.items(), key=lambda split: -len(split[1])):
-            # Further down, a lone "output" is an answer, and so is a sentence such as "Input, output."
+        most_cells_first = sorted(splits.items(), key=lambda split: -len(split[1]))
+        for separator, cells in most_cells_first:
+            # A sentence such as "Input, output." is an answer, and so is a lone "output" below the first row.
             names = {normalise_name(cell) for cell in cells if not cell.endswith((".", "?", "!"))}
-            if names.intersection((field,) if field else ANSWER_FIELDS) and (index == 0 or len(cells) > 1):
-                return _named_column(file, line, separator if len(cells) > 1 else NO_SEPARATOR, cells, field)
+            if not names.intersection(wanted):
+                continue
+            if len(cells) > 1:
+                return _named_column(file, line, separator, cells, field)
+            if index == 0:
+                return _named_column(file, line, NO_SEPARATOR, cells, field)
     if field:
         raise file.error(1, expected="a header with the column that --answer-field names", got=_first_lines(file)[:1])
     return _only_column(file, _TABLE_SEPARATORS[suffix])
@@ -77,11 +85,14 @@ def _table_answers(file: TextFile, suffix: str, field: str) -> _Answers:
 def _named_column(file: TextFile, header_line: int, separator: str, header: list[str], field: str) -> _Answers:
     for row in read_rows(file, separator, header_line + 1, strict=True):
         cells = [cell.strip() for cell in row.cells]
-        if any(cells[len(header) :]) or (len(cells) > len(header) and not header[-1]):
+        extra = cells[len(header) :]
+        # If the header ends with a separator too, even an empty extra cell means that a text was split.
+        if any(extra) or (extra and not header[-1]):
             hint = "put text that contains the separator in quotation marks"
             raise file.error(row.line, expected=f"{len(header)} cells, as in the header", got=len(cells), hint=hint)
         if cells != header:  # concatenated files repeat it
-            yield row.line, _answer(file, row.line, list(zip(header, cells, strict=False)), field)
+            members: list[tuple[str, object]] = list(zip(header, cells, strict=False))
+            yield row.line, _answer(file, row.line, members, field)
 
 
 def _only_column(file: TextFile, separators: str) -> _Answers:
@@ -92,11 +103,16 @@ def _only_column(file: TextFile, separators: str) -> _Answers:
     sample = list(first_rows(file, separators))
     for separator in separators:
         split = [(line, splits[separator]) for line, splits in sample if len(splits[separator]) > 1]
-        if 2 * len(split) > len(sample) and sample[0][0] == split[0][0]:
-            raise file.error(split[0][0], expected=expected, got=split[0][1], hint=hint)
+        if 2 * len(split) <= len(sample):
+            continue
+        first_line, _ = sample[0]
+        line, cells = split[0]
+        if line == first_line:
+            raise file.error(line, expected=expected, got=cells, hint=hint)
     between_cells = re.compile(f"\t|[{separators}](?! )")
     for row in read_rows(file, NO_SEPARATOR, 1, strict=True):
-        text, is_quoted = row.cells[0].strip(), row.lines[0].lstrip(" ").startswith('"')
+        text = row.cells[0].strip()
+        is_quoted = row.lines[0].lstrip(" ").startswith('"')
         if not is_quoted and between_cells.search(text) and not _GROUPED_NUMBER.fullmatch(text):
             raise file.error(row.line, expected=expected, got=text, hint=hint)
         yield row.line, text
@@ -106,10 +122,13 @@ def _line_answers(file: TextFile) -> _Answers:
     _refuse_row_numbers(file)
     first = _first_lines(file)
     if first and all("\t" in text for _, text in first):
-        raise file.error(first[0][0], expected="one column of answers", got=first[0][1], hint=_COLUMNS_HINT)
-    if line := next((line for line, text in first if _OTHER_FORMAT.match(text)), 0):
+        line, text = first[0]
+        raise file.error(line, expected="one column of answers", got=text, hint=_COLUMNS_HINT)
+    suspect_lines = [line for line, text in first if _OTHER_FORMAT.match(text)]
+    if suspect_lines:
         hint = "to read it as CSV or JSON, name the file .csv or .jsonl"
-        log.warning("%s, line %d: quotation marks and brackets are part of the answer; %s", file.name, line, hint)
+        message = "%s, line %d: quotation marks and brackets are part of the answer; %s"
+        log.warning(message, file.name, suspect_lines[0], hint)
     return ((line, text) for line, text in file.lines() if text.strip())
 
 
@@ -117,9 +136,12 @@ def _refuse_row_numbers(file: TextFile) -> None:
     """The rows ``1,168`` and ``2,365`` are more likely numbered than in the thousands."""
     first = _first_lines(file)
     unquoted = (text for _, text in first if not re.fullmatch(r'"[^"]*"', text))
-    numbers = [int(found[1]) for text in unquoted if (found := _ROW_NUMBER.match(text))]
-    if len(numbers) == len(first) > 1 and all(after == before + 1 for before, after in pairwise(numbers)):
-        raise file.error(first[0][0], expected="an answer without a row number", got=first[0][1], hint=_COLUMNS_HINT)
+    numbers = [int(found[1]) for found in map(_ROW_NUMBER.match, unquoted) if found]
+    are_all_numbered = len(first) > 1 and len(numbers) == len(first)
+    are_consecutive = all(after == before + 1 for before, after in pairwise(numbers))
+    if are_all_numbered and are_consecutive:
+        line, text = first[0]
+        raise file.error(line, expected="an answer without a row number", got=text, hint=_COLUMNS_HINT)
 
 
 def _first_lines(file: TextFile) -> list[tuple[int, str]]:

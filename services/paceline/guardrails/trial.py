@@ -33,11 +33,34 @@ class _Ended(NamedTuple):
     ms_per_token: float
 
 
-def _difference(new: Sample, old: Sample, alpha: float) -> tuple[float, float]:
-    error = math.sqrt(sum(sample.squares / (sample.count - 1) / sample.count for sample in (new, old)))
+class _Interval(NamedTuple):
+    low: float
+    high: float
+
+
+def _difference(new: Sample, old: Sample, alpha: float) -> _Interval:
+    """Return the confidence sequence's present interval for the difference of the means."""
+    standard_error = math.sqrt(_variance_of_mean(new) + _variance_of_mean(old))
     time = RHO_SQUARED * min(new.count, old.count)
-    radius = error * math.sqrt(2 * (time + 1) / time * math.log(math.sqrt(time + 1) / alpha))
-    return new.mean - old.mean - radius, new.mean - old.mean + radius
+    # This takes the place of the normal quantile, and grows slowly with the number of tests.
+    multiplier = math.sqrt(2 * (time + 1) / time * math.log(math.sqrt(time + 1) / alpha))
+    radius = standard_error * multiplier
+    difference = new.mean - old.mean
+    return _Interval(difference - radius, difference + radius)
+
+
+def _variance_of_mean(sample: Sample) -> float:
+    return sample.squares / (sample.count - 1) / sample.count
+
+
+def _describe(name: str, new: Sample, old: Sample, difference: _Interval) -> str:
+    return f"{name} {new.mean:.3g} vs {old.mean:.3g}, difference [{difference.low:+.3g}, {difference.high:+.3g}]"
+
+
+def _breaks(rule: Rule, ended: _Ended) -> bool:
+    if rule.signal == "error_rate":
+        return ended.failed
+    return ended.ms_per_token > rule.limit
 
 
 def _num_sessions(arms: tuple[Arm, Arm]) -> int:
@@ -64,7 +87,9 @@ class Trial:
     def totals(self) -> tuple[Arm, Arm]:
         """Return the candidate's and the incumbent's sessions on all replicas."""
         arms = self._arms.values()
-        return sum((new for new, _ in arms), Arm()), sum((old for _, old in arms), Arm())
+        candidate = sum((new for new, _ in arms), Arm())
+        incumbent = sum((old for _, old in arms), Arm())
+        return candidate, incumbent
 
     def summary(self) -> str:
         new, old = self.totals()
@@ -80,12 +105,20 @@ class Trial:
                 self._sessions[reading.session] = rounds + 1, tokens + reading.tokens, seconds + reading.seconds
             return None
         on_candidate = self.split.deprioritised(reading.session) == self.canary.incumbent
-        self._recent.append(_Ended(on_candidate, reading.failed, 1e3 * seconds / max(1, tokens)))
-        if reading.failed or rounds < MIN_SESSION_ROUNDS or not self._is_in_arm(reading, on_candidate=on_candidate):
+        ms_per_token = 1e3 * seconds / max(1, tokens)
+        self._recent.append(_Ended(on_candidate, reading.failed, ms_per_token))
+        if reading.failed or rounds < MIN_SESSION_ROUNDS:
             return None
-        session = Arm(tau=Sample(count=1, mean=tokens / rounds), speed=Sample(count=1, mean=tokens / seconds))
+        if not self._is_in_arm(reading, on_candidate=on_candidate):
+            return None
+        tau = Sample(count=1, mean=tokens / rounds)
+        speed = Sample(count=1, mean=tokens / seconds)
+        session = Arm(tau=tau, speed=speed)
         new, old = self._arms.get(self._replica, (Arm(), Arm()))
-        self._arms[self._replica] = (new + session, old) if on_candidate else (new, old + session)
+        if on_candidate:
+            self._arms[self._replica] = (new + session, old)
+        else:
+            self._arms[self._replica] = (new, old + session)
         return self._verdict()
 
     def is_to_blame(self, rule: Rule) -> bool:
@@ -94,31 +127,39 @@ class Trial:
         Sessions are assigned at random, so a failing or overloaded verifier affects both arms alike. This is Fisher's
         exact test. Once the trial has ended there is nothing to compare with, and the candidate is not blamed.
         """
-        recent = self._recent if self.running else ()
-        bad = [ended.failed if rule.signal == "error_rate" else ended.ms_per_token > rule.limit for ended in recent]
-        of_candidate = [is_bad for is_bad, ended in zip(bad, recent, strict=True) if ended.on_candidate]
-        size, num_bad = len(of_candidate), sum(bad)
+        if not self.running:
+            return False
+        bad = [ended for ended in self._recent if _breaks(rule, ended)]
+        num_good = len(self._recent) - len(bad)
+        num_on_candidate = sum(ended.on_candidate for ended in self._recent)
+        num_bad_on_candidate = sum(ended.on_candidate for ended in bad)
+        # Count the assignments of sessions that would give the candidate at least as many bad ones.
         as_extreme = sum(
-            math.comb(num_bad, count) * math.comb(len(bad) - num_bad, size - count)
-            for count in range(sum(of_candidate), size + 1)
+            math.comb(len(bad), count) * math.comb(num_good, num_on_candidate - count)
+            for count in range(num_bad_on_candidate, num_on_candidate + 1)
         )
-        return as_extreme / math.comb(len(bad), size) < BLAME_P_VALUE
+        p_value = as_extreme / math.comb(len(self._recent), num_on_candidate)
+        return p_value < BLAME_P_VALUE
 
     def settle(self, outcome: Outcome) -> None:
         self.outcome = outcome
         if not self.dry_run:
-            self.split = CanarySplit(self.canary.candidate, self.canary.incumbent, float(outcome.event == "promoted"))
+            share = 1.0 if outcome.event == "promoted" else 0.0
+            self.split = CanarySplit(self.canary.candidate, self.canary.incumbent, share)
 
     def export(self) -> TrialState:
         return TrialState(outcome=self.outcome, arms=dict(sorted(self._arms.items())))
 
     def merge(self, state: TrialState) -> None:
         for replica, arms in state.arms.items():
-            self._arms[replica] = max(self._arms.get(replica, arms), arms, key=_num_sessions)
+            known = self._arms.get(replica, arms)
+            self._arms[replica] = max(known, arms, key=_num_sessions)  # counts only grow, so this is the newer
         ranked = sorted(self._arms, key=lambda name: (name == self._replica, _num_sessions(self._arms[name]), name))
         for replica in ranked[:-MAX_REPLICAS]:
             del self._arms[replica]
-        if outcomes := [outcome for outcome in (self.outcome, state.outcome) if outcome is not None]:
+        outcomes = [outcome for outcome in (self.outcome, state.outcome) if outcome is not None]
+        if outcomes:
+            # A rollback wins. The message breaks ties, so that all replicas choose the same outcome.
             self.settle(max(outcomes, key=lambda outcome: (outcome.event == "rolled_back", outcome.message)))
 
     def _verdict(self) -> Finding | None:
@@ -126,24 +167,25 @@ class Trial:
         new, old = self.totals()
         if min(new.tau.count, old.tau.count) < canary.min_sessions:
             return None
-        pairs = {"τ": (new.tau, old.tau), "tokens/s": (new.speed, old.speed)}
-        tau, speed = intervals = [_difference(*pair, canary.alpha) for pair in pairs.values()]
+        tau = _difference(new.tau, old.tau, canary.alpha)
+        speed = _difference(new.speed, old.speed, canary.alpha)
         better, worse = self._compare(tau, speed)
         if not (worse or better or new.tau.count >= canary.max_sessions):
             return None
-        summaries = [
-            f"{name} {ours.mean:.3g} vs {theirs.mean:.3g}, difference [{low:+.3g}, {high:+.3g}]"
-            for (name, (ours, theirs)), (low, high) in zip(pairs.items(), intervals, strict=True)
-        ]
-        message = f"{'; '.join(summaries)}; from {new.tau.count} and {old.tau.count} sessions"
+        tau_summary = _describe("τ", new.tau, old.tau, tau)
+        speed_summary = _describe("tokens/s", new.speed, old.speed, speed)
+        message = f"{tau_summary}; {speed_summary}; from {new.tau.count} and {old.tau.count} sessions"
         return Finding(worse or not better, message)
 
     def _is_in_arm(self, reading: Reading, *, on_candidate: bool) -> bool:
-        return reading.scope.drafter == (self.canary.candidate if on_candidate else self.canary.incumbent)
+        assigned = self.canary.candidate if on_candidate else self.canary.incumbent
+        return reading.scope.drafter == assigned
 
-    def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:
+    def _compare(self, tau: _Interval, speed: _Interval) -> tuple[bool, bool]:
         """Return whether the intervals of the differences show the candidate to be better, and to be worse."""
-        return tau[0] > 0, tau[1] < 0 or speed[1] < 0
+        better = tau.low > 0
+        worse = tau.high < 0 or speed.high < 0
+        return better, worse
 
 
 class VersionTrial(Trial):
@@ -165,6 +207,8 @@ class VersionTrial(Trial):
         could_use_it = self.offer.covers(reading.scope) and reading.drafter in self._replaced
         return could_use_it and on_candidate == used_it
 
-    def _compare(self, tau: tuple[float, float], speed: tuple[float, float]) -> tuple[bool, bool]:
-        is_faster = sum(speed) > 0
-        return speed[0] > 0 or (tau[0] > 0 and is_faster), speed[1] < 0 or (tau[1] < 0 and not is_faster)
+    def _compare(self, tau: _Interval, speed: _Interval) -> tuple[bool, bool]:
+        is_faster = speed.low + speed.high > 0  # by the estimate, which is the interval's middle
+        better = speed.low > 0 or (tau.low > 0 and is_faster)
+        worse = speed.high < 0 or (tau.high < 0 and not is_faster)
+        return better, worse

@@ -105,16 +105,25 @@ class DeviceSampler:
             [(_, tokens)] = self.sample(logits, positions, np.arange(num_rows), options)
             return tokens
 
-        compiled = self._truncate, self._race
-        sampled = torch.cat([run(0), run(5)])
-        self._truncate, self._race = _Compiled(_truncate, None), _Compiled(_race, None)
+        def run_variants() -> Tensor:
+            return torch.cat([run(top_k=0), run(top_k=5)])  # a full sort, and a partial one
+
+        compiled = (self._truncate, self._race)
+        sampled = run_variants()
+        self._truncate = _Compiled(_truncate, None)
+        self._race = _Compiled(_race, None)
         usable = all(function.is_compiled for function in compiled)
-        if usable and int((torch.cat([run(0), run(5)]) != sampled).sum()) > 1:  # rounding may decide a near-tie
-            log.warning("the compiled sampler gives wrong tokens, so it runs eagerly, which is slower")
-            usable = False
-        if usable if on_all_ranks is None else on_all_ranks(usable):
+        if usable:
+            num_different = int((run_variants() != sampled).sum())
+            if num_different > 1:  # rounding may decide a near-tie
+                log.warning("the compiled sampler gives wrong tokens, so it runs eagerly, which is slower")
+                usable = False
+        if on_all_ranks is not None:
+            usable = on_all_ranks(usable)
+        if usable:
             self._truncate, self._race = compiled
-            self._truncate.may_fall_back = self._race.may_fall_back = on_all_ranks is None
+            for function in compiled:
+                function.may_fall_back = on_all_ranks is None
 
     def sample(
         self, logits: Tensor, positions: Tensor, rows: NDArray[np.int64], options: Options
@@ -133,7 +142,8 @@ class DeviceSampler:
             table = self._upload(part)
             index = table[:, _ROW].long()
             selected = self._select_truncated(logits, index, table, part[:, _NUM_SORTED])
-            passes.append((index, self._race(selected, table, positions.index_select(0, index))))
+            tokens = self._race(selected, table, positions.index_select(0, index))
+            passes.append((index, tokens))
         return passes
 
     def _select_truncated(self, logits: Tensor, index: Tensor, table: Tensor, depths: NDArray[np.float64]) -> Tensor:
@@ -144,7 +154,8 @@ class DeviceSampler:
             if len(members) == len(depths):
                 return self._truncate(logits.index_select(0, index), table, int(depth))
             group = self._upload(_at_least_two(members))
-            groups.append((group, self._truncate(logits.index_select(0, index[group]), table[group], int(depth))))
+            truncated = self._truncate(logits.index_select(0, index[group]), table[group], int(depth))
+            groups.append((group, truncated))
         selected = logits.index_select(0, index)  # only now, so that the warm-up's peak memory is not exceeded
         for group, truncated in groups:
             selected.index_copy_(0, group, truncated)
@@ -152,7 +163,8 @@ class DeviceSampler:
 
     def forbid(self, logits: Tensor, rows: Sequence[int], tokens: Sequence[int]) -> None:
         """Mask each (row, token) pair in place."""
-        logits.index_put_(self._upload(np.array((rows, tokens), dtype=np.int64)).unbind(), self._masked)
+        pairs = self._upload(np.array((rows, tokens), dtype=np.int64))
+        logits.index_put_(pairs.unbind(), self._masked)
 
     def allow_only(self, logits: Tensor, rows: Sequence[int], allowed_bits: Sequence[NDArray[np.uint8]]) -> None:
         """In each of the distinct rows, mask the tokens whose bit is clear. Bits are packed in little bit order."""
@@ -160,8 +172,10 @@ class DeviceSampler:
             part = slice(start, start + self._max_pass_rows)
             index = self._upload(np.array(rows[part], dtype=np.int64))
             bits = self._upload(np.array(allowed_bits[part]))
-            forbidden = ((bits[:, :, None] & self._bit_values) == 0).flatten(1)[:, : self._vocab_size]
-            logits.index_copy_(0, index, logits.index_select(0, index).masked_fill_(forbidden, -math.inf))
+            is_clear = (bits[:, :, None] & self._bit_values) == 0
+            forbidden = is_clear.flatten(1)[:, : self._vocab_size]
+            masked = logits.index_select(0, index).masked_fill_(forbidden, -math.inf)
+            logits.index_copy_(0, index, masked)
 
 
 def sort_depth(top_k: int, top_p: float, vocab_size: int) -> int:
@@ -231,19 +245,26 @@ def _truncate(logits: Tensor, table: Tensor, num_sorted: int) -> Tensor:
     vLLM's kernel for this is not used: it changes algorithm with the batch size, and its cut-off is approximate.
     """
     vocab_size = logits.shape[1]
-    temperature, top_k, top_p = table[:, _TEMPERATURE, None], table[:, _TOP_K, None].long(), table[:, _TOP_P, None]
+    temperature = table[:, _TEMPERATURE, None]
+    top_k = table[:, _TOP_K, None].long()
+    top_p = table[:, _TOP_P, None]
     top = logits.topk(num_sorted).values if num_sorted < vocab_size else logits.sort(descending=True).values
+
+    # The mass is in fixed point, because the order of a floating-point sum would depend on the batch.
     in_top_k = torch.arange(num_sorted, device=logits.device) < top_k
     weights = torch.exp((top - top[:, :1]) / temperature.float()).nan_to_num(0.0)
     mass = torch.where(in_top_k, weights * _MASS_SCALE, 0.0).long().cumsum(1)
     required = torch.ceil(top_p * mass[:, -1:]).long()
-    last = torch.where(top_p < 1, (mass < required).sum(1, keepdim=True), top_k - 1).clamp(max=num_sorted - 1)
+    last_in_top_p = (mass < required).sum(1, keepdim=True)
+    last = torch.where(top_p < 1, last_in_top_p, top_k - 1).clamp(max=num_sorted - 1)
     cutoff = top.gather(1, last)
     # Of the tokens that tie with the last one kept, the lowest ids stay.
     num_ties = last + 1 - (top > cutoff).sum(1, keepdim=True)
     ties = logits == cutoff
-    kept = (logits > cutoff) | (ties & (ties.cumsum(1, dtype=torch.int32) <= num_ties))
-    return torch.where(kept | (table[:, _NUM_SORTED, None] == 0), logits, -math.inf)
+    kept_ties = ties & (ties.cumsum(1, dtype=torch.int32) <= num_ties)
+    kept = (logits > cutoff) | kept_ties
+    is_untruncated = table[:, _NUM_SORTED, None] == 0
+    return torch.where(kept | is_untruncated, logits, -math.inf)
 
 
 def _race(logits: Tensor, table: Tensor, positions: Tensor) -> Tensor:
@@ -256,7 +277,8 @@ def _race(logits: Tensor, table: Tensor, positions: Tensor) -> Tensor:
     output_positions = (positions + 1 - table[:, _PROMPT_LEN].long()).clamp(min=0)
     noise = TensorNoise(key, torch.stack((output_positions, table[:, _CHOICE].long())))
     rows = torch.arange(num_rows, device=device)[:, None]
-    minima, offsets = noise.block_minima(rows, torch.arange(-(-vocab_size // BLOCK), device=device)[None])
+    num_blocks = -(-vocab_size // BLOCK)
+    minima, offsets = noise.block_minima(rows, torch.arange(num_blocks, device=device)[None])
 
     scaled = (logits - logits.amax(1, keepdim=True)) / temperature.float()
     scaled = torch.where(scaled >= table[:, _LOG_MIN_P, None].float(), scaled, -math.inf)
@@ -267,4 +289,5 @@ def _race(logits: Tensor, table: Tensor, positions: Tensor) -> Tensor:
     exponentials = noise.given_minima(rows, tokens, minima.gather(1, blocks), offsets.gather(1, blocks))
     scores = logits.gather(1, tokens).double() / temperature - torch.log(exponentials)
     scores = torch.where(bounds > -math.inf, scores, -math.inf)
-    return torch.where(scores == scores.amax(1, keepdim=True), tokens, vocab_size - 1).amin(1)
+    is_winner = scores == scores.amax(1, keepdim=True)
+    return torch.where(is_winner, tokens, vocab_size - 1).amin(1)

@@ -63,12 +63,15 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     multipliers, weyl = _constants(counter.device)
     multipliers = multipliers.view(2, *(1,) * (counter.dim() - 1))
     weyl = weyl.view(2, *(1,) * (key.dim() - 1))
-    even, odd = counter[0::2], counter[1::2]  # words a and c, words b and d
+    even = counter[0::2]  # words a and c
+    odd = counter[1::2]  # words b and d
     rounds = torch.arange(_ROUNDS, device=key.device).view(_ROUNDS, *(1,) * key.dim())
-    for round_key in (key + rounds * weyl).bitwise_and_(_MASK):
+    round_keys = (key + rounds * weyl).bitwise_and_(_MASK)
+    for round_key in round_keys:
         # A 32 × 32 bit product wraps in int64, but its 64 bits are right; the mask drops the sign extension.
         products = (even * multipliers).flip(0)
-        even = (products >> 32).bitwise_and_(_MASK).bitwise_xor_(odd).bitwise_xor_(round_key)
+        high_words = (products >> 32).bitwise_and_(_MASK)
+        even = high_words.bitwise_xor_(odd).bitwise_xor_(round_key)
         odd = products.bitwise_and_(_MASK)
     return torch.stack((even, odd), dim=1).flatten(0, 1)
 
@@ -76,10 +79,13 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
 def _philox_numpy(counter: NDArray[np.uint64], key: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """``philox`` in NumPy, whose operations have a fraction of torch's overhead."""
     multipliers = np.array(_MULTIPLIERS, np.uint64).reshape(2, *(1,) * (counter.ndim - 1))
-    even, odd = counter[0::2], counter[1::2]
-    for round_key in key + _KEY_OFFSETS.reshape(_ROUNDS, 2, *(1,) * (key.ndim - 1)):
+    even = counter[0::2]
+    odd = counter[1::2]
+    round_keys = key + _KEY_OFFSETS.reshape(_ROUNDS, 2, *(1,) * (key.ndim - 1))
+    for round_key in round_keys:
         products = (even * multipliers)[::-1]
-        even, odd = ((products >> 32) ^ odd ^ round_key) & _MASK, products
+        even = ((products >> 32) ^ odd ^ round_key) & _MASK
+        odd = products  # its high bits are masked where it is used
     return np.array((even[0], odd[0], even[1], odd[1]), np.uint64) & np.uint64(_MASK)
 
 
@@ -89,31 +95,51 @@ def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word], ones: int = 1
     A Python integer can hold several counters in lanes of 64 bits. ``ones`` then has a 1 in each lane.
     """
     a, b, c, d = counter
-    low_key, high_key = key[0] * ones, key[1] * ones
-    mask, low_step, high_step = _MASK * ones, _WEYL[0] * ones, _WEYL[1] * ones
+    low_key = key[0] * ones
+    high_key = key[1] * ones
+    mask = _MASK * ones
+    low_step = _WEYL[0] * ones
+    high_step = _WEYL[1] * ones
     for _ in range(_ROUNDS):
-        first, second = a * _MULTIPLIERS[0], c * _MULTIPLIERS[1]
-        a, c = ((second >> 32) ^ b ^ low_key) & mask, ((first >> 32) ^ d ^ high_key) & mask
-        b, d = second, first
-        low_key, high_key = low_key + low_step, high_key + high_step
+        first = a * _MULTIPLIERS[0]
+        second = c * _MULTIPLIERS[1]
+        a = ((second >> 32) ^ b ^ low_key) & mask
+        c = ((first >> 32) ^ d ^ high_key) & mask
+        b = second
+        d = first
+        low_key = low_key + low_step
+        high_key = high_key + high_step
     return a, b & mask, c, d & mask
 
 
 def target_exponentials(seed: int, choice: int, position: int, tokens: Sequence[int]) -> list[float]:
     """Return some tokens' noise in the target's stream. For a few tokens this is much faster than ``Noise``."""
-    indices = level_0 = 0
-    for token in reversed(tokens):  # two lanes each, one per level
-        indices, level_0 = (indices << 128) | (token >> 2 << 64) | (token // BLOCK), (level_0 << 128) | 1
-    ones = level_0 | (level_0 << 64)
-    counter = indices, position * ones, choice * ones, 2 * STREAM_TARGET * ones + (level_0 << 64)
+    # One call of Philox serves all tokens. Each has two lanes of 64 bits: the lower for level 0, the upper for level 1.
+    indices = 0
+    level_0_ones = 0
+    for token in reversed(tokens):
+        block = token // BLOCK
+        quad = token >> 2  # four tokens share a counter, and take one word each
+        indices = (indices << 128) | (quad << 64) | block
+        level_0_ones = (level_0_ones << 128) | 1
+    level_1_ones = level_0_ones << 64
+    ones = level_0_ones | level_1_ones
+    tags = 2 * STREAM_TARGET * ones + level_1_ones
+    counter = (indices, position * ones, choice * ones, tags)
     words = _philox_unpacked(counter, (seed & _MASK, seed >> 32), ones)
+
     values = []
     for index, token in enumerate(tokens):
         shift = 128 * index
-        bits = ((words[0] >> shift & _MASK) << 21) | ((words[1] >> shift & _MASK) >> 11)
-        value = -math.log1p(-min((bits + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
-        if token % BLOCK != (words[2] >> shift) % BLOCK:
-            value -= math.log1p(-((words[token & 3] >> (shift + 64) & _MASK) + 0.5) * 2.0**-32)
+        high = (words[0] >> shift) & _MASK
+        low = (words[1] >> shift) & _MASK
+        bits = (high << 21) | (low >> 11)
+        uniform = min((bits + 0.5) * 2.0**-53, 1 - 2.0**-53)
+        value = -math.log1p(-uniform) / BLOCK
+        offset_of_minimum = (words[2] >> shift) % BLOCK
+        if token % BLOCK != offset_of_minimum:
+            own_word = (words[token & 3] >> (shift + 64)) & _MASK
+            value -= math.log1p(-(own_word + 0.5) * 2.0**-32)
         values.append(value)
     return values
 
@@ -137,14 +163,20 @@ def token_exponentials(
     counter[2] = choices
     counter[3, :num_blocks] = 2 * STREAM_TARGET
     counter[3, num_blocks:] = 2 * STREAM_TARGET + 1
-    words = _philox_numpy(counter, np.array((seeds, seeds >> 32))[:, None]).view(np.int64)
+    key = np.array((seeds, seeds >> 32))[:, None]
+    words = _philox_numpy(counter, key).view(np.int64)
 
     high, low, offsets, _ = words[:, :num_blocks]
-    minima = -np.log1p(-np.minimum((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
-    own_words = words[tokens & 3, num_blocks + quads.searchsorted(tokens >> 2)]
+    bits = (high << 21) | (low >> 11)
+    uniforms = np.minimum((bits + 0.5) * 2.0**-53, 1 - 2.0**-53)
+    minima = -np.log1p(-uniforms) / BLOCK
+
+    own_counters = num_blocks + quads.searchsorted(tokens >> 2)
+    own_words = words[tokens & 3, own_counters]
     excess = -np.log1p((own_words + 0.5) * -(2.0**-32))
     blocks = tokens // BLOCK
-    excess[(offsets % BLOCK)[blocks] == (tokens % BLOCK)[:, None]] = 0
+    holds_minimum = (offsets % BLOCK)[blocks] == (tokens % BLOCK)[:, None]
+    excess[holds_minimum] = 0
     return (minima[blocks] + excess).T, minima.min(axis=0)
 
 
@@ -153,8 +185,9 @@ def _uniform32(words: Tensor) -> Tensor:
 
 
 def _uniform53(high: Tensor, low: Tensor) -> Tensor:
-    # The largest value would round to 1, whose exponential is infinite.
-    return ((((high << 21) | (low >> 11)).to(torch.float64) + 0.5) * 2.0**-53).clamp_(max=1 - 2.0**-53)
+    bits = (high << 21) | (low >> 11)
+    uniforms = (bits.to(torch.float64) + 0.5) * 2.0**-53
+    return uniforms.clamp_(max=1 - 2.0**-53)  # the largest would round to 1, whose exponential is infinite
 
 
 class TensorNoise:
@@ -199,7 +232,8 @@ class TensorNoise:
             (float64 minima > 0, int64 offsets in 0 … BLOCK - 1), of the broadcast shape.
         """
         high, low, offset, _ = self._words(blocks, rows, 0)
-        return -torch.log1p(-_uniform53(high, low)) / BLOCK, offset & (BLOCK - 1)
+        minima = -torch.log1p(-_uniform53(high, low)) / BLOCK
+        return minima, offset & (BLOCK - 1)
 
     def exponentials(self, rows: Tensor, blocks: Tensor, minima: Tensor, offsets: Tensor) -> Tensor:
         """Return the exponentials of all tokens in the given blocks (level 1).
@@ -223,7 +257,9 @@ class TensorNoise:
         """Like ``at``, given the ``block_minima`` of each token's block. ``rows`` broadcasts against the others."""
         words = self._words(tokens >> 2, rows, 1)
         word = words.gather(0, (tokens & 3)[None]).squeeze(0)
-        return torch.where(tokens & (BLOCK - 1) == offsets, minima, minima - torch.log1p(-_uniform32(word)))
+        holds_minimum = (tokens & (BLOCK - 1)) == offsets
+        above = minima - torch.log1p(-_uniform32(word))
+        return torch.where(holds_minimum, minima, above)
 
 
 class Noise(TensorNoise):

@@ -61,24 +61,34 @@ def residual(p: Tensor, distribution: SparseDistribution) -> Tensor:
 def serialised(logits: Tensor, row: Row, max_support: int = MAX_SUPPORT) -> SparseDistribution:
     """Return the wire form of the draft distribution for logits [V]: the top tokens, renormalised, in float32."""
     tokens = top_candidates(logits, row.params, max_support)
-    weights = torch.softmax(logits[tokens].to(torch.float64) / row.params.temperature, dim=0).to(torch.float32)
-    pairs = [pair for pair in zip(tokens.tolist(), weights.tolist(), strict=True) if pair[1] > 0]
-    return SparseDistribution(tuple(token for token, _ in pairs), tuple(weight for _, weight in pairs))
+    scaled = logits[tokens].to(torch.float64) / row.params.temperature
+    weights = torch.softmax(scaled, dim=0).to(torch.float32)
+    pairs = zip(tokens.tolist(), weights.tolist(), strict=True)
+    support = {token: weight for token, weight in pairs if weight > 0}  # a weight can round to 0 in float32
+    return SparseDistribution(tuple(support), tuple(support.values()))
 
 
 def propose(logits: Tensor, rows: Sequence[Row]) -> list[Draft]:
     """Sample one draft token per row from its serialised distribution. Logits are [R, V]; no row may be greedy."""
     distributions = [serialised(logits[i], row) for i, row in enumerate(rows)]
-    row_ids = torch.repeat_interleave(torch.tensor([len(distribution.ids) for distribution in distributions]))
+
+    # The supports differ in size, so they are concatenated, and ``row_ids`` gives each entry's row.
+    sizes = [len(distribution.ids) for distribution in distributions]
+    row_ids = torch.repeat_interleave(torch.tensor(sizes))
     tokens = torch.tensor([token for distribution in distributions for token in distribution.ids])
-    weights = torch.tensor(
-        [weight for distribution in distributions for weight in distribution.probabilities], dtype=torch.float64
-    )
-    scores = torch.log(weights) - torch.log(make_noise(rows, "cpu", STREAM_DRAFT).at(row_ids, tokens))
-    best = torch.full((len(rows),), -math.inf, dtype=torch.float64).scatter_reduce_(0, row_ids, scores, "amax")
-    candidates = torch.where(scores == best[row_ids], tokens, logits.shape[1])
-    drawn = torch.full((len(rows),), logits.shape[1]).scatter_reduce_(0, row_ids, candidates, "amin").tolist()
-    return [Draft(token, distribution) for token, distribution in zip(drawn, distributions, strict=True)]
+    weights = [weight for distribution in distributions for weight in distribution.probabilities]
+
+    exponentials = make_noise(rows, "cpu", STREAM_DRAFT).at(row_ids, tokens)
+    scores = torch.log(torch.tensor(weights, dtype=torch.float64)) - torch.log(exponentials)
+    best = torch.full((len(rows),), -math.inf, dtype=torch.float64)
+    best.scatter_reduce_(0, row_ids, scores, "amax")
+
+    # Ties go to the lowest token id, so losers get an id beyond the vocabulary.
+    no_token = logits.shape[1]
+    winners = torch.where(scores == best[row_ids], tokens, no_token)
+    drawn = torch.full((len(rows),), no_token)
+    drawn.scatter_reduce_(0, row_ids, winners, "amin")
+    return [Draft(token, distribution) for token, distribution in zip(drawn.tolist(), distributions, strict=True)]
 
 
 def verify(logits: Tensor, rows: Sequence[Row]) -> list[int]:
@@ -100,18 +110,21 @@ def verify(logits: Tensor, rows: Sequence[Row]) -> list[int]:
         p = probabilities(logits[i], row.params)
         draft_index = draft.distribution.ids.index(draft.token)
         target_prob = float(p[draft.token]) if draft.token < p.shape[0] else 0.0
-        if not accepts(target_prob, normalised(draft.distribution)[draft_index], u):
-            residual_probs = residual(p, draft.distribution)
-            if not bool(residual_probs.any()):  # p = q up to rounding
-                if target_prob > 0:
-                    continue  # treat as accepted
-                residual_probs = p
-            rejected.append(i)
-            residuals.append(residual_probs)
+        draft_prob = normalised(draft.distribution)[draft_index]
+        if accepts(target_prob, draft_prob, u):
+            continue
+        residual_probs = residual(p, draft.distribution)
+        if not bool(residual_probs.any()):  # p = q up to rounding
+            if target_prob > 0:
+                continue  # treat as accepted
+            residual_probs = p
+        rejected.append(i)
+        residuals.append(residual_probs)
     if rejected:
         noise = make_noise([rows[i] for i in rejected], logits.device, STREAM_RECOVERY)
         weights = torch.log(torch.stack(residuals))
-        drawn = race(weights, torch.ones_like(weights[:, 0]), noise)
+        temperatures = torch.ones_like(weights[:, 0])  # p and q already include the request's
+        drawn = race(weights, temperatures, noise)
         for i, token in zip(rejected, drawn.tolist(), strict=True):
             out[i] = token
     return out

@@ -24,7 +24,8 @@ class CostCurve:
         self._seconds: list[float] = []
         self._scale = 1.0  # of ``_seconds``
         self._knows_level = is_current
-        self._set_profile(_isotonic_fit(sorted((rows, s) for rows, s in points if rows > 0 and s > 0)))
+        measured = sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0)
+        self._set_profile(_isotonic_fit(measured))
 
     def observe(self, rows: int, seconds: float) -> None:
         if rows <= 0 or seconds <= 0:
@@ -36,30 +37,43 @@ class CostCurve:
 
     def seconds(self, rows: float) -> float:
         """Return the expected step time, or 0 before any measurement."""
-        return self._scale * _interpolate(self._rows, self._seconds, rows) if self._rows else 0.0
+        if not self._rows:
+            return 0.0
+        return self._scale * _interpolate(self._rows, self._seconds, rows)
 
     def points(self, max_rows: float) -> tuple[list[float], list[float]]:
         """Return row counts and their step times, between which the curve is linear up to at least ``max_rows``."""
-        last = max(max_rows, self._rows[-1] + 1) if self._rows else max_rows
-        return [*self._rows, last], [*(self._scale * seconds for seconds in self._seconds), self.seconds(last)]
+        last = max_rows
+        if self._rows:
+            last = max(max_rows, self._rows[-1] + 1)  # a point beyond the knots carries the final slope
+        scaled = [self._scale * seconds for seconds in self._seconds]
+        return [*self._rows, last], [*scaled, self.seconds(last)]
 
     def _correct(self, rows: int, seconds: float) -> None:
         ratio = seconds / self.seconds(rows)
-        self._scale *= min(ratio, MAX_SLOWDOWN) ** LEVEL_WEIGHT if self._knows_level else ratio
+        if self._knows_level:
+            self._scale *= min(ratio, MAX_SLOWDOWN) ** LEVEL_WEIGHT
+        else:
+            self._scale *= ratio
 
     def _set_profile(self, measured: Sequence[tuple[int, float]]) -> None:
-        knots = [rows for rows in KNOTS if len(measured) > 1 and rows > measured[0][0]]
-        self._rows = sorted({*map(float, knots), *(float(rows) for rows, _ in measured)})
+        knots = {rows for rows, _ in measured}
+        if len(measured) > 1:  # one point says nothing about the shape
+            fewest_rows, _ = measured[0]
+            knots.update(rows for rows in KNOTS if rows > fewest_rows)
+        self._rows = sorted(map(float, knots))
         self._seconds = [_initial_estimate(measured, rows) for rows in self._rows]
 
 
 def _initial_estimate(measured: Sequence[tuple[int, float]], rows: float) -> float:
     # A step is memory-bound at few rows and compute-bound at many. Interpolating the squares follows that bend,
     # where a straight line would overprice the first draft tokens.
-    power = 2 if len(measured) > 1 and rows < measured[1][0] else 1
+    is_in_first_segment = len(measured) > 1 and rows < measured[1][0]
+    power = 2 if is_in_first_segment else 1
     xs = [math.pow(count, power) for count, _ in measured]
     ys = [math.pow(seconds, power) for _, seconds in measured]
-    return math.pow(_interpolate(xs, ys, math.pow(rows, power)), 1 / power)
+    interpolated = _interpolate(xs, ys, math.pow(rows, power))
+    return math.pow(interpolated, 1 / power)
 
 
 def _isotonic_fit(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
@@ -72,7 +86,8 @@ def non_decreasing(values: Sequence[float]) -> list[float]:
     """Return the closest non-decreasing sequence (pool adjacent violators)."""
     pools: list[tuple[int, float]] = []  # size, mean
     for value in values:
-        size, mean = 1, value
+        size = 1
+        mean = value
         while pools and pools[-1][1] > mean:
             previous_size, previous_mean = pools.pop()
             mean = (previous_mean * previous_size + mean * size) / (previous_size + size)
@@ -86,5 +101,7 @@ def _interpolate(rows: Sequence[float], seconds: Sequence[float], at: float) -> 
     if at <= rows[0] or len(rows) == 1:
         return seconds[0]
     right = min(bisect_left(rows, at), len(rows) - 1)
-    x, y = rows[right - 1], seconds[right - 1]
-    return max(y + (seconds[right] - y) * (at - x) / (rows[right] - x), 1e-9)
+    left = right - 1
+    rise = seconds[right] - seconds[left]
+    estimate = seconds[left] + rise * (at - rows[left]) / (rows[right] - rows[left])
+    return max(estimate, 1e-9)  # callers divide by it

@@ -36,13 +36,16 @@ class LearnedCostCurve(CostCurve):
         super().__init__(points)
         self._covariance: NDArray[np.float64] = np.empty(0)  # built with the first step, which may define the knots
         self._drift: NDArray[np.float64] = np.empty(0)
-        self._run_rows = self._run_length = 0  # the latest steps of equal size
+        # A run is the latest steps of equal size.
+        self._run_rows = 0
+        self._run_length = 0
 
     def report(self, step_id: int) -> tuple[tuple[int, float], ...]:
         """Return the points to send with a step, if any. The first steps correct the most, so each of them reports."""
         if step_id > REPORT_INTERVAL and step_id % REPORT_INTERVAL:
             return ()
-        return tuple((int(rows), self._scale * s) for rows, s in zip(self._rows, self._seconds, strict=True))
+        knots = zip(self._rows, self._seconds, strict=True)
+        return tuple((int(rows), self._scale * seconds) for rows, seconds in knots)
 
     def _correct(self, rows: int, seconds: float) -> None:
         if rows != self._run_rows:
@@ -55,27 +58,45 @@ class LearnedCostCurve(CostCurve):
 
     def _begin_run(self, rows: int) -> None:
         """Apply the last run's correction, and the drift of all ratios to its size that built up meanwhile."""
-        if (num_skipped := self._run_length - SETTLING_STEPS) > 0:
-            self._set_logs([value + math.log(self._scale) for value in self._logs])
-            drift = min(num_skipped * SLOPE_DRIFT**2, INITIAL_SLOPE_ERROR**2)
-            distances = np.array([math.log(knot / min(self._run_rows, self._rows[-1])) for knot in self._rows])
-            on_same_side = np.outer(distances, distances) > 0
-            self._covariance += drift * np.minimum.outer(abs(distances), abs(distances)) * on_same_side
-        self._run_rows, self._run_length, self._scale = rows, 0, 1.0
+        num_skipped = self._run_length - SETTLING_STEPS
+        if num_skipped > 0:
+            self._shift_logs(math.log(self._scale))
+            self._add_slope_drift(num_skipped)
+        self._run_rows = rows
+        self._run_length = 0
+        self._scale = 1.0
+
+    def _add_slope_drift(self, num_steps: int) -> None:
+        """The time at the run's size stayed known, so uncertainty grows away from it, separately on each side."""
+        drift = min(num_steps * SLOPE_DRIFT**2, INITIAL_SLOPE_ERROR**2)
+        known_rows = min(self._run_rows, self._rows[-1])
+        distances = np.array([math.log(knot / known_rows) for knot in self._rows])
+        on_same_side = np.outer(distances, distances) > 0
+        shared_distance = np.minimum.outer(abs(distances), abs(distances))
+        self._covariance += drift * shared_distance * on_same_side
 
     def _filter(self, rows: int, seconds: float) -> None:
         error = math.log(seconds / self.seconds(rows))
-        if is_first := not self._covariance.size:
+        is_first = not self._covariance.size
+        if is_first:
             self._covariance = self._random_walk(INITIAL_LEVEL_ERROR, INITIAL_SLOPE_ERROR)
             self._drift = self._random_walk(LEVEL_DRIFT, SLOPE_DRIFT)
+
+        # The step measures a weighted mean of two knots. ``gains`` is that mean's covariance with every knot.
         left, right, weight = self._neighbours(rows)
         gains = (1 - weight) * self._covariance[:, left] + weight * self._covariance[:, right]
-        variance = float((1 - weight) * gains[left] + weight * gains[right]) + STEP_NOISE**2
-        if not is_first and error**2 > OUTLIER_DEVIATIONS**2 * variance:  # a stall or a change of load, not of shape
-            self._set_logs([value + OUTLIER_WEIGHT * min(error, math.log(MAX_SLOWDOWN)) for value in self._logs])
+        estimate_variance = float((1 - weight) * gains[left] + weight * gains[right])
+        variance = estimate_variance + STEP_NOISE**2
+
+        is_outlier = not is_first and error**2 > OUTLIER_DEVIATIONS**2 * variance
+        if is_outlier:  # a stall or a change of load, not of shape
+            self._shift_logs(OUTLIER_WEIGHT * min(error, math.log(MAX_SLOWDOWN)))
             return
-        logs = [value + gain * error / variance for value, gain in zip(self._logs, gains.tolist(), strict=True)]
-        self._covariance = self._covariance + self._drift - (gains / variance)[:, None] * gains
+
+        knots = zip(self._logs, gains.tolist(), strict=True)
+        logs = [value + gain * error / variance for value, gain in knots]
+        explained = (gains / variance)[:, None] * gains
+        self._covariance = self._covariance + self._drift - explained
         self._set_logs(non_decreasing(logs))
 
     @property
@@ -85,14 +106,21 @@ class LearnedCostCurve(CostCurve):
     def _set_logs(self, logs: list[float]) -> None:
         self._seconds = list(map(math.exp, logs))
 
+    def _shift_logs(self, shift: float) -> None:
+        self._set_logs([value + shift for value in self._logs])
+
     def _random_walk(self, level: float, slope: float) -> NDArray[np.float64]:
         """Return the covariance of a common error, plus one that accumulates with the logarithm of the rows."""
         distances = [math.log(rows / self._rows[0]) for rows in self._rows]
-        return np.array([[level**2 + slope**2 * min(one, other) for other in distances] for one in distances])
+        shared_distance: NDArray[np.float64] = np.minimum.outer(distances, distances)
+        return level**2 + slope**2 * shared_distance
 
     def _neighbours(self, rows: float) -> tuple[int, int, float]:
         """Return the knots around ``rows``, and the weight of the right one."""
         right = min(bisect_left(self._rows, rows), len(self._rows) - 1)
         left = max(0, right - 1)
         span = self._rows[right] - self._rows[left]
-        return left, right, min(1.0, (rows - self._rows[left]) / span) if span else 1.0
+        if not span:  # at or before the first knot
+            return left, right, 1.0
+        weight = (rows - self._rows[left]) / span
+        return left, right, min(1.0, weight)

@@ -25,7 +25,8 @@ from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")
 
-MIN_PASSES, MAX_PASSES = 3, 15
+MIN_PASSES = 3
+MAX_PASSES = 15
 BUDGET_S = 2.0  # for the passes beyond the minimum
 NUM_TEXTS = 8  # further sessions share these texts' KV pages, which saves their prefill
 PREFILL_ROWS = 128
@@ -41,8 +42,11 @@ def time_target(engine: Engine, exchanges: Sequence[Exchange]) -> StepTimes:
     contexts = _typical_contexts(exchanges, max_length(engine) - PREFILL_ROWS)
     sessions = {}
     for index, tokens in enumerate(contexts):
-        if prefill(engine, f"timing-{index}", tokens, len(tokens) + PREFILL_ROWS):
-            sessions[f"timing-{index}"] = tokens
+        session_id = f"timing-{index}"
+        if prefill(engine, session_id, tokens, len(tokens) + PREFILL_ROWS):
+            sessions[session_id] = tokens
+
+    # A shape is a number of sessions and the rows of each.
     count = len(sessions)
     shapes = {(1, rows) for rows in TARGET_ROWS} | {(count, rows) for rows in _BATCHED_ROWS}
     steps = {shape: partial(_step_s, engine, sessions, *shape) for shape in sorted(shapes)}
@@ -50,9 +54,13 @@ def time_target(engine: Engine, exchanges: Sequence[Exchange]) -> StepTimes:
     seconds, noise = _time_shapes(steps)
     for session_id in sessions:
         engine.free(session_id)
-    alone = StepTimes(tuple((rows, seconds[1, rows]) for rows in TARGET_ROWS), noise=noise)
+
+    points = tuple((rows, seconds[1, rows]) for rows in TARGET_ROWS)
+    alone = StepTimes(points, noise=noise)
+    # What a batch takes beyond the same rows in one session is the cost of its further sessions.
     extra_s = statistics.fmean(seconds[count, rows] - alone.seconds(count * rows) for rows in _BATCHED_ROWS)
-    return _with_prefill(replace(alone, session_s=max(0.0, extra_s) / max(1, count - 1)), seconds[1, _PREFILL])
+    session_s = max(0.0, extra_s) / max(1, count - 1)
+    return _with_prefill(replace(alone, session_s=session_s), seconds[1, _PREFILL])
 
 
 def time_draft_model(engine: Engine, exchanges: Sequence[Exchange]) -> StepTimes:
@@ -80,13 +88,15 @@ def time_block_drafter(drafter: FeatureDrafter, exchanges: Sequence[Exchange], m
     requests = _open_sessions(drafter, _typical_contexts(exchanges, max_len), MAX_DRAFT_TOKENS)
 
     def feed_s(session_id: str, count: int) -> float:
-        features = Features(session_id, 0, count, bytes(count * drafter.feature_width * FEATURE_BYTES["bfloat16"]))
+        num_bytes = count * drafter.feature_width * FEATURE_BYTES["bfloat16"]
+        features = Features(session_id, 0, count, bytes(num_bytes))
         started_s = time.perf_counter()
         drafter.feed([features])
         return time.perf_counter() - started_s
 
     def prefill_s() -> float:
-        open_session(drafter, "timing", Exchange("", (0,) * (PREFILL_ROWS + 1), GREEDY), PREFILL_ROWS + 1)
+        tokens = (0,) * (PREFILL_ROWS + 1)  # the last token has no features yet
+        open_session(drafter, "timing", Exchange("", tokens, GREEDY), len(tokens))
         return feed_s("timing", PREFILL_ROWS)
 
     for request in requests:
@@ -108,30 +118,39 @@ def _typical_contexts(
     if max_len < 2:
         problem = f"timing needs a context of more than {PREFILL_ROWS + 1} tokens"
         raise InvalidRequest("model", problem=problem, hint="use a model with a longer context")
-    texts = [item.tokens[: min(max_len, len(item.prompt) + (len(item.output) + 1) // 2)] for item in exchanges]
+    texts = []
+    for exchange in exchanges:
+        length = len(exchange.prompt) + (len(exchange.output) + 1) // 2
+        texts.append(exchange.tokens[: min(max_len, length)])
     mean_length = statistics.fmean(map(len, texts), traffic_weights(exchanges))
     texts.sort(key=lambda tokens: abs(len(tokens) - mean_length))
     chosen = [texts[index % len(texts)] for index in range(NUM_TEXTS)]
-    return [tuple(token % vocab_size for token in tokens) for tokens in chosen] if vocab_size else chosen
+    if not vocab_size:
+        return chosen
+    # The tokens are the target's, and a draft model's vocabulary may be smaller.
+    return [tuple(token % vocab_size for token in tokens) for tokens in chosen]
 
 
 def _open_sessions(drafter: Drafter, contexts: Sequence[tuple[int, ...]], num_draft_tokens: int) -> list[DraftRequest]:
     requests = []
     for index in range(DRAFT_SESSIONS[-1]):
         tokens = contexts[index % len(contexts)]
-        open_session(drafter, f"timing-{index}", Exchange("", tokens, replace(GREEDY, ignore_eos=True)), len(tokens))
-        requests.append(DraftRequest(f"timing-{index}", len(tokens), num_draft_tokens))
+        session_id = f"timing-{index}"
+        exchange = Exchange("", tokens, replace(GREEDY, ignore_eos=True))
+        open_session(drafter, session_id, exchange, len(tokens))
+        requests.append(DraftRequest(session_id, len(tokens), num_draft_tokens))
     return requests
 
 
 def _step_s(
     engine: Engine, sessions: Mapping[str, tuple[int, ...]], num_sessions: int, rows: int, *, is_sampled: bool = True
 ) -> float:
-    slices = (
+    num_samples = rows if is_sampled else 0
+    slices = []
+    for session_id, context in list(sessions.items())[:num_sessions]:
         # Real tokens, because the cost of a mixture of experts depends on how many experts they select.
-        Slice(name, len(tokens) - 1, (tokens * rows)[-rows:], rows if is_sampled else 0, GREEDY, 1)
-        for name, tokens in list(sessions.items())[:num_sessions]
-    )
+        tokens = (context * rows)[-rows:]
+        slices.append(Slice(session_id, len(context) - 1, tokens, num_samples, GREEDY, 1))
     return engine.step(StepPlan(0, tuple(slices))).duration_s
 
 
@@ -155,5 +174,8 @@ def _time_shapes(steps: Mapping[T, Callable[[], float]]) -> tuple[dict[T, float]
 
 def _with_prefill(times: StepTimes, prefill_s: float) -> StepTimes:
     """Weigh a prefill row so that PREFILL_ROWS of them take the measured time, or else as much as sampled rows."""
-    rows = next((rows for rows in range(1, 4 * PREFILL_ROWS) if times.seconds(rows) >= prefill_s > 0), PREFILL_ROWS)
-    return replace(times, prefill_weight=rows / PREFILL_ROWS)
+    if prefill_s > 0:
+        for rows in range(1, 4 * PREFILL_ROWS):
+            if times.seconds(rows) >= prefill_s:
+                return replace(times, prefill_weight=rows / PREFILL_ROWS)
+    return replace(times, prefill_weight=1.0)

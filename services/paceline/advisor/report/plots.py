@@ -16,6 +16,7 @@ Gains = Mapping[str, Mapping[str, Estimate]]  # by candidate, then by category
 _ADAPTIVE = "Adaptive"
 _GAIN_AXIS = "Gain over plain decoding"
 _MAX_TICKS = 10  # as many as fit on a phone
+_MAX_GAIN_STEPS = 7  # between the ticks of the gain axis
 _ROW_PX = 13
 
 
@@ -45,22 +46,25 @@ def plots(advice: Advice) -> dict[str, Plot]:
     loads = content.at_recommended_load(advice)
     if not loads:
         return {}
-    by_load = {
-        entry.candidate.name: {str(load.capacity.streams): load.gain for load in entry.loads}
-        for entry in advice.candidates
-    }
-    by_k = {
-        name: {**{str(k): gain for k, gain in sorted(load.gain_by_k.items())}, _ADAPTIVE: load.gain}
-        for name, load in loads.items()
-    }
+    by_load = {}
+    for entry in advice.candidates:
+        by_load[entry.candidate.name] = {str(load.capacity.streams): load.gain for load in entry.loads}
+    by_kind = {name: load.gain_by_kind for name, load in loads.items()}
+    by_k = {}
+    for name, load in loads.items():
+        fixed = {str(k): gain for k, gain in sorted(load.gain_by_k.items())}
+        by_k[name] = {**fixed, _ADAPTIVE: load.gain}
+
     streams = [str(plain.streams) for plain in advice.plain]
+    kinds = [kind.kind for kind in advice.kinds]
     lengths = [str(k) for k in content.draft_lengths(advice)]
+    gap = [""] * (1 + len(lengths) // _MAX_TICKS)  # makes room for the long label
     return {
         "load": _columns(by_load, streams, "Concurrent requests (streams)", "Gain against load."),
-        "kind": _rows({name: load.gain_by_kind for name, load in loads.items()}, [kind.kind for kind in advice.kinds]),
+        "kind": _rows(by_kind, kinds),
         "k": _columns(
             by_k,
-            [*lengths, *[""] * (1 + len(lengths) // _MAX_TICKS), _ADAPTIVE],  # the gap makes room for the long label
+            [*lengths, *gap, _ADAPTIVE],
             "Draft tokens per round (K)",
             "Gain against fixed K. Each thin horizontal line is a candidate's gain with the adaptive length.",
         ),
@@ -69,24 +73,32 @@ def plots(advice: Advice) -> dict[str, Plot]:
 
 def _scale(gains: Gains) -> tuple[Callable[[float], float], dict[str, float]]:
     """Return a map from gains to percentages that covers 1 and every interval, and its round ticks."""
-    values: list[float] = [
-        1.0,
-        *(value for series in gains.values() for gain in series.values() for value in astuple(gain)),
-    ]
+    values = [1.0]
+    for series in gains.values():
+        for gain in series.values():
+            values.extend(astuple(gain))
     margin = max(0.02, 0.06 * (max(values) - min(values)))
-    low, high = min(values) - margin, max(values) + margin
-    unit = 10.0 ** math.floor(math.log10((high - low) / 7))
-    step = next(unit * factor for factor in (1, 2, 5, 10, 20) if (high - low) / (unit * factor) <= 7)
+    low = min(values) - margin
+    high = max(values) + margin
+    step = _round_step(high - low)
 
     def scale(value: float) -> float:
         return 100 * (value - low) / (high - low)
 
-    ticks = (index * step for index in range(math.ceil(low / step), math.floor(high / step) + 1))
+    first = math.ceil(low / step)
+    last = math.floor(high / step)
+    ticks = [index * step for index in range(first, last + 1)]
     return scale, {f"{tick:g}": scale(tick) for tick in ticks}
 
 
-def _mark(gain: Estimate, label: str, value: Position, *ends: Position) -> tuple[Position, Line, str]:
-    return value, (ends[0], ends[1]), f"{label}: {content.interval(gain)}"
+def _round_step(span: float) -> float:
+    unit = 10.0 ** math.floor(math.log10(span / _MAX_GAIN_STEPS))
+    steps = [unit * factor for factor in (1, 2, 5, 10, 20)]
+    return next(step for step in steps if span / step <= _MAX_GAIN_STEPS)
+
+
+def _mark(gain: Estimate, label: str, value: Position, interval: Line) -> tuple[Position, Line, str]:
+    return value, interval, f"{label}: {content.interval(gain)}"
 
 
 def _columns(gains: Gains, categories: list[str], x_label: str, description: str) -> Plot:
@@ -94,20 +106,26 @@ def _columns(gains: Gains, categories: list[str], x_label: str, description: str
     band = 96 / len(categories)  # leaves room for markers at both ends
     centres = {category: 2 + (index + 0.5) * band for index, category in enumerate(categories)}
     all_series = [Series(name) for name in gains]
+    spacing = min(1.5, 0.5 * band / len(gains))  # keeps overlapping intervals apart
+    middle_rank = (len(gains) - 1) / 2
     for rank, series in enumerate(all_series):
-        shift = (rank - (len(gains) - 1) / 2) * min(1.5, 0.5 * band / len(gains))  # keeps overlapping intervals apart
+        shift = (rank - middle_rank) * spacing
         for category, gain in gains[series.name].items():
-            value, low, high = ((centres[category] + shift, 100 - scale(each)) for each in astuple(gain))
+            x = centres[category] + shift
+            value, low, high = ((x, 100 - scale(each)) for each in astuple(gain))
             if category == _ADAPTIVE:
                 series.level = value[1]
             elif series.marks:
-                series.lines.append((series.marks[-1][0], value))
-            series.marks.append(_mark(gain, f"{series.name}, {category}", value, low, high))
-    shown = {*categories[:: math.ceil(len(categories) / _MAX_TICKS)], _ADAPTIVE} - {""}
+                previous, _, _ = series.marks[-1]
+                series.lines.append((previous, value))
+            series.marks.append(_mark(gain, f"{series.name}, {category}", value, (low, high)))
+    stride = math.ceil(len(categories) / _MAX_TICKS)
+    shown = {*categories[::stride], _ADAPTIVE} - {""}
     x_ticks = {category: x for category, x in centres.items() if category in shown}
     y_ticks = {label: 100 - y for label, y in ticks.items()}
     one = 100 - scale(1)
-    return Plot(description, x_label, _GAIN_AXIS, x_ticks, y_ticks, ((0, one), (100, one)), all_series)
+    baseline = ((0, one), (100, one))
+    return Plot(description, x_label, _GAIN_AXIS, x_ticks, y_ticks, baseline, all_series)
 
 
 def _rows(gains: Gains, kinds: list[str]) -> Plot:
@@ -119,6 +137,7 @@ def _rows(gains: Gains, kinds: list[str]) -> Plot:
     for rank, series in enumerate(all_series):
         for kind, gain in gains[series.name].items():
             y = tops[kind] + 100 * (rank + 2.4) / rows_per_kind / len(kinds)
-            series.marks.append(_mark(gain, f"{series.name}, {kind}", *((scale(each), y) for each in astuple(gain))))
+            value, low, high = ((scale(each), y) for each in astuple(gain))
+            series.marks.append(_mark(gain, f"{series.name}, {kind}", value, (low, high)))
     baseline = ((scale(1), 0), (scale(1), 100))
     return Plot("Gain by kind of prompt.", _GAIN_AXIS, "Kind", ticks, tops, baseline, all_series, height_px, True)

@@ -55,8 +55,10 @@ class PagedContextCache:
         for index, (session_id, length) in enumerate(contexts):
             pages = self._table.session_pages(session_id).pages
             for start in range(0, max(1, length), TILE_TOKENS):
-                part = pages[start // PAGE : start // PAGE + _TILE_PAGES]
-                rows.append([index, start, *part, *[0] * (_TILE_PAGES - len(part))])
+                first_page = start // PAGE
+                part = pages[first_page : first_page + _TILE_PAGES]
+                padding = [0] * (_TILE_PAGES - len(part))
+                rows.append([index, start, *part, *padding])
         return upload(torch.from_numpy(np.array(rows, dtype=np.int64)), self._device)
 
     def attention(self, tiles: Tensor, lengths: Tensor) -> Attend:
@@ -64,31 +66,43 @@ class PagedContextCache:
         sessions = tiles[:, _SESSION].contiguous()
         offsets = torch.arange(TILE_TOKENS, device=self._device)
         pages = tiles[:, _PAGES:].index_select(1, offsets // PAGE)
-        masked = (pages == 0) | (tiles[:, _START, None] + offsets >= lengths[sessions, None])
+        positions = tiles[:, _START, None] + offsets
+        masked = (pages == 0) | (positions >= lengths[sessions, None])
         # Masked positions read slot 0. Their own may hold a former session's NaN, which survives a weight of zero.
         slots = (pages * PAGE + offsets % PAGE).masked_fill(masked, 0).flatten()
 
         def attend(layer: int, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
             # Axes: k is the KV head, s the session, t the tile, b the row, and q the row and query head together.
-            num_sessions, (_, kv_heads, dim) = len(lengths), keys.shape
+            num_sessions = len(lengths)
+            _, kv_heads, dim = keys.shape
             block = len(keys) // num_sessions
 
             def by_head(rows: Tensor) -> Tensor:
                 return rows.reshape(num_sessions, block, kv_heads, -1, dim).movedim(2, 0).flatten(2, 3)
 
             scaled = by_head(queries * dim**-0.5)  # k s q d
-            tile_keys, tile_values = self._kv[layer].index_select(2, slots).view(2, kv_heads, -1, TILE_TOKENS, dim)
-            tile_scores = (scaled.index_select(1, sessions) @ tile_keys.mT).float()  # k t q TILE_TOKENS
+            cached = self._kv[layer].index_select(2, slots)
+            tile_keys, tile_values = cached.view(2, kv_heads, -1, TILE_TOKENS, dim)
+            tile_queries = scaled.index_select(1, sessions)
+            tile_scores = (tile_queries @ tile_keys.mT).float()  # k t q TILE_TOKENS
             tile_scores.masked_fill_(masked[:, None], -torch.inf)
             scores = (scaled @ by_head(keys).mT).float()  # k s q b
+
+            # One softmax spans a session's block and all its tiles, so they must subtract the same maximum.
             tile_peaks = tile_scores.amax(-1, keepdim=True)
             index = sessions[:, None, None].expand_as(tile_peaks)
-            peaks = scores.amax(-1, keepdim=True).scatter_reduce_(1, index, tile_peaks, "amax")
-            weights, tile_weights = (scores - peaks).exp_(), tile_scores.sub_(peaks.index_select(1, sessions)).exp_()
-            total = weights.sum(-1, keepdim=True).index_add_(1, sessions, tile_weights.sum(-1, keepdim=True))
+            peaks = scores.amax(-1, keepdim=True)
+            peaks.scatter_reduce_(1, index, tile_peaks, "amax")
+            weights = (scores - peaks).exp_()
+            tile_weights = tile_scores.sub_(peaks.index_select(1, sessions)).exp_()
+            total = weights.sum(-1, keepdim=True)
+            total.index_add_(1, sessions, tile_weights.sum(-1, keepdim=True))
+
             out = (weights.to(values.dtype) @ by_head(values)).float()
-            out.index_add_(1, sessions, (tile_weights.to(values.dtype) @ tile_values).float())
-            out = (out / total).to(values.dtype).view(kv_heads, num_sessions, block, -1, dim)
+            tile_out = (tile_weights.to(values.dtype) @ tile_values).float()
+            out.index_add_(1, sessions, tile_out)
+            out = (out / total).to(values.dtype)
+            out = out.view(kv_heads, num_sessions, block, -1, dim)
             return out.movedim(0, 2).reshape(queries.shape)
 
         return attend
@@ -96,11 +110,17 @@ class PagedContextCache:
     def graph_shapes(self, max_sessions: int) -> list[tuple[int, int]]:
         """Return buckets of (sessions, tiles) that cover every batch which the cache can hold."""
         full_tiles = self._table.tokens // TILE_TOKENS
-        return [(size, tiles) for size in buckets(max_sessions) for tiles in buckets(full_tiles + size, start=size)]
+        shapes: list[tuple[int, int]] = []
+        for num_sessions in buckets(max_sessions):
+            max_tiles = full_tiles + num_sessions  # each session may add a partial tile
+            shapes.extend((num_sessions, num_tiles) for num_tiles in buckets(max_tiles, start=num_sessions))
+        return shapes
 
     def example(self, generator: torch.Generator, num_sessions: int, num_tiles: int) -> tuple[Tensor, Tensor]:
         """Return random arguments for ``attention``, on the CPU. Short contexts make every position matter."""
         tiles = torch.randint(1, self._table.total + 1, (num_tiles, _PAGES + _TILE_PAGES), generator=generator)
         order = torch.randperm(num_tiles, generator=generator)
-        tiles[:, _SESSION], tiles[:, _START] = order % num_sessions, order // num_sessions * TILE_TOKENS
-        return tiles, torch.randint(1, PAGE, (num_sessions,), generator=generator)
+        tiles[:, _SESSION] = order % num_sessions
+        tiles[:, _START] = order // num_sessions * TILE_TOKENS
+        lengths = torch.randint(1, PAGE, (num_sessions,), generator=generator)
+        return tiles, lengths

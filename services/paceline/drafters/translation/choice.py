@@ -41,18 +41,21 @@ class Choice(NamedTuple):
 
 def likeliest_options(translator: Translator, logits: Logits) -> list[Option]:
     """Return the likeliest tokens, best first."""
-    return as_options(translator, _ranked(logits, (logits > logits.max() - _NEGLIGIBLE).nonzero()[0]))
+    (plausible,) = (logits > logits.max() - _NEGLIGIBLE).nonzero()
+    return as_options(translator, _ranked(logits, plausible))
 
 
 def as_options(translator: Translator, ranked: Iterable[tuple[int, float]]) -> list[Option]:
     """Convert draft tokens with their weights, leaving out impossible ones."""
-    pieces, first = translator.output_pieces, translator.first_target_tokens
+    pieces = translator.output_pieces
+    first = translator.first_target_tokens
     return [(token, pieces[token], first[token], weight) for token, weight in ranked if weight and token < len(pieces)]
 
 
 def healing_options(translator: Translator, logits: Logits, remainder: bytes) -> list[Option]:
     """Like ``likeliest_options``, among tokens that agree with committed bytes. One within them adds no text."""
-    tokens = [*translator.draft.encode_prefix(remainder)[:1], *translator.completions.get(remainder, ())]
+    within = translator.draft.encode_prefix(remainder)[:1]
+    tokens = [*within, *translator.completions.get(remainder, ())]
     options = []
     for token, weight in _ranked(logits, np.array(tokens, dtype=np.intp)):
         text = translator.draft.pieces[token][len(remainder) :]
@@ -65,7 +68,10 @@ def _ranked(logits: Logits, tokens: NDArray[np.intp]) -> list[tuple[int, float]]
     if len(tokens) > SHORTLIST:
         tokens = tokens[logits[tokens].argpartition(-SHORTLIST)[-SHORTLIST:]]
     ranked = sorted(zip(logits[tokens].tolist(), tokens.tolist(), strict=True), reverse=True)
-    return [(token, math.exp(gap)) for logit, token in ranked if (gap := logit - ranked[0][0]) > -_NEGLIGIBLE]
+    if not ranked:
+        return []
+    best, _ = ranked[0]
+    return [(token, math.exp(logit - best)) for logit, token in ranked if logit - best > -_NEGLIGIBLE]
 
 
 class Chooser:
@@ -82,7 +88,8 @@ class Chooser:
     def choose(self, options: Iterable[Option], output: TargetTokens) -> Choice:
         """Choose among at least one option, given best first."""
         last = output.tokens[-1] if output.tokens else self._last_committed
-        last_piece, ids = self._target.piece(last), self._target.ids
+        last_piece = self._target.piece(last)
+        ids = self._target.ids
         starting: dict[int, float] = {}  # weights by target token
         lengthening: dict[int, float] = {}
         best: dict[tuple[bool, int], tuple[int, bytes]] = {}  # for each of those, by whether it lengthens
@@ -92,17 +99,21 @@ class Chooser:
                 lengthening[merged] = lengthening.get(merged, 0.0) + weight
                 best.setdefault((True, merged), (token, text))
             else:
-                starting[first] = starting.get(first, 0.0) + (weight if merged is None else _REOPENING_ODDS * weight)
+                odds = 1.0 if merged is None else _REOPENING_ODDS
+                starting[first] = starting.get(first, 0.0) + odds * weight
                 best.setdefault((False, first), (token, text))
-        offset, position = len(output.text), self._position + len(output.tokens)
+
+        # First decide whether the last target token grows, and only then which token follows it.
+        offset = len(output.text)
+        unchanged = sum(starting.values())
         decisions: tuple[Decision, ...] = ()
-        if lengthening and sum(lengthening.values()) > _NEGLIGIBLE_SHARE * (unchanged := sum(starting.values())):
+        if lengthening and sum(lengthening.values()) > _NEGLIGIBLE_SHARE * unchanged:
             winner, decision = _decide({**lengthening, last: unchanged}, offset - 1)
             decisions = (decision,)
             if winner != last:
                 return Choice(*best[True, winner], decisions)
         if self._shares_noise and len(starting) > 1:
-            self._add_noise(starting, position)
+            self._add_noise(starting, self._position + len(output.tokens))
         winner, decision = _decide(starting, offset)
         return Choice(*best[False, winner], (*decisions, decision))
 
@@ -113,9 +124,11 @@ class Chooser:
         """
         sampling = self._session.sampling
         ranked = sorted(weights, key=weights.__getitem__, reverse=True)[: sampling.top_k or None]
-        temperature, best = min(sampling.temperature, _MAX_TEMPERATURE), weights[ranked[0]]
+        temperature = min(sampling.temperature, _MAX_TEMPERATURE)
+        best = weights[ranked[0]]
         tempered = [(weights[token] / best) ** (1 / temperature) for token in ranked]
-        remaining, min_p = sampling.top_p * sum(tempered), max(sampling.min_p, _NEGLIGIBLE_SHARE)
+        remaining = sampling.top_p * sum(tempered)  # the mass that top-p still admits
+        min_p = max(sampling.min_p, _NEGLIGIBLE_SHARE)
         kept = []
         for token, weight in zip(ranked, tempered, strict=True):
             if remaining <= 0 or weight < min_p:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from itertools import takewhile
 
 from paceline.drafters.translation.spelling import Spelling
 from paceline.text.chat import ChatTemplate
@@ -38,15 +37,20 @@ class ChatMarkers:
         if not gaps:
             return None
         head, to_past_answer, to_user, to_answer = gaps
-        to_assistant = _REASONING_START.split(_shared(spelling, to_past_answer, to_answer))[0]
+        answer_start = _shared(spelling, to_past_answer, to_answer)
+        to_assistant = _REASONING_START.split(answer_start)[0]
         system, after_system, _ = _gaps(spelling.template, "system", "user") or ("", head, "")
-        # Some templates put the system message inside the user's turn.
-        suffixes = (_shared(spelling, head, to_user, other, at_end=True) for other in (after_system, head))
-        first_user = next(filter(str.strip, suffixes), "").lstrip()
+        first_user = _shared(spelling, head, to_user, after_system, at_end=True).lstrip()
+        if not first_user:  # some templates put the system message inside the user's turn
+            first_user = _shared(spelling, head, to_user, at_end=True).lstrip()
         if not first_user or not to_assistant.strip():
             return None
-        heads = [system, head, *_gaps(spelling.template, "user", enable_thinking=False)[:1]]
-        lines = (line for text in heads for line in text.removesuffix(first_user).splitlines() if line)
+        # A template's own system message may depend on whether the model thinks.
+        head_without_thinking = _gaps(spelling.template, "user", enable_thinking=False)[:1]
+        lines: set[str] = set()
+        for text in (system, head, *head_without_thinking):
+            lines.update(text.removesuffix(first_user).splitlines())
+        lines.discard("")
         return cls(frozenset(lines), first_user, to_assistant, to_user)
 
     def parse(self, prompt: str) -> tuple[list[Message], str] | None:
@@ -56,7 +60,8 @@ class ChatMarkers:
         if not found:
             return None
         # The target's default system message only distracts the draft model, which has its own.
-        system = "\n".join(line for line in head.splitlines() if line not in self.boilerplate).strip()
+        own_lines = [line for line in head.splitlines() if line not in self.boilerplate]
+        system = "\n".join(own_lines).strip()
         turns = [("system", system)] if system else []
         for exchange in history.split(self.to_user):
             question, found, past_answer = exchange.partition(self.to_assistant)
@@ -81,18 +86,25 @@ def render(template: ChatTemplate, messages: list[Message], **options: bool) -> 
 
 def render_as_dialogue(messages: list[Message]) -> str:
     """Write a chat as text that a base model can continue."""
-    return "".join(f"{message['role'].title()}:\n{message['content']}\n\n" for message in messages) + "Assistant:\n"
+    turns = [f"{message['role'].title()}:\n{message['content']}\n\n" for message in messages]
+    return "".join(turns) + "Assistant:\n"
 
 
 def _gaps(template: ChatTemplate, *roles: str, **options: bool) -> list[str]:
     """Return the text before, between and after the messages, or nothing unless the template renders each once."""
-    gaps = (render(template, [{"role": role, "content": _PROBE} for role in roles], **options) or "").split(_PROBE)
+    messages: list[Message] = [{"role": role, "content": _PROBE} for role in roles]
+    rendered = render(template, messages, **options) or ""
+    gaps = rendered.split(_PROBE)
     return gaps if len(gaps) == len(roles) + 1 else []
 
 
 def _shared(spelling: Spelling, *texts: str, at_end: bool = False) -> str:
     """Return the texts' common prefix or suffix in whole tokens, so that it never ends inside a marker."""
     step = -1 if at_end else 1
-    columns = zip(*(spelling.encode(text.encode())[::step] for text in texts), strict=False)
-    tokens = [column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns)]
+    encodings = [spelling.encode(text.encode())[::step] for text in texts]
+    tokens = []
+    for token, *others in zip(*encodings, strict=False):
+        if any(other != token for other in others):
+            break
+        tokens.append(token)
     return spelling.spell(tokens[::step]).decode(errors="ignore")

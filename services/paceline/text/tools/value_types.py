@@ -39,7 +39,8 @@ def resolve(reference: object, root: Any) -> Any:
     if isinstance(reference, str) and (reference == "#" or reference.startswith("#/")):
         with suppress(LookupError, TypeError, ValueError):
             for step in unquote(reference).split("/")[1:]:
-                root = root[int(step) if isinstance(root, list) else step.replace("~1", "/").replace("~0", "~")]
+                key = step.replace("~1", "/").replace("~0", "~")  # the escapes of a JSON pointer
+                root = root[int(key) if isinstance(root, list) else key]
             return root
     return None
 
@@ -69,7 +70,9 @@ class ValueType:
 
     def admits(self, value: object) -> bool:
         """Return whether a value has an allowed type, and is listed if there is a list."""
-        kinds = ("integer", "number") if kind_of(value) == "integer" else (kind_of(value),)
+        kinds = {kind_of(value)}
+        if "integer" in kinds:
+            kinds.add("number")
         return any(branch["type"] in kinds and value in branch.get("enum", [value]) for branch in self.branches)
 
     def lists(self, text: str) -> bool:
@@ -82,12 +85,13 @@ class ValueType:
         return self._child(None, [branch.get("additionalProperties", True) for branch in objects])
 
     def element(self, index: int) -> ValueType:
-        arrays = [
-            [*keyword(branch, "prefixItems", keyword(branch, "items", [])), keyword(branch, "items", {})]
-            for branch in self.branches
-            if branch["type"] == "array"
-        ]
-        index = min(index, max(map(len, arrays), default=0))
+        arrays = []  # for each branch, the schemas of its first elements and then that of all others
+        for branch in self.branches:
+            if branch["type"] == "array":
+                older_prefix = keyword(branch, "items", [])  # before draft 2020-12, a list of items was the prefix
+                prefix = keyword(branch, "prefixItems", older_prefix)
+                arrays.append([*prefix, keyword(branch, "items", {})])
+        index = min(index, max(map(len, arrays), default=0))  # later elements share one child
         return self._child(index, [schemas[min(index, len(schemas) - 1)] for schemas in arrays])
 
     def _child(self, place: str | int | None, schemas: list[Any]) -> ValueType:
@@ -105,10 +109,7 @@ class ValueType:
         ignored = _COMBINATORS | _ANNOTATIONS | {"const", "nullable"}
         own = {name: value for name, value in schema.items() if name not in ignored and not name.startswith("x-")}
         flat = [self._merge(own, {"enum": [schema["const"]]}) if "const" in schema else own]
-        factors = [[part] for part in keyword(schema, "allOf", [])]
-        factors += [keyword(schema, name, []) for name in ("anyOf", "oneOf") if name in schema]
-        factors += [[resolve(schema["$ref"], self._root)]] if "$ref" in schema else []
-        for factor in factors:
+        for factor in self._factors(schema):
             options: list[Branch] = []
             for part in factor:
                 options += self._flatten(part, depth + 1)
@@ -117,12 +118,23 @@ class ValueType:
                     return [own]
             if factor is schema.get("oneOf"):
                 self.exact &= self._are_disjoint(options)
-            self.steps += max(len(options) * sum(map(_cost, flat)), (len(flat) - 1) * sum(map(_cost, options)))
+            # The product is charged before it is built, because it can be huge.
+            left_cost = len(options) * sum(map(_cost, flat))
+            right_cost = (len(flat) - 1) * sum(map(_cost, options))
+            self.steps += max(left_cost, right_cost)
             if self.steps > 2 * _MAX_STEPS:
                 self.exact = False
                 return [own]
             flat = [self._merge(left, right) for left, right in product(flat, options)]
         return [*flat, {"type": "null"}] if schema.get("nullable") is True else flat
+
+    def _factors(self, schema: Mapping[str, Any]) -> list[list[Any]]:
+        """Return lists of alternatives. A value must fit one alternative of every list."""
+        factors = [[part] for part in keyword(schema, "allOf", [])]
+        factors.extend(keyword(schema, name, []) for name in ("anyOf", "oneOf") if name in schema)
+        if "$ref" in schema:
+            factors.append([resolve(schema["$ref"], self._root)])
+        return factors
 
     def _are_disjoint(self, options: list[Branch]) -> bool:
         kinds = [branch["type"].replace("integer", "number") for flat in options for branch in self._by_kind(flat)]
@@ -142,12 +154,27 @@ class ValueType:
 
     @staticmethod
     def _by_kind(flat: Branch) -> list[Branch]:
-        implied = "object" if "properties" in flat else "array" if "items" in flat else list(KINDS)
-        declared = flat.get("type", implied)
-        names = {str(name).lower() for name in (declared if isinstance(declared, list) else [declared])}
-        names = {_ALIASES.get(name, name) for name in names}
+        names = _type_names(flat)
         if "enum" not in flat:
             return [flat | {"type": kind} for kind in KINDS if kind in names]
-        names |= {"integer"} if "number" in names else set()
-        listed = {kind: [value for value in keyword(flat, "enum", []) if kind_of(value) == kind] for kind in KINDS}
-        return [flat | {"type": kind, "enum": values} for kind, values in listed.items() if values and kind in names]
+        if "number" in names:
+            names.add("integer")
+        branches = []
+        for kind in KINDS:
+            values = [value for value in keyword(flat, "enum", []) if kind_of(value) == kind]
+            if values and kind in names:
+                branches.append(flat | {"type": kind, "enum": values})
+        return branches
+
+
+def _type_names(flat: Branch) -> set[str]:
+    """Return the types that a schema declares, or else those that its keywords imply."""
+    if "type" in flat:
+        declared = flat["type"] if isinstance(flat["type"], list) else [flat["type"]]
+        names = {str(name).lower() for name in declared}
+        return {_ALIASES.get(name, name) for name in names}
+    if "properties" in flat:
+        return {"object"}
+    if "items" in flat:
+        return {"array"}
+    return set(KINDS)

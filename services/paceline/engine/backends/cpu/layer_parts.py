@@ -26,16 +26,25 @@ def find_parts(layer: Any, shapes: Sequence[LayerShape]) -> LayerParts | None:
     output_norms = _children(layer, "post_attention_layernorm post_feedforward_layernorm")
     mlp_norm = "pre_feedforward_layernorm" if output_norms else "post_attention_layernorm"
     norms = _children(layer, f"input_layernorm {mlp_norm}", "operator_norm ffn_norm")
-    mixers, mlps = _children(layer, "self_attn", "linear_attn", "conv"), _children(layer, "mlp", "feed_forward")
+    mixers = _children(layer, "self_attn", "linear_attn", "conv")
+    mlps = _children(layer, "mlp", "feed_forward")
+    # Only Gemma 4 has a layer scalar, a mixture beside the MLP, and an input for each layer.
     scale = getattr(layer, "layer_scalar", None) if output_norms else None
-    beside, layer_input = ([] if scale is None else _children(layer, n) for n in (_MIXTURE_BESIDE_MLP, _LAYER_INPUT))
+    beside = [] if scale is None else _children(layer, _MIXTURE_BESIDE_MLP)
+    layer_input = [] if scale is None else _children(layer, _LAYER_INPUT)
+
     known = [*norms, *output_norms, *mixers, *mlps, *beside, *layer_input]
-    if not ((norms or output_norms) and mixers and mlps) or not _has_only(layer, known):
+    is_complete = (norms or output_norms) and mixers and mlps
+    if not is_complete or not _has_only(layer, known):
         return None
+
     mixer = mixers[0] if isinstance(mixers[0], RecurrentLayer) else _find_attention(mixers[0], shapes)
-    mixture, dense = MixtureParts(beside[0], beside[1], norms=beside[2:]) if beside else None, mlps
-    if type(block := mlps[0]).__name__ in SOFTMAX_MIXTURES and not output_norms:
-        mixture = MixtureParts(_children(block, "gate", "router")[0], block.experts, block)
+    mixture = MixtureParts(beside[0], beside[1], norms=beside[2:]) if beside else None
+    dense = mlps
+    block = mlps[0]
+    if type(block).__name__ in SOFTMAX_MIXTURES and not output_norms:  # the experts replace the MLP
+        router = _children(block, "gate", "router")[0]
+        mixture = MixtureParts(router, block.experts, block)
         dense = _children(block, "shared_expert")
     mlp = _find_mlp(dense[0]) if dense else None
     if mixer is None or (dense and mlp is None):
@@ -51,24 +60,33 @@ def _find_attention(module: Any, shapes: Sequence[LayerShape]) -> AttentionParts
     if not (in_projs and output) or not _are_linear(in_projs + output):
         return None
     if kv_layer(module) != module.layer_idx:
-        source, head_norms = KvSource.EARLIER_LAYER, _children(module, "q_norm")
+        source = KvSource.EARLIER_LAYER
+        head_norms = _children(module, "q_norm")
     else:
         source = KvSource.KEYS_AS_VALUES if len(in_projs) == 2 else KvSource.KEYS_AND_VALUES
         head_norms = _children(module, "q_norm k_norm v_norm", "q_norm k_norm", "q_layernorm k_layernorm")
     shape = shapes[kv_layer(module)]
-    queries = sum(linear.out_features for linear in in_projs) - (2 - source) * shape.kv_heads * shape.key_dim
-    has_gate = queries == 2 * output[0].in_features
+    # The projections may be merged, so the queries' width is what keys and values leave.
+    kv_width = shape.kv_heads * shape.key_dim
+    num_kv_projections = 2 - source
+    queries = sum(linear.out_features for linear in in_projs) - num_kv_projections * kv_width
+    has_gate = queries == 2 * output[0].in_features  # the query projection also computes the output's gate
     fits = shape.key_dim == shape.value_dim and (has_gate or queries == output[0].in_features)
     if not fits or not _has_only(module, [*head_norms, *in_projs, *output]):
         return None
     projection_norms: list[Any] = []
     if not all(_is_rms_norm(norm, shape.key_dim) for norm in head_norms):
-        head_norms, projection_norms = [], head_norms
+        # OLMo normalises the whole projection instead of each head.
+        projection_norms = head_norms
+        head_norms = []
         is_plain = source is KvSource.KEYS_AND_VALUES and not has_gate
-        widths = (queries, shape.kv_heads * shape.key_dim)
-        if not is_plain or len(projection_norms) != len(widths) or not all(map(_is_rms_norm, projection_norms, widths)):
+        widths = (queries, kv_width)
+        if not is_plain or len(projection_norms) != len(widths):
             return None
-    rotary_dim, sinks = _rotary_dim(module, shape), getattr(module, "sinks", None)
+        if not all(map(_is_rms_norm, projection_norms, widths)):
+            return None
+    rotary_dim = _rotary_dim(module, shape)
+    sinks = getattr(module, "sinks", None)
     return AttentionParts(
         module, shape, rotary_dim, head_norms, in_projs, output[0], has_gate, source, sinks, projection_norms
     )
@@ -87,8 +105,12 @@ def _find_mlp(module: Any) -> MlpParts | None:
 
 
 def _rotary_dim(attention: Any, shape: LayerShape) -> int:
-    rope = getattr(getattr(attention, "config", None), "rope_parameters", None) or {}
-    return int(shape.key_dim * (rope.get("partial_rotary_factor") or 1)) if getattr(attention, "use_rope", True) else 0
+    if not getattr(attention, "use_rope", True):
+        return 0
+    config = getattr(attention, "config", None)
+    rope = getattr(config, "rope_parameters", None) or {}
+    rotated_share = rope.get("partial_rotary_factor") or 1
+    return int(shape.key_dim * rotated_share)
 
 
 def _children(module: Any, *alternatives: str) -> list[Any]:
@@ -111,4 +133,5 @@ def _are_linear(modules: list[Any]) -> bool:
 def _is_rms_norm(module: nn.Module, width: int) -> bool:
     shapes = {name: tuple(weight.shape) for name, weight in module.named_parameters()}
     eps = getattr(module, "variance_epsilon", getattr(module, "eps", None))
-    return shapes == ({"weight": (width,)} if getattr(module, "with_scale", True) else {}) and eps is not None
+    expected = {"weight": (width,)} if getattr(module, "with_scale", True) else {}
+    return shapes == expected and eps is not None

@@ -39,19 +39,19 @@ class TorchAttention:
         slots = self._batch.window_slots if layer in self._store.windowed_layers else self._batch.slots
         assert slots is not None
         rows = len(slots)
-        self._store.write(layer, slots, key[0].transpose(0, 1)[:rows], value[0].transpose(0, 1)[:rows])
-        heads, width = query.shape[1], self._store.shapes[layer].value_dim
+        new_keys = key[0].transpose(0, 1)[:rows]  # the further rows are padding
+        new_values = value[0].transpose(0, 1)[:rows]
+        self._store.write(layer, slots, new_keys, new_values)
+
+        heads = query.shape[1]
+        width = self._store.shapes[layer].value_dim
         scaling = options.get("scaling")
+        if scaling is None:
+            scaling = query.shape[-1] ** -0.5
         out = query.new_zeros(query.shape[2], heads * width)
         by_row = query[0].transpose(0, 1)  # [N, heads, dim]
         for bucket in self._batch.buckets:
-            attended = self._attend_bucket(
-                layer,
-                bucket,
-                by_row,
-                scaling=query.shape[-1] ** -0.5 if scaling is None else scaling,
-                options=options,
-            )
+            attended = self._attend_bucket(layer, bucket, by_row, scaling=scaling, options=options)
             # Padding repeats a tile's last row, so duplicate indices write identical values.
             out.index_copy_(0, bucket.rows, attended.to(out.dtype))
         return out.view(1, -1, heads, width)
@@ -68,20 +68,27 @@ class TorchAttention:
         dims = (tiles, bucket.blocks, shape.kv_heads, groups, tile)  # T, B, H, G, t
         keys = self._store.gather(self._store.keys[layer], pages, block=KV_BLOCK, heads=shape.kv_heads)
         scores = _scores(query.index_select(0, bucket.rows), keys, dims, scaling)  # [T, B, H, G, t, 128]
-        del keys
-        if (softcap := options.get("softcap")) is not None:
+        del keys  # so that the gathered keys and values never take memory together
+        softcap = options.get("softcap")
+        if softcap is not None:
             scores = scores.div_(softcap).tanh_().mul_(softcap)
         scores.add_(bucket.mask(options.get("sliding_window")))
+
         peaks = scores.amax((1, 5), keepdim=True)
         weights = scores.sub_(peaks).exp_()
         denominators = tree_sum(weights.sum(-1, keepdim=True))
-        if (sinks := options.get("s_aux")) is not None:  # a score of each head that has no value
+        sinks = options.get("s_aux")  # a score of each head that has no value
+        if sinks is not None:
+            excess = sinks.float().view(shape.kv_heads, groups, 1, 1) - peaks[:, 0]
             # As wide as a block, so that torch computes every row with vector instructions.
-            excess = (sinks.float().view(shape.kv_heads, groups, 1, 1) - peaks[:, 0]).repeat(1, 1, 1, 1, KV_BLOCK)
-            denominators = denominators + excess.exp_()[..., :1]
+            sink_weights = excess.repeat(1, 1, 1, 1, KV_BLOCK).exp_()
+            denominators = denominators + sink_weights[..., :1]
+
         values = self._store.gather(self._store.values[layer], pages, block=KV_BLOCK, heads=shape.kv_heads)
-        partial = torch.bmm(weights.view(-1, groups * tile, KV_BLOCK), values.view(-1, KV_BLOCK, shape.value_dim))
-        total = tree_sum(partial.view(*dims, shape.value_dim)) / denominators
+        block_weights = weights.view(-1, groups * tile, KV_BLOCK)
+        block_values = values.view(-1, KV_BLOCK, shape.value_dim)
+        partial = torch.bmm(block_weights, block_values).view(*dims, shape.value_dim)
+        total = tree_sum(partial) / denominators
         return total.permute(0, 3, 1, 2, 4).reshape(tiles * tile, -1)  # [T, H, G, t, D] → [T * t, H * G * D]
 
 
@@ -89,9 +96,13 @@ def _scores(query: Tensor, keys: Tensor, dims: tuple[int, int, int, int, int], s
     """query: [T * t, H * G, D]; keys: [T * B, H, 128, D] → [T, B, H, G, t, 128]."""
     tiles, blocks, kv_heads, groups, tile = dims
     width = query.shape[-1]
-    by_head = query.to(torch.float32).mul(scaling).view(tiles, 1, tile, kv_heads, groups, width)
-    repeated = by_head.permute(0, 1, 3, 4, 2, 5).expand(-1, blocks, -1, -1, -1, -1)
-    scores = torch.bmm(repeated.reshape(-1, groups * tile, width), keys.view(-1, KV_BLOCK, width).transpose(1, 2))
+    scaled = query.to(torch.float32).mul(scaling)
+    by_head = scaled.view(tiles, 1, tile, kv_heads, groups, width).permute(0, 1, 3, 4, 2, 5)
+    # Each block gets its own copy of the queries, so that all matmuls have one shape.
+    repeated = by_head.expand(-1, blocks, -1, -1, -1, -1)
+    block_queries = repeated.reshape(-1, groups * tile, width)
+    block_keys = keys.view(-1, KV_BLOCK, width)
+    scores = torch.bmm(block_queries, block_keys.transpose(1, 2))
     return scores.view(*dims, KV_BLOCK)
 
 
@@ -100,7 +111,8 @@ def tree_sum(partials: Tensor) -> Tensor:
 
     An unpaired element moves up a level, as if zero had been added to it.
     """
-    while (count := partials.shape[1]) > 1:
+    while partials.shape[1] > 1:
+        count = partials.shape[1]
         even = count - count % 2
         paired = partials[:, 0:even:2] + partials[:, 1:even:2]
         partials = torch.cat([paired, partials[:, even:]], 1) if count % 2 else paired

@@ -31,7 +31,8 @@ _NEVER_STRIP = {"<unk>", "<s>", "<|endoftext|>"}
 
 
 def write_gguf_tokenizer(source: Path, folder: Path) -> None:
-    for name, content in gguf_tokenizer_files(translate(read_header(gguf_shards(source))).metadata).items():
+    header = translate(read_header(gguf_shards(source)))
+    for name, content in gguf_tokenizer_files(header.metadata).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content)
 
@@ -44,11 +45,15 @@ def gguf_tokenizer_files(metadata: Metadata) -> dict[str, bytes]:
         for role, index in vocabulary.roles.items()
         if role in _TEMPLATE_NAMES and vocabulary.types[index] in _MATCHED_WHOLE  # a named token becomes special
     }
-    suppressed = {"suppress_tokens": metadata[SUPPRESS_TOKENS]} if SUPPRESS_TOKENS in metadata else {}
+    config = {"tokenizer_class": "PreTrainedTokenizerFast", FROM_GGUF: True, **named}
+    tokenizer = _build(vocabulary)
+    generation: dict[str, object] = {"eos_token_id": vocabulary.end_ids, **read_sampling(metadata)}
+    if SUPPRESS_TOKENS in metadata:
+        generation["suppress_tokens"] = metadata[SUPPRESS_TOKENS]
     files = {
-        TOKENIZER_FILE: _build(vocabulary).to_str(),
-        CONFIG_FILE: json.dumps({"tokenizer_class": "PreTrainedTokenizerFast", FROM_GGUF: True, **named}),
-        GENERATION: json.dumps({"eos_token_id": vocabulary.end_ids, **read_sampling(metadata), **suppressed}),
+        TOKENIZER_FILE: tokenizer.to_str(),
+        CONFIG_FILE: json.dumps(config),
+        GENERATION: json.dumps(generation),
     }
     for name, template in read_chat_templates(metadata).items():
         file = TEMPLATE_FILE if name == DEFAULT_TEMPLATE else f"{TEMPLATE_FOLDER}{name}.jinja"
@@ -60,9 +65,11 @@ def _build(vocabulary: Vocabulary) -> Tokenizer:
     added = _added_tokens(vocabulary)
     ids = {added[index].content if index in added else text: index for index, text in enumerate(vocabulary.tokens)}
     unknown = None if vocabulary.byte_level else vocabulary.roles.get("unknown")
+    # A SentencePiece vocabulary stores scores instead of merges.
+    merges = _merges_by_score(vocabulary, ids) if vocabulary.merges is None else _stored_merges(vocabulary.merges, ids)
     model = models.BPE(
         ids,
-        _merges_by_score(vocabulary, ids) if vocabulary.merges is None else _stored_merges(vocabulary.merges, ids),
+        merges,
         unk_token=None if unknown is None else vocabulary.tokens[unknown],
         byte_fallback=not vocabulary.byte_level,
         ignore_merges=vocabulary.pre_tokenizer.ignore_merges,
@@ -79,7 +86,9 @@ def _build(vocabulary: Vocabulary) -> Tokenizer:
         prefix = [normalizers.Prepend(_SPACE)] if vocabulary.add_space_prefix else []
         tokenizer.normalizer = normalizers.Sequence([*prefix, normalizers.Replace(" ", _SPACE)])
         steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-        tokenizer.decoder = decoders.Sequence([*steps, decoders.Strip(" ", left=1)] if prefix else steps)
+        if vocabulary.add_space_prefix:
+            steps.append(decoders.Strip(" ", left=1))
+        tokenizer.decoder = decoders.Sequence(steps)
     if splits:
         tokenizer.pre_tokenizer = pre_tokenizers.Sequence(splits)
     tokenizer.add_tokens(list(added.values()))
@@ -88,7 +97,8 @@ def _build(vocabulary: Vocabulary) -> Tokenizer:
 
 
 def _added_tokens(vocabulary: Vocabulary) -> dict[int, AddedToken]:
-    added, texts = {}, set(vocabulary.tokens)
+    added = {}
+    texts = set(vocabulary.tokens)
     can_respell = not vocabulary.byte_level and not vocabulary.add_space_prefix
     for index, (text, kind) in enumerate(zip(vocabulary.tokens, vocabulary.types, strict=True)):
         if kind not in _MATCHED_WHOLE:
@@ -105,8 +115,16 @@ def _added_tokens(vocabulary: Vocabulary) -> dict[int, AddedToken]:
 
 
 def _stored_merges(merges: Iterable[str], ids: Mapping[str, int]) -> list[tuple[str, str]]:
-    pairs = ((merge[:cut], merge[cut + 1 :]) for merge in dict.fromkeys(merges) if (cut := merge.find(" ", 1)) > 0)
-    return [(left, right) for left, right in pairs if left in ids and right in ids and left + right in ids]
+    pairs = []
+    for merge in dict.fromkeys(merges):  # a repeated merge keeps its first rank
+        cut = merge.find(" ", 1)  # the left part may itself be a space
+        if cut < 0:
+            continue
+        left = merge[:cut]
+        right = merge[cut + 1 :]
+        if left in ids and right in ids and left + right in ids:
+            pairs.append((left, right))
+    return pairs
 
 
 def _merges_by_score(vocabulary: Vocabulary, ids: Mapping[str, int]) -> list[tuple[str, str]]:
@@ -126,16 +144,19 @@ def _merges_by_score(vocabulary: Vocabulary, ids: Mapping[str, int]) -> list[tup
 def _byte_level_decoder(user_defined: Iterable[str]) -> decoders.Decoder:
     """User-defined tokens are plain text, but a letter such as é would be decoded as the byte that it stands for."""
     symbols = {byte: symbol for symbol, byte in BYTE_SYMBOLS.items()}
-    steps = [
-        decoders.Replace(Regex(rf"\A{re.escape(text)}\z"), "".join(symbols[byte] for byte in text.encode()))
-        for text in user_defined
-        if len(text) > 1 and not text.isascii() and BYTE_SYMBOLS.keys() >= set(text)
-    ]
+    steps = []
+    for text in user_defined:
+        looks_like_bytes = not text.isascii() and BYTE_SYMBOLS.keys() >= set(text)
+        if len(text) > 1 and looks_like_bytes:
+            whole_token = Regex(rf"\A{re.escape(text)}\z")
+            spelling = "".join(symbols[byte] for byte in text.encode())
+            steps.append(decoders.Replace(whole_token, spelling))
     return decoders.Sequence([*steps, decoders.ByteLevel()]) if steps else decoders.ByteLevel()
 
 
 def _bos_and_eos(vocabulary: Vocabulary) -> processors.TemplateProcessing:
-    before, after = ["bos"] if vocabulary.add_bos else [], ["eos"] if vocabulary.add_eos else []
+    before = ["bos"] if vocabulary.add_bos else []
+    after = ["eos"] if vocabulary.add_eos else []
     ids = {role: vocabulary.roles[role] for role in before + after}
     special = [{"id": role, "ids": [index], "tokens": [vocabulary.tokens[index]]} for role, index in ids.items()]
     return processors.TemplateProcessing(single=[*before, "$A", *after], special_tokens=special)
