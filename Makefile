@@ -4,6 +4,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+# Python compiles a module when it first imports it, and the demo imports few of them.
+PIP_INSTALL := $(BIN)/python -m pip install --no-compile -c constraints.txt
 # The releases that `make vllm` tests, each in an environment of its own. The other targets use the first.
 VLLM := 0.35.0 0.36.0
 VLLM_STAMPS := $(VLLM:%=.venv-vllm-%/.installed)
@@ -77,8 +79,10 @@ help:
 
 ##@ Main targets
 
-run: demo-model ## Run the demo model with and without speculation, side by side
-	$(BIN)/paceline serve --demo --engine native
+# pip uses one core, so the kernels compile beside it, and the model downloads while it installs the largest packages.
+run: ## Run the demo model with and without speculation, side by side
+	@$(MAKE) --silent --jobs kernels $(VENV)/.server demo-download
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/paceline serve --demo --engine native
 
 test: demo-model .tools/helm ## Test every package, and a failover with a real model (a few minutes)
 	$(BIN)/python -m pytest $(PARALLEL) --suite fast
@@ -223,11 +227,29 @@ tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes cont
 
 # Prerequisites of the targets above.
 
-$(STAMP): pyproject.toml constraints.txt
+# The pip that comes with Python 3.11 takes twice as long to resolve the dependencies.
+$(VENV)/.cli: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt torch==2.13.0
-	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[dev]'
+	$(BIN)/python -m pip install -c constraints.txt --upgrade pip
+	$(PIP_INSTALL) -e '.[cli]'
 	touch $@
+
+$(VENV)/.server: $(VENV)/.cli
+	$(PIP_INSTALL) -e '.[all]'
+	touch $@
+
+# Tests start hundreds of processes, which may not be allowed to write bytecode. Some packages include invalid files.
+$(STAMP): $(VENV)/.server
+	$(PIP_INSTALL) -e '.[dev]'
+	$(BIN)/python -m compileall -qq -j 0 "$$($(BIN)/python $(SITE_PACKAGES))" || true
+	touch $@
+
+kernels:
+	PYTHONPATH=services nice $(PYTHON) -m paceline.engine.backends.cpu.compilation
+
+# Not through the `paceline` script, which pip may be replacing.
+demo-download: $(VENV)/.cli
+	PYTHONPATH=services:clients/python $(BIN)/python -m paceline.cli.main models fetch demo
 
 demo-model: install
 	$(BIN)/paceline models fetch demo

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 
-from paceline.engine.backends.cpu.native import KERNELS_ENV
+from paceline.engine.backends.cpu.variants import KERNELS_ENV
 from paceline.engine.loader import cache_folder
 from paceline.runtime.reloader import file_signature
 from paceline.types.workers import AUTO

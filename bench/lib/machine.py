@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.variants import KERNELS_ENV
 from paceline.engine.hardware import processor
 
 TORCH = "torch"
@@ -46,14 +47,14 @@ def kernels() -> str:
 @contextmanager
 def forced_kernels(kernels: str) -> Iterator[None]:
     """Make engines loaded in the block use the named kernel variant. ``TORCH`` disables the native kernels."""
-    previous = os.environ.get(native.KERNELS_ENV)
-    os.environ[native.KERNELS_ENV] = kernels
+    previous = os.environ.get(KERNELS_ENV)
+    os.environ[KERNELS_ENV] = kernels
     try:
         yield
     finally:
-        os.environ.pop(native.KERNELS_ENV)
+        os.environ.pop(KERNELS_ENV)
         if previous is not None:
-            os.environ[native.KERNELS_ENV] = previous
+            os.environ[KERNELS_ENV] = previous
 
 
 def has_bf16_dots() -> bool:

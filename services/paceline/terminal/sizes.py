@@ -6,7 +6,8 @@ import json
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.engine.loader.names import ModelName, expand_path
+from paceline.engine.loader.names import ModelName
+from paceline.files.paths import expand_path
 from paceline.types.errors import InvalidRequest, reason_of
 
 

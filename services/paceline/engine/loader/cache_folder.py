@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from paceline.engine.loader.names import expand_path
+from paceline.files.paths import expand_path
 from paceline.types.errors import PacelineError, Unavailable
 
 _LOCK_TIMEOUT_S = 1800.0

@@ -16,6 +16,7 @@ from paceline.engine.loader.checkpoint.adapter import is_adapter
 from paceline.engine.loader.checkpoint.model_files import CONFIG
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
+from paceline.files.paths import expand_path
 from paceline.types.errors import InvalidRequest
 
 DEMO = "demo"
@@ -125,10 +126,6 @@ def adapter_folder(name: str) -> Path | None:
     if _is_general(base):
         return GENERAL_ADAPTER
     return expand_path(base).absolute() if base not in ("", DEMO) and is_adapter(expand_path(base)) else None
-
-
-def expand_path(name: str) -> Path:
-    return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
 
 
 def _is_general(name: str) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import shutil
 from array import array
 from collections.abc import Callable, Sequence
 from enum import IntEnum
@@ -20,18 +19,17 @@ from torch import Tensor
 
 from paceline.config.aliases import getenv
 from paceline.engine.backends.cpu import amx, openmp
+from paceline.engine.backends.cpu.compilation import compiled_library
 from paceline.engine.backends.cpu.team import ThreadTeam
-from paceline.engine.backends.cpu.variants import AMX, NATIVE, PORTABLE, Variant, runnable
+from paceline.engine.backends.cpu.variants import AMX, KERNELS_ENV, NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
 from paceline.engine.hardware import processor
 from paceline.engine.layers.activations import Activation
-from paceline.engine.loader import cache_folder, subprocesses
 from paceline.runtime.programs.command import log_line
 from paceline.runtime.programs.process import NOTE
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
-KERNELS_ENV = "PACELINE_KERNELS"
 MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
 
 
@@ -370,7 +368,7 @@ def load(variant: Variant) -> ctypes.CDLL | FallbackReason:
         ctypes.CDLL(str(runtime), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
         if variant.bundled.is_file():
             return ctypes.CDLL(str(variant.bundled))
-        library = _build(variant).resolve()
+        library = compiled_library(variant, _announce).resolve()
         exposed = _writable_by_others(library)
         if exposed is not None:
             return FallbackReason(
@@ -382,28 +380,8 @@ def load(variant: Variant) -> ctypes.CDLL | FallbackReason:
         return FallbackReason(str(error), "install a C++ compiler (g++), or a wheel of Paceline for this platform")
 
 
-def _build(variant: Variant) -> Path:
-    """Build the library unless it is cached. Raises Unavailable if the compiler is missing or fails."""
-    compiler = shutil.which(os.environ.get("CXX", "c++"))
-    if compiler is None:
-        raise Unavailable("no C++ compiler was found to build the kernels with")
-
-    def build(staging: Path) -> Path:
-        log_line("engine", f"{NOTE}compiling the {variant.name} kernels, on their first use only")
-        target = staging / "built"
-        target.mkdir(mode=0o755)
-        variant.build(
-            compiler,
-            target / "kernels.so",
-            lambda command: subprocesses.run_tool(list(command), "cannot build the kernels"),
-        )
-        for object_file in target.glob("*.o"):
-            object_file.unlink()
-        (target / "kernels.so").chmod(0o755)  # regardless of the umask
-        return target
-
-    folder = cache_folder.cache_root() / f"kernels-{variant.name}-{variant.key}"
-    return cache_folder.ensure_built(folder, build, lambda line: None) / "kernels.so"
+def _announce(line: str) -> None:
+    log_line("engine", f"{NOTE}{line}")
 
 
 def _writable_by_others(library: Path) -> Path | None:

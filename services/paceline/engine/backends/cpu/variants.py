@@ -20,6 +20,7 @@ from pathlib import Path
 PORTABLE = "portable"
 NATIVE = "native"
 AMX = "amx"
+KERNELS_ENV = "PACELINE_KERNELS"  # forces one variant, or ``torch`` for none
 SOURCES = Path(__file__).parent / "kernels"
 
 # Part of the numerics class, and so of every stored prefix's key. Change them when a kernel's results change, and only

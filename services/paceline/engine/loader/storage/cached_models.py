@@ -14,6 +14,7 @@ from paceline.engine.loader import cache_folder, names, resolver
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.storage import irreplaceable, packed_file, reference_files
+from paceline.files.paths import expand_path
 from paceline.types.errors import InvalidRequest, quoted
 
 # Any other folder among the models is the user's.
@@ -104,7 +105,7 @@ def _paths(model: names.ModelName) -> Iterator[Path]:
     if model.base == names.DEMO:
         yield resolver.demo_folder()
     elif model.base:
-        yield names.adapter_folder(model.base) or model.local_path or names.expand_path(model.base)
+        yield names.adapter_folder(model.base) or model.local_path or expand_path(model.base)
 
 
 def _identity(path: Path) -> Path:

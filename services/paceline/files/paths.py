@@ -1,0 +1,10 @@
+"""Paths as users write them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def expand_path(name: str) -> Path:
+    return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
