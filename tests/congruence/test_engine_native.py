@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -135,6 +137,20 @@ def empty_cache_and_fake_compiler(monkeypatch, tmp_path):
 
 
 @pytest.mark.usefixtures("empty_cache_and_fake_compiler")
+@pytest.mark.parametrize(("forced", "warns"), [("", True), ("torch", False)])
+def test_the_kernels_can_be_compiled_before_any_package_is_installed(forced, warns, tmp_path):
+    environment = {
+        "PYTHONPATH": str(Path(__file__).parents[2] / "services"),
+        "PACELINE_HOME": str(tmp_path),
+        "CXX": "/bin/false",
+    }
+    command = [sys.executable, "-S", "-m", "paceline.engine.backends.cpu.compilation"]
+    done = subprocess.run(
+        command, env=environment | {native.KERNELS_ENV: forced}, capture_output=True, text=True, check=True
+    )
+    assert ("warning: cannot build the kernels" in done.stderr) is (warns and bool(native.variants()))
+
+
 def test_only_the_first_load_announces_a_compilation(capsys):
     capsys.readouterr()
     fallback_reason()

@@ -188,6 +188,8 @@ class RouterConfig(ServiceConfig):
     affinity: bool = True
     """Route a session to the verifier that recently computed its prompt prefix, unless that verifier's extra load
     outweighs the saving."""
+    affinity_prefixes: int = Field(65_536, ge=1)
+    """Number of prompt prefixes whose verifiers a router remembers. Each takes about 200 bytes."""
     affinity_redis: str = ""
     """Redis or Valkey URL through which routers share prefix locations (redis://, rediss:// or unix://, with any
     credentials). If empty, each router uses only its own history."""

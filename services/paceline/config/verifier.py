@@ -53,6 +53,9 @@ class CacheConfig(StrictConfig):
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
     from memory (`back`). A verifier that drains also writes its latest prompts."""
+    tracked_blocks: int = Field(65_536, ge=1)
+    """Number of blocks that are remembered as written to Redis, and to disk, so that they are not written again. Each
+    takes about 200 bytes."""
 
 
 class VllmConfig(StrictConfig):

@@ -46,7 +46,8 @@ def _thinned(keys: Sequence[bytes]) -> list[bytes]:
 class Affinity:
     """An LRU map from prefix hash to the verifiers that recently received the prefix."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_prefixes: int = MAX_PREFIXES) -> None:
+        self._max_prefixes = max_prefixes
         self._verifiers: OrderedDict[Hashable, tuple[str, ...]] = OrderedDict()  # addresses, newest last
 
     def record(self, keys: Sequence[bytes], address: str) -> None:
@@ -57,7 +58,7 @@ class Affinity:
         for key in keys:
             self._verifiers[key] = _with_newest(self._verifiers.get(key, ()), address)
             self._verifiers.move_to_end(key)
-        while len(self._verifiers) > MAX_PREFIXES:
+        while len(self._verifiers) > self._max_prefixes:
             self._verifiers.popitem(last=False)
 
     def cached_tokens(self, keys: Sequence[bytes], remote: Mapping[str, int] = NO_CACHED_TOKENS) -> dict[str, int]:

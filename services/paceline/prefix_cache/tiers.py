@@ -30,7 +30,6 @@ from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 
-MAX_TRACKED_KEYS = 65_536  # recently written keys tracked per store, to avoid duplicate writes
 STORE_BATCH = 4  # blocks per fetch, ramping up from 1, so that loading overlaps with use
 MEMORY_BATCH = 16  # blocks per batch from memory; the engine is blocked during each
 INITIAL_ROUND_TRIP_S = 0.002  # assumed until a store is measured
@@ -113,7 +112,9 @@ def _update_estimate(estimate: float | None, sample: float) -> float:
 class Tier:
     """A store with its latency estimate and a write queue of at most ``max_queued_bytes``."""
 
-    def __init__(self, name: str, store: Store, max_queued_bytes: int, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, name: str, store: Store, max_queued_bytes: int, max_tracked_keys: int, clock: Callable[[], float]
+    ) -> None:
         self.name = name
         self.latency = LatencyModel()
         self.counts = TierCounts()
@@ -124,6 +125,7 @@ class Tier:
         self._refused_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
+        self._max_tracked_keys = max_tracked_keys
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None means delete
         self._queued_bytes = 0
         self._max_queued_bytes = max_queued_bytes
@@ -220,7 +222,7 @@ class Tier:
 
     def mark_written(self, key: bytes) -> None:
         self._written[key] = None
-        if len(self._written) > MAX_TRACKED_KEYS:
+        if len(self._written) > self._max_tracked_keys:
             self._written.popitem(last=False)
 
     def mark_absent(self, keys: Iterable[bytes]) -> None:
@@ -259,6 +261,7 @@ class TieredCache:
     Args:
         stores: the stores by display name.
         max_queued_bytes: the capacity of each store's write queue.
+        max_tracked_keys: how many recently written keys each store remembers, to avoid duplicate writes.
         clock: returns monotonic seconds.
     """
 
@@ -269,10 +272,11 @@ class TieredCache:
         *,
         write: WritePolicy = WritePolicy.SELECTIVE,
         max_queued_bytes: int = 256 << 20,
+        max_tracked_keys: int = 65_536,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.memory = memory
-        self.tiers = [Tier(name, store, max_queued_bytes, clock) for name, store in stores.items()]
+        self.tiers = [Tier(name, store, max_queued_bytes, max_tracked_keys, clock) for name, store in stores.items()]
         self.write_policy = write
         self.max_queued_bytes = max_queued_bytes
         self.unusable = ""  # why the engine cannot use any tier, for the status

@@ -85,6 +85,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         credit=config.credit,
         cohorts=config.cohorts,
         affinity=config.affinity,
+        affinity_prefixes=config.affinity_prefixes,
         draft_ahead=config.draft_ahead,
         targets=_latency_targets(config),
     )

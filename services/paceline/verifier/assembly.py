@@ -203,7 +203,7 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
         ]
         stores["folder"] = DiskStore(folders, index=index)
     memory = MemoryTier(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
-    return TieredCache(memory, stores, write=WritePolicy(config.write))
+    return TieredCache(memory, stores, write=WritePolicy(config.write), max_tracked_keys=config.tracked_blocks)
 
 
 def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Progress) -> TieredCache | None:

@@ -3,7 +3,7 @@
 Two routers, two verifiers and two draft workers run the fake engine with tenants, budgets, the audit log and every tier
 of the prefix cache. 192 clients use the SDK and all four HTTP APIs, streamed and not; some ask for several choices, and
 some cancel. One member of each pair is only ever paused. The other begins as the last release, and is killed, paused,
-drained and upgraded. Independently, Sentinel fails Redis over. Caches are small, so that they fill early.
+drained and upgraded. Independently, Sentinel fails Redis over. Caches and tables are small, so that they fill early.
 
 The bars:
 - text, finish reason and usage equal those of a plain decoding loop, and no SDK response is lost;
@@ -12,7 +12,7 @@ The bars:
 - budgets equal the report, except for responses that lost their router;
 - each kind of fault hits work in flight;
 - memory and descriptors of every permanent process grow by under 5 % in the second half;
-- in heap snapshots, live objects outside the known bounded tables grow by at most 1 MB in that half.
+- in heap snapshots, the bounded tables have stopped growing, and other live objects grow by at most 1 MB in that half.
 
 --quick injects each kind of fault once. It ends before the caches are full, so it prints growth without judging it.
 A router's tokenizer caches 10,000 of these prompts, so the memory bar needs about 60,000 responses or more.
@@ -84,6 +84,7 @@ async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sampl
     met &= arguments.quick or growth.check_growth(halfway, end)
     heap.print_snapshots(heap_at_start, heap_halfway, heap_at_end)
     met &= arguments.quick or heap.check_leaks(heap_halfway, heap_at_end)
+    met &= arguments.quick or heap.check_tables_are_full(heap_halfway, heap_at_end)
     sessions = read_sessions(folder / "audit")
     met &= coverage.check_faults([fault for faults in plan for fault in faults], traffic.exchanges, sessions)
     met &= coverage.check_members(cluster, sessions, halfway_at)

@@ -32,6 +32,8 @@ KV_TOKENS = 32_768
 MEMORY_TIER_BYTES = 64 << 10
 CONTINUATION_TOKENS = 16_384
 AUDIT_FILE_BYTES = 8 << 20
+TABLE_ENTRIES = 2048
+FOLDER_BYTES = 64 << 20
 
 
 @dataclass(eq=False)
@@ -72,7 +74,8 @@ class Cluster:
         host = f"127.18.{number // 250}.{number % 250 + 1}"
         path = self.folder / f"{role}-{host}.yaml"
         machine = self.folder / ("permanent" if permanent else "replaceable")
-        path.write_text(json.dumps(self._config(role, host, machine)))
+        config = self._config(role, host, machine)
+        path.write_text(json.dumps(_with_small_tables(role, config) if permanent else config))
         environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
         if permanent:
             environment = heap.probed_environment(environment, self.folder)
@@ -143,6 +146,15 @@ class Cluster:
             return config | {"continuation": {"redis": url, "tokens": CONTINUATION_TOKENS}}
         config["step_tokens"] = 4096  # a wave of prompts
         return config | {"cache": {"memory_bytes": MEMORY_TIER_BYTES, "redis": url, "folder": str(machine / "cache")}}
+
+
+def _with_small_tables(role: str, config: dict[str, Any]) -> dict[str, Any]:
+    """Only for the members whose memory is measured, because the release lacks these settings."""
+    if role == "router":
+        return config | {"affinity_prefixes": TABLE_ENTRIES}
+    if role == "verifier":
+        return config | {"cache": config["cache"] | {"tracked_blocks": TABLE_ENTRIES, "folder_bytes": FOLDER_BYTES}}
+    return config
 
 
 @asynccontextmanager

@@ -14,8 +14,9 @@ from tests.acceptance.soak.probe import sitecustomize as probe
 from tests.waiting import until
 
 NUM_OWNERS = 5
-# Tables that are still filling at the end of the run. Their bounds are in docs/design/failures.md.
+# The cluster makes these tables small enough to fill in the first half. See docs/design/failures.md.
 BOUNDED_OWNERS = ("Affinity._verifiers", "Tier._written", "LocationTable._buckets", "SegmentFolder._segments")
+MAX_TABLE_GROWTH_MB = 0.2  # with their default sizes, they grow by 4 MB
 MAX_OTHER_GROWTH_MB = 1  # one request id for each response of a member would exceed it
 
 
@@ -28,12 +29,16 @@ class Snapshot(NamedTuple):
     malloc_free: int  # freed, but still part of glibc's arenas
 
     @property
+    def table_bytes(self) -> int:
+        return sum(self.live.get(owner, 0) for owner in BOUNDED_OWNERS)
+
+    @property
     def other_live_bytes(self) -> int:
         return sum(size for owner, size in self.live.items() if owner not in BOUNDED_OWNERS)
 
     def totals(self) -> dict[str, int]:
         return {
-            "bounded tables": sum(self.live.values()) - self.other_live_bytes,
+            "bounded tables": self.table_bytes,
             "other live objects": self.other_live_bytes,
             "uncollected cycles": sum(self.garbage.values()),
             "malloc, in use": self.malloc_used,
@@ -85,3 +90,8 @@ def check_leaks(halfway: Snapshots, end: Snapshots) -> bool:
         name = f"{role}: growth of other live objects in the second half, MB,"
         met &= stats.at_most(name, growth_mb, MAX_OTHER_GROWTH_MB)
     return met
+
+
+def check_tables_are_full(halfway: Snapshots, end: Snapshots) -> bool:
+    growth_mb = max(end[role].table_bytes - halfway[role].table_bytes for role in end) / 1e6
+    return stats.at_most("growth of a service's bounded tables in the second half, MB,", growth_mb, MAX_TABLE_GROWTH_MB)

@@ -108,6 +108,13 @@ async def test_the_longest_match_is_read_and_promoted_to_memory() -> None:
         assert cache.memory.match_prefix(KEYS) == 5
 
 
+def test_a_store_remembers_only_its_latest_writes() -> None:
+    [tier] = TieredCache(MemoryTier(1), {"store": DictStore(0)}, max_tracked_keys=2).tiers
+    for key in KEYS[:3]:
+        tier.mark_written(key)
+    assert [tier.wants(key) for key in KEYS[:3]] == [True, False, False]
+
+
 async def test_blocks_that_are_faster_to_recompute_are_not_read() -> None:
     slow = DictStore(6)
     async with tiers(slow=slow) as cache:

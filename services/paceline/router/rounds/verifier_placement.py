@@ -54,7 +54,7 @@ class VerifierPlacement:
         self._records = records
         self._leases = leases
         self._resume = resume  # begins the next round of a session
-        self._affinity = Affinity()
+        self._affinity = Affinity(state.policy.affinity_prefixes)
 
     def up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         """Register a new connection to a verifier. ``router_id`` identifies the connection."""

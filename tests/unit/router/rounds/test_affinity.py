@@ -22,13 +22,14 @@ def test_the_longest_common_prefix_is_remembered_by_verifier() -> None:
 
 
 def test_only_some_verifiers_and_prefixes_are_remembered() -> None:
-    known, keys = Affinity(), prefix_hashes("a", LONG[:HASH_BLOCK_TOKENS])
+    known, keys = Affinity(max_prefixes=8), prefix_hashes("a", LONG[:HASH_BLOCK_TOKENS])
     for number in range(affinity.MAX_VERIFIERS_PER_PREFIX + 2):
         known.record(keys, f"t{number}")
     assert list(known.cached_tokens(keys)) == [
         f"t{number}" for number in range(2, affinity.MAX_VERIFIERS_PER_PREFIX + 2)
     ]
-    for number in range(affinity.MAX_PREFIXES):
+    for number in range(8):
+        assert known.cached_tokens(keys)
         known.record([number.to_bytes(4, "big")], "t0")
     assert known.cached_tokens(keys) == {}
 

@@ -16,9 +16,11 @@ from paceline.config.aliases import getenv
 from paceline.engine.backends.cpu.variants import KERNELS_ENV, Variant, runnable
 from paceline.engine.hardware import processor
 from paceline.engine.loader import cache_folder, subprocesses
+from paceline.runtime.programs.reminders import Reminders
 from paceline.types.errors import Unavailable
 
 _LIBRARY = "kernels.so"
+_MAX_SILENCE_S = 10.0
 
 
 def compiled_library(variant: Variant, announce: Callable[[str], None]) -> Path:
@@ -55,7 +57,8 @@ def main() -> None:
     if not candidates:
         return
     try:
-        compiled_library(candidates[0], _print)
+        with Reminders(_print, "compiling the kernels", _MAX_SILENCE_S) as report:
+            compiled_library(candidates[0], report)
     except Unavailable as error:  # not fatal, because the engine also runs without the kernels
         _print(f"warning: {error}")
 

@@ -31,6 +31,7 @@ BLOCK_MATMUL_REVISION = "1"  # likewise, for models with block-quantised weights
 
 # Contraction and reassociation are off, so that arithmetic runs exactly as written.
 _FLAGS = ("-std=c++17", "-O3", "-ffp-contract=off", "-fopenmp", "-fPIC")
+_SLOWEST_SOURCES = ("quantised", "matmul", "attention", "draw")  # compiled first, so that no core idles at the end
 _MAX_COMPILERS = 4  # each takes up to half a gigabyte
 _V3 = frozenset({"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 _V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
@@ -70,13 +71,12 @@ class Variant:
         The library links no OpenMP runtime, so that it uses the one torch has loaded, under whatever name.
         """
         sources = sorted(SOURCES.glob("*.cpp"))
-        objects = [str(target.with_name(f"{source.stem}.o")) for source in sources]
-        commands = [
-            [compiler, *_FLAGS, *self.flags, "-c", str(s), "-o", o] for s, o in zip(sources, objects, strict=True)
-        ]
+        objects = {source: str(target.with_name(f"{source.stem}.o")) for source in sources}
+        slowest_first = sorted(sources, key=lambda source: source.stem not in _SLOWEST_SOURCES)
+        commands = [[compiler, *_FLAGS, *self.flags, "-c", str(path), "-o", objects[path]] for path in slowest_first]
         with ThreadPoolExecutor(min(_MAX_COMPILERS, os.cpu_count() or 1)) as pool:
             list(pool.map(run, commands))
-        run([compiler, "-shared", *objects, "-o", str(target)])
+        run([compiler, "-shared", *objects.values(), "-o", str(target)])
 
 
 VARIANTS = (  # best first
