@@ -1,8 +1,9 @@
 # Regression limits, by report and by a figure's label. The first pattern that matches applies, in the direction of the
 # figure's goal. Only the limit decides --check. It fits the command in the report's first line; --quick ignores it.
 #
-# A limit starts from the worst figure in the last report of each processor, including those in git's history, unless
-# the workload or the mechanism has changed since. It adds a margin for noise, and is rounded outwards:
+# A figure that depends on the processor has a limit for each one that it was measured on, and one for `other` ones.
+# A limit starts from that processor's last report, and otherwise from the worst of them, including those in git's
+# history. It adds a margin for noise, and is rounded outwards:
 #
 #   none    counts of right answers
 #   2 %     deterministic figures, or one point if they are differences of percentages
@@ -10,6 +11,8 @@
 #   15 %    ratios of times, or less if that is 5 % beyond the worse end of their interval
 #   50 %    tail latencies, errors of estimates, and the memory of small processes
 #   100 %   absolute times, and the time of a cache hit as a share of a prefill
+#
+# The limit of a speedup that the docs claim stays above 1 on every processor, whatever the margin.
 #
 # A figure without an entry must meet its goal. Those are correctness conditions, promised bounds such as the time of a
 # failover, and figures that no report has. Tighten a limit when you store a better report. Another kind of processor
@@ -49,7 +52,7 @@ agent_loop:
 ahead_pinned:
   "hit rate, greedy": 0.52
   "hit rate at *": 0.46
-  "speedup over *": 0.87
+  "speedup over *": 0.93
 
 ahead_shared:
   "speedup over *": 0.86
@@ -180,13 +183,16 @@ families_qwen3_5_4b:
   "*, prefill, *": 2.42
   "*, idle memory *": 1.01
 
+first_run:
+  "time relative to *": 0.6
+  "longest silence *": 22
+
 gemma:
   "speed as a multiple *": 1.62
 
 gguf_families:
   "qwen3_5_moe, Q4_K_M, *": 0.2
   "qwen3_next, Q4_K_M, *": 0.13
-  "gpt_oss, Q4_K_M, *": 0.8
   "qwen3_next, share of equal *": 0.8
 
 learn_shift:
@@ -279,7 +285,7 @@ native_peers_demo:
   "plain decoding *": 0.69
 
 native_peers_everyday_q4_k_m: &everyday_peers
-  "speed as a multiple *": 1.38
+  "speed as a multiple *": {Intel Skylake: 2.28, AMD Zen 3: 1.38, other: 1.02}  # the peers are faster with VNNI
 
 native_peers_everyday_q4_k_m_zen3: *everyday_peers
 
@@ -307,6 +313,8 @@ pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
   "sessions per message": 10
 
 pace_plain:
+  "concurrency 1, speculation off, this / baseline, *": 0.98
+  "concurrency 1, *, this / baseline, *": 0.92
   "*, this / baseline, *": 0.86
   "concurrency 1, speculation off, *": 0.88
   "concurrency 1, speculation auto, *": 0.79
@@ -374,7 +382,7 @@ pair_everyday_bf16: &bf16
   "median speedup": 1.31
   "speedup of the slowest *": 0.94
   "speed as a multiple of the release's": 0.96
-  "speed relative to the last release": 0.97
+  "speed relative to the last release": 1.01
   "accepted length *": 1.07  # from Q4_K_M
 
 pair_everyday_bf16_speedup: *bf16
@@ -394,9 +402,9 @@ pair_everyday_q4_k_m: &q4_k_m
   "3 rows *": 1.51
   "4 rows *": 1.54
   "median speedup": 1.07
-  "speedup of the slowest *": 0.78
+  "speedup of the slowest *": 0.9
   "speed as a multiple of the release's": 1.06
-  "speed relative to the last release": 0.99
+  "speed relative to the last release": 1.01
   "accepted length *": 1.07
 
 pair_everyday_q4_k_m_speedup: *q4_k_m
@@ -465,7 +473,8 @@ simulator:
   "demo, *": 0.2
 
 speedup:
-  "median speedup over plain decoding": 0.98  # from 1.16 on Zen 3, which lacks AVX-512
+  # A verify step costs more with AVX2: Zen 3 has always given 1.13 to 1.16.
+  "median speedup over plain decoding": {Intel Skylake: 1.22, AMD Zen 3: 1.05, other: 1.02}
   "speedup on the worst prompt": 0.87
   "τ of *, mean over sets": 1.79
   "τ of *, minimum over sets": 1.51

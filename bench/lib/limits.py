@@ -1,4 +1,4 @@
-"""Finds a figure's regression limit in ``bench/limits.yaml``, by the report being written and the figure's label."""
+"""Finds a figure's regression limit in ``bench/limits.yaml``, by the report, the figure's label and the processor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from pathlib import Path
 
 import yaml
 
+OTHER_PROCESSORS = "other"
 _FILE = Path(__file__).parents[1] / "limits.yaml"
+
+Entry = float | Mapping[str, float]  # one limit for all processors, or one for each
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,8 +30,20 @@ _stack = [Limits({})]  # not a context variable, because compute threads judge f
 
 
 @cache
-def by_report() -> dict[str, dict[str, float]]:
+def by_report() -> dict[str, dict[str, Entry]]:
     return dict(yaml.safe_load(_FILE.read_text(encoding="utf-8")))
+
+
+def of_report(name: str, processor: str, *, enforced: bool = True) -> Limits:
+    """Return the limits of a report on a processor, which is named as in ``bench.lib.processors``."""
+    entries = by_report().get(name, {})
+    return Limits({pattern: _on_processor(entry, processor) for pattern, entry in entries.items()}, enforced)
+
+
+def _on_processor(entry: Entry, processor: str) -> float:
+    if isinstance(entry, Mapping):
+        return entry.get(processor, entry[OTHER_PROCESSORS])
+    return entry
 
 
 def current() -> Limits:

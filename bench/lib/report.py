@@ -16,8 +16,10 @@ from contextlib import contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TextIO
 
+from paceline.engine.hardware import processor
+
 from bench import catalogue
-from bench.lib import limits, machine
+from bench.lib import limits, machine, processors
 from bench.lib.arguments import parse
 
 RESULTS = Path(__file__).parents[1] / "results"
@@ -38,7 +40,7 @@ def benchmark_run(
 @contextmanager
 def reporting(name: str, arguments: Namespace, results: Path = RESULTS) -> Iterator[None]:
     """Judge the block's figures by the limits of the report ``name``. With ``--report``, store its output as that."""
-    own_limits = limits.Limits(limits.by_report().get(name, {}), enforced=not arguments.quick)
+    own_limits = limits.of_report(name, processors.short_name(processor().name), enforced=not arguments.quick)
     with limits.applying(own_limits), tee_stdout(report_path(name, results)) if arguments.report else nullcontext():
         yield
 

@@ -3,9 +3,10 @@
 Qwen's models have two value heads for each key head, and an MTP head. After several prefixes of one text, the
 log probabilities of llama.cpp's likeliest tokens are compared with ours.
 
-Bar: their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in Q4_K_M and MXFP4, where
-the two programs round activations differently. One misplaced tensor gives about 1. A near-tie between two experts does
-too, but after one prefix only. In F16, both programs' MTP heads propose the same three tokens.
+Bar: at the median prefix, their RMS difference is at most 0.02 of the logits' standard deviation in F16, and 0.1 in
+Q4_K_M and MXFP4, where the two programs round activations differently. One misplaced tensor gives about 1. So does a
+near-tie between two experts, which may happen after one prefix. In F16, both programs' MTP heads propose the same
+three tokens.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ import re
 import sys
 import tempfile
 from pathlib import Path
+from statistics import median
 
 import torch
 import transformers
@@ -34,6 +36,7 @@ from tests.congruence.test_mtp_head import STEPS, served_logits
 
 FAMILIES = (*hybrids.FAMILIES, *gemma4_and_gpt_oss.FAMILIES)
 BARS = {"F16": 0.02, "Q4_K_M": 0.1}
+OUTLIER = 0.5
 TOKENS = random_tokens(1, 200, 100_000)
 PREFIXES = (1, 2, 5, 40, 130, 200)
 TOP_TOKENS = 50
@@ -110,7 +113,9 @@ def main():
                 file = converted(str(folder), gguf_type)
                 errors = asyncio.run(relative_errors(file))
                 print(f"{family}, {gguf_type}, by prefix:", *(f"{error:.2g}" for error in errors))
-                met &= stats.at_most(f"{family}, {gguf_type}, relative error", rms(errors), bar)
+                met &= stats.at_most(f"{family}, {gguf_type}, median relative error", median(errors), bar)
+                outliers = sum(error > OUTLIER for error in errors)
+                met &= stats.at_most(f"{family}, {gguf_type}: prefixes with an error over {OUTLIER}", outliers, 1)
                 if has_head(resolver.fetch(file)) != has_head(folder):
                     print(f"{family}, {gguf_type}: the MTP head was lost")
                     met = False

@@ -136,7 +136,6 @@ def empty_cache_and_fake_compiler(monkeypatch, tmp_path):
     native.load.cache_clear()
 
 
-@pytest.mark.usefixtures("empty_cache_and_fake_compiler")
 @pytest.mark.parametrize(("forced", "warns"), [("", True), ("torch", False)])
 def test_the_kernels_can_be_compiled_before_any_package_is_installed(forced, warns, tmp_path):
     environment = {
@@ -151,6 +150,7 @@ def test_the_kernels_can_be_compiled_before_any_package_is_installed(forced, war
     assert ("warning: cannot build the kernels" in done.stderr) is (warns and bool(native.variants()))
 
 
+@pytest.mark.usefixtures("empty_cache_and_fake_compiler")
 def test_only_the_first_load_announces_a_compilation(capsys):
     capsys.readouterr()
     fallback_reason()

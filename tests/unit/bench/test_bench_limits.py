@@ -5,7 +5,7 @@ import re
 import pytest
 
 from bench.catalogue import RUNS
-from bench.lib import limits, stats
+from bench.lib import limits, processors, stats
 from bench.lib.arguments import base_parser
 from bench.lib.limits import Limits
 from bench.lib.report import RESULTS, benchmark_run
@@ -13,6 +13,9 @@ from bench.speculation.ablation.parts import judge
 
 NUMBER = r"-?[\d.]+(?:e[-+]\d+)?"
 FIGURE = re.compile(rf"bar: (?P<label>.*) (?P<bound>at least|at most) {NUMBER}: (?P<value>{NUMBER})")
+SPEEDUP = re.compile(r"speedup(?! of the slowest)|speed (as a multiple|relative to)|default / off|default decoding")
+CLAIMED_SPEEDUP = 1.1  # the docs call less than this no gain
+DEMO_SPEEDUP = "median speedup over plain decoding"
 TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_loop words it
 
 
@@ -55,9 +58,34 @@ def test_limits_belong_to_runs():
     assert [name for name in limits.by_report() if not name.startswith(tuple(RUNS))] == []
 
 
+def test_a_processor_without_a_limit_of_its_own_gets_that_of_the_others():
+    found = [limits.of_report("speedup", name).find(DEMO_SPEEDUP) for name in ("Intel Skylake", "AMD Zen 3", "new")]
+    assert found[0] > found[1] > found[2] > 1
+
+
+def test_limits_name_known_processors_and_the_others():
+    for entries in limits.by_report().values():
+        for entry in entries.values():
+            if isinstance(entry, dict):
+                assert set(entry) - processors.KNOWN == {limits.OTHER_PROCESSORS}
+
+
+@pytest.mark.parametrize("processor", [*sorted(processors.KNOWN), limits.OTHER_PROCESSORS])
+def test_no_limit_accepts_losing_a_whole_speedup(processor):
+    accepted = []
+    for report in RESULTS.glob("*.txt"):
+        own = limits.of_report(report.stem, processor)
+        for figure in FIGURE.finditer(report.read_text()):
+            is_speedup = figure["bound"] == "at least" and SPEEDUP.search(figure["label"])
+            limit = own.find(figure["label"])
+            if is_speedup and float(figure["value"]) >= CLAIMED_SPEEDUP and limit is not None and limit <= 1:
+                accepted.append(f"{report.stem}: {figure['label']}")
+    assert accepted == []
+
+
 @pytest.mark.parametrize("report", sorted(RESULTS.glob("*.txt")), ids=lambda report: report.stem)
 def test_a_stored_report_is_within_its_limits(report):
-    own = Limits(limits.by_report().get(report.stem, {}))
+    own = limits.of_report(report.stem, processors.short_name(report.read_text().splitlines()[2]))
     heading = ""
     for line in TURNS.sub(r"right turns at least 5: \1", report.read_text()).splitlines():
         figure = FIGURE.match(line)

@@ -8,15 +8,9 @@ from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 
+from bench.lib import processors
 from tools.docs.markdown import enumeration
 
-_PROCESSORS = {
-    "6 85 4": "Intel Skylake",
-    "6 106 6": "Intel Ice Lake",
-    "25 1 1": "AMD Zen 3",
-    "25 17 1": "AMD Zen 4",
-    "26 2 1": "AMD Zen 5",
-}  # by family, model and stepping, since virtual machines hide the product name
 _NUMBER = r"-?\d(?:,?\d)*(?:\.\d+)?(?:e[-+]\d+)?"
 _FIGURE = re.compile(
     rf"(?:[^\n]*? at (?:least|most) (?P<goal>{_NUMBER})(?=:))?+:? *"  # the rest of a bar's label
@@ -108,8 +102,7 @@ class Reports:
         _, commit, machine, body = (self._folder / f"{name}.txt").read_text(encoding="utf-8").split("\n", 3)
         if wrong := _WRONG_OUTPUT.search(body):  # the pages say that no output differed
             raise ValueError(f"the report {name} cannot be quoted: {wrong[0]}")
-        processor = machine.partition(",")[0]
-        processor = _PROCESSORS.get(" ".join(processor.split()[-3:]), processor)
+        processor = processors.short_name(machine)
         self._origins[name] = _Origin(processor, re.sub(r"(\w{8})\w+", r"\1", commit.partition(",")[0]))
         return Excerpt(name, body).after(*landmarks)
 
