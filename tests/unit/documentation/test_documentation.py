@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import re
 import shlex
-import subprocess
 from itertools import takewhile
 from pathlib import Path
 
@@ -128,10 +127,12 @@ def test_every_guarantee_names_its_test() -> None:
             assert (ROOT / path).exists() or (ROOT / "bench/results" / path).exists(), path
 
 
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="only git can tell stored reports from those of local runs")
-def test_every_stored_report_is_quoted_or_cited() -> None:
-    paths = subprocess.check_output(["git", "ls-files", "bench/results"], cwd=ROOT, text=True).split()
-    quoted = re.findall(r"`(\w+)`", (DOCS / "benchmarks.md").read_text())
-    cited = [name for page in PAGES for name in re.findall(r"(\w+)\.txt`", page.read_text())]
-    assert paths
-    assert {Path(path).stem for path in paths} - {*quoted, *cited} == set()
+def test_the_benchmarks_page_names_only_stored_reports() -> None:
+    parentheses = re.findall(r"\((`\w+`(?:,\s+`\w+`)*)\)", (DOCS / "benchmarks.md").read_text())
+    names = {name for group in parentheses for name in re.findall(r"\w+", group)}
+    assert "ahead_pinned" in names
+    assert names - {path.stem for path in (ROOT / "bench/results").iterdir()} == set()
+
+
+def test_every_stored_report_belongs_to_a_benchmark() -> None:
+    assert [path.name for path in (ROOT / "bench/results").iterdir() if not path.name.startswith(tuple(RUNS))] == []

@@ -18,13 +18,9 @@ against a peer: 1.22 (0.9–1.4); pairs at most 6 minutes apart
 
 @pytest.fixture
 def reports(tmp_path):
-    for name, commit, processor in (
-        ("first", "0123456789ab", "AMD EPYC 25 17 1"),
-        ("same", "0123456789ab", "AMD EPYC 25 17 1"),
-        ("edited", "0123456789ab with changes", "AMD EPYC 25 17 1"),
-        ("elsewhere", "0123456789ab", "Novel 1 2 3"),
-    ):
-        header = f"python -m bench {name} --cases plain\ncommit {commit}, 2026-01-01\n{processor}, 2 CPUs\n"
+    processors = {"first": "AMD EPYC 25 17 1", "same": "AMD EPYC 25 17 1", "elsewhere": "Novel 1 2 3"}
+    for name, processor in processors.items():
+        header = f"python -m bench {name} --cases plain\ncommit 0123456789ab, 2026-01-01\n{processor}, 2 CPUs\n"
         (tmp_path / f"{name}.txt").write_text(header + BODY, encoding="utf-8")
     return Reports(tmp_path)
 
@@ -34,7 +30,7 @@ def reports(tmp_path):
     [
         (["plain"], "8.25 (7.93–8.3)"),
         (["bar:"], "1.11"),
-        (["32 streams", "speed"], "0.955 [0.86, 1.07] **(goal: 0.97)**"),
+        (["32 streams", "speed"], "0.955 [0.86, 1.07]"),
         (["responses"], "100,000"),
         (["a peer"], "1.22 (0.9–1.4)"),
     ],
@@ -64,20 +60,14 @@ def test_a_run_with_wrong_output_is_not_quoted(reports, tmp_path):
 def test_a_caption_covers_the_reports_read_since_the_last_one(reports):
     reports.read("first")
     reports.read("same")
-    assert reports.caption() == "Measured on AMD Zen 4 at commit 01234567 (`first`, `same`)."
+    assert reports.caption() == "Reports: `first`, `same` (AMD Zen 4)."
     reports.read("elsewhere")
-    assert reports.caption() == "Measured on Novel 1 2 3 at commit 01234567 (`elsewhere`)."
-
-
-def test_a_caption_tells_edited_code_from_its_commit(reports):
-    reports.read("first")
-    reports.read("edited")
-    assert "01234567 (`first`); AMD Zen 4 at commit 01234567 with changes (`edited`)" in reports.caption()
+    assert reports.caption() == "Reports: `elsewhere` (Novel 1 2 3)."
 
 
 def test_every_processor_behind_a_plot_is_named(reports):
     reports.read("first")
-    reports.read("edited")
+    reports.read("same")
     assert reports.processors() == "AMD Zen 4"
     reports.read("elsewhere")
     assert reports.processors() == "AMD Zen 4 and Novel 1 2 3"

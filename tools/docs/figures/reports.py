@@ -13,9 +13,8 @@ from tools.docs.markdown import enumeration
 
 _NUMBER = r"-?\d(?:,?\d)*(?:\.\d+)?(?:e[-+]\d+)?"
 _FIGURE = re.compile(
-    rf"(?:[^\n]*? at (?:least|most) (?P<goal>{_NUMBER})(?=:))?+:? *"  # the rest of a bar's label
+    rf"(?:[^\n]*? at (?:least|most) {_NUMBER}(?=:))?+:? *"  # the rest of a bar's label
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
-    r"(?P<missed> MISSED)?"
 )
 _LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
 _TABLE_ROW = re.compile(r"[^:]+ \d+\.\d+")
@@ -30,7 +29,7 @@ class MissingFigureError(Exception):
 class Excerpt:
     """A report from some point on.
 
-    Its text form is the figure at that point, with its interval or range, and with its goal if it missed that.
+    Its text form is the figure at that point, with its interval or range.
     """
 
     name: str
@@ -46,7 +45,7 @@ class Excerpt:
 
     def if_measured(self, landmark: str) -> str:
         """Return the figure of a measure that a run may leave out."""
-        return str(self.after(landmark)) if landmark in self.text else "not measured"
+        return self.after(landmark).value if landmark in self.text else "not measured"
 
     def ratios(self, side: str, baseline: str) -> list[float]:
         """Divide one column of the report's table of tokens per second by another."""
@@ -74,9 +73,6 @@ class Excerpt:
         return self._part("low")
 
     def __str__(self) -> str:
-        match = _FIGURE.match(self.text)
-        if match and match["missed"]:
-            return f"{self._part('figure')} **(goal: {self._part('goal')})**"
         return self._part("figure")
 
     def _part(self, name: str) -> str:
@@ -86,38 +82,31 @@ class Excerpt:
         return _LARGE_NUMBER.sub(lambda number: f"{float(number[0]):.0f}", match[name])
 
 
-@dataclass(frozen=True, slots=True)
-class _Origin:
-    processor: str
-    commit: str
-
-
 class Reports:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._origins: dict[str, _Origin] = {}  # of the reports read since the last caption
+        self._processors: dict[str, str] = {}  # by report, for those read since the last caption
 
     def read(self, name: str, *landmarks: str) -> Excerpt:
         """Return what follows the landmarks, which are searched in order below the header."""
-        _, commit, machine, body = (self._folder / f"{name}.txt").read_text(encoding="utf-8").split("\n", 3)
+        _, _, machine, body = (self._folder / f"{name}.txt").read_text(encoding="utf-8").split("\n", 3)
         if wrong := _WRONG_OUTPUT.search(body):  # the pages say that no output differed
             raise ValueError(f"the report {name} cannot be quoted: {wrong[0]}")
-        processor = processors.short_name(machine)
-        self._origins[name] = _Origin(processor, re.sub(r"(\w{8})\w+", r"\1", commit.partition(",")[0]))
+        self._processors[name] = processors.short_name(machine)
         return Excerpt(name, body).after(*landmarks)
 
     def is_stored(self, name: str) -> bool:
         return (self._folder / f"{name}.txt").exists()
 
     def caption(self) -> str:
-        """Name the processor and commit of each report read since the last caption."""
+        """Name each report read since the last caption, and its processor."""
         groups: dict[str, list[str]] = {}
-        for name, origin in self._origins.items():
-            groups.setdefault(f"{origin.processor} at {origin.commit}", []).append(f"`{name}`")
-        self._origins.clear()
-        sources = "; ".join(f"{origin} ({', '.join(names)})" for origin, names in groups.items())
-        return textwrap.fill(f"Measured on {sources}.", 140)
+        for name, processor in self._processors.items():
+            groups.setdefault(processor, []).append(f"`{name}`")
+        self._processors.clear()
+        sources = "; ".join(f"{', '.join(names)} ({processor})" for processor, names in groups.items())
+        return textwrap.fill(f"Reports: {sources}.", 140)
 
     def processors(self) -> str:
         """Name the processors of the reports read since the last caption."""
-        return enumeration(sorted({origin.processor for origin in self._origins.values()}))
+        return enumeration(sorted(set(self._processors.values())))
