@@ -46,7 +46,7 @@ class CacheConfig(StrictConfig):
     """Folder of the disk tier, which verifiers can share. Empty disables it."""
     more_folders: tuple[str, ...] = ()
     """Additional folders on other disks. Blocks are spread over all folders."""
-    folder_bytes: int = Field(16 << 30, ge=1 << 26)
+    folder_bytes: int = Field(16 << 30, ge=1 << 24)
     """Maximum size of each folder."""
     ttl_s: float | None = Field(None, gt=0, le=1e9)
     """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
