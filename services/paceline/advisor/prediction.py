@@ -6,14 +6,13 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from paceline.advisor.advice import CandidatePrediction, Capacity, DrafterOption, Estimate, KindSummary, LoadPrediction
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simulate
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
 from paceline.advisor.workload import traffic_weights
 from paceline.engine.loader.footprint import Footprint
-from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange
+from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, RoundCounts
 
 # Standard deviations of the logarithm of a gain.
 MEASURED_COST_ERROR = 0.07  # covers what the simulation leaves out; a higher measured timing noise replaces it
@@ -25,30 +24,37 @@ _Z = statistics.NormalDist().inv_cdf(0.975)
 ASSUMED_ACCEPTANCE = 0.55
 ASSUMED_COST_SHARE = 0.15  # of a verify step, for two layers and the LM head
 
+_CountsByLength = dict[int, list[RoundCounts]]  # for each draft length, the rounds of each exchange
+
 
 def estimate_gain(
     plain_s: Sequence[float], speculative_s: Sequence[float], cost_error: float, weights: Sequence[float] = ()
 ) -> Estimate:
     """Return the ratio of total times. Its interval covers the choice of prompts (delta method) and the step costs."""
     weights = weights or [1.0] * len(plain_s)
-    plain_mean, speculative_mean = statistics.fmean(plain_s, weights), statistics.fmean(speculative_s, weights)
-    prompts = zip(weights, plain_s, speculative_s, strict=True)
-    squares = sum((weight * (a / plain_mean - b / speculative_mean)) ** 2 for weight, a, b in prompts)
-    margin = _Z * math.sqrt((squares + (max(weights) * PROMPT_SPREAD) ** 2) / sum(weights) ** 2 + cost_error**2)
+    plain_mean = statistics.fmean(plain_s, weights)
+    speculative_mean = statistics.fmean(speculative_s, weights)
     gain = plain_mean / speculative_mean
+
+    # A prompt adds to the variance if it takes different shares of the two sides' time.
+    squares = 0.0
+    for weight, plain, speculative in zip(weights, plain_s, speculative_s, strict=True):
+        deviation = plain / plain_mean - speculative / speculative_mean
+        squares += (weight * deviation) ** 2
+    squares += (max(weights) * PROMPT_SPREAD) ** 2
+    prompt_variance = squares / sum(weights) ** 2
+
+    margin = _Z * math.sqrt(prompt_variance + cost_error**2)  # of the gain's logarithm
     return Estimate(gain, gain * math.exp(-margin), gain * math.exp(margin))
 
 
 def summarise_kinds(exchanges: Sequence[Exchange]) -> tuple[KindSummary, ...]:
-    return tuple(
-        KindSummary(
-            kind,
-            len(indices),
-            statistics.fmean(len(exchanges[index].prompt) for index in indices),
-            statistics.fmean(len(exchanges[index].output) for index in indices),
-        )
-        for kind, indices in _indices_by_kind(exchanges).items()
-    )
+    summaries = []
+    for kind, indices in _indices_by_kind(exchanges).items():
+        prompt_tokens = statistics.fmean(len(exchanges[index].prompt) for index in indices)
+        output_tokens = statistics.fmean(len(exchanges[index].output) for index in indices)
+        summaries.append(KindSummary(kind, len(indices), prompt_tokens, output_tokens))
+    return tuple(summaries)
 
 
 def _indices_by_kind(exchanges: Sequence[Exchange]) -> dict[str, list[int]]:
@@ -89,42 +95,71 @@ class Predictor:
         return tuple(self._capacity(item.streams, item.durations_s) for item in self._baselines.values())
 
     def predict(self, candidate: DrafterOption, drafter: ScoredDrafter, size: Footprint) -> CandidatePrediction:
-        exchanges, recording = self._deployment.exchanges, drafter.recording
-        counts = {
-            k: [recording.count_rounds(index, k) for index in range(len(exchanges))]
-            for k in range(1, recording.max_draft_tokens + 1)
-        }
-        cost_error = max(self._cost_error, drafter.times.noise if drafter.times else 0.0)
-        gain_of = partial(estimate_gain, cost_error=cost_error)
-        overall_gain = partial(gain_of, weights=traffic_weights(exchanges))
-        loads = []
-        for streams, baseline in self._baselines.items():
-            durations_s, fixed_plain_s = simulate(self._deployment, drafter, streams), baseline.fixed.plain()
-            by_kind = {
-                kind: gain_of([baseline.durations_s[at] for at in indices], [durations_s[at] for at in indices])
-                for kind, indices in _indices_by_kind(exchanges).items()
-            }
-            by_k = {k: overall_gain(fixed_plain_s, baseline.fixed.speculative(drafter, counts[k])) for k in counts}
-            gain = overall_gain(baseline.durations_s, durations_s)
-            loads.append(LoadPrediction(self._capacity(streams, durations_s, size), gain, by_kind, by_k))
-        total = self._deployment.total
-        num_tokens = total(len(exchange.output) - 1 for exchange in exchanges)
-        lengths = {
-            k: max(1.0, num_tokens / max(1, total(item.rounds for item in rounds))) for k, rounds in counts.items()
-        }
-        return CandidatePrediction(candidate, lengths, tuple(loads))
+        counts = self._round_counts(drafter)
+        loads = [self._predict_load(baseline, drafter, size, counts) for baseline in self._baselines.values()]
+        return CandidatePrediction(candidate, self._accepted_lengths(counts), tuple(loads))
 
     def trained_drafter_gain(self, streams: int) -> float:
-        fixed, total = self._baselines[streams].fixed, self._deployment.total
-        lengths = range(1, MAX_DRAFT_TOKENS)
-        return total(fixed.plain()) / min(
-            total(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in lengths
+        """Return the gain of a drafter that has yet to be trained, at its best draft length."""
+        fixed = self._baselines[streams].fixed
+        total = self._deployment.total
+        fastest_s = min(
+            total(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in range(1, MAX_DRAFT_TOKENS)
         )
+        return total(fixed.plain()) / fastest_s
+
+    def _round_counts(self, drafter: ScoredDrafter) -> _CountsByLength:
+        recording = drafter.recording
+        indices = range(len(self._deployment.exchanges))
+        lengths = range(1, recording.max_draft_tokens + 1)
+        return {k: [recording.count_rounds(index, k) for index in indices] for k in lengths}
+
+    def _accepted_lengths(self, counts: _CountsByLength) -> dict[int, float]:
+        total = self._deployment.total
+        # The prefill yields each answer's first token.
+        num_tokens = total(len(exchange.output) - 1 for exchange in self._deployment.exchanges)
+        lengths = {}
+        for k, by_exchange in counts.items():
+            num_rounds = max(1, total(count.rounds for count in by_exchange))
+            lengths[k] = max(1.0, num_tokens / num_rounds)
+        return lengths
+
+    def _predict_load(
+        self, baseline: _Baseline, drafter: ScoredDrafter, size: Footprint, counts: _CountsByLength
+    ) -> LoadPrediction:
+        exchanges = self._deployment.exchanges
+        weights = traffic_weights(exchanges)
+        drafter_noise = drafter.times.noise if drafter.times else 0.0
+        cost_error = max(self._cost_error, drafter_noise)
+        durations_s = simulate(self._deployment, drafter, baseline.streams)
+        gain = estimate_gain(baseline.durations_s, durations_s, cost_error, weights)
+
+        by_kind = {}
+        for kind, indices in _indices_by_kind(exchanges).items():
+            plain_s = [baseline.durations_s[index] for index in indices]
+            speculative_s = [durations_s[index] for index in indices]
+            by_kind[kind] = estimate_gain(plain_s, speculative_s, cost_error)
+
+        # Fixed lengths have their own model of time, so they are compared with plain decoding in that model.
+        fixed_plain_s = baseline.fixed.plain()
+        by_length = {}
+        for k, by_exchange in counts.items():
+            fixed_s = baseline.fixed.speculative(drafter, by_exchange)
+            by_length[k] = estimate_gain(fixed_plain_s, fixed_s, cost_error, weights)
+
+        return LoadPrediction(self._capacity(baseline.streams, durations_s, size), gain, by_kind, by_length)
 
     def _capacity(self, streams: int, durations_s: Sequence[float], *drafter_sizes: Footprint) -> Capacity:
-        exchanges, total = self._deployment.exchanges, self._deployment.total
-        rate = streams * total(len(exchange.output) for exchange in exchanges) / total(durations_s)  # Little's law
+        exchanges = self._deployment.exchanges
+        total = self._deployment.total
+        num_tokens = total(len(exchange.output) for exchange in exchanges)
+        tokens_per_s = streams * num_tokens / total(durations_s)  # Little's law
+        price_per_million = self._hourly_price * 1e6 / (3600 * tokens_per_s)
+
+        # The longest request must fit beside typical ones.
         lengths = [len(exchange.tokens) for exchange in exchanges]
-        kv_tokens = max(lengths) + (streams - 1) * statistics.fmean(lengths, traffic_weights(exchanges))
-        memory = sum(size.weights + kv_tokens * size.kv_per_token for size in (self._target_size, *drafter_sizes))
-        return Capacity(streams, rate, self._hourly_price * 1e6 / (3600 * rate), int(memory))
+        mean_length = statistics.fmean(lengths, traffic_weights(exchanges))
+        kv_tokens = max(lengths) + (streams - 1) * mean_length
+        sizes = (self._target_size, *drafter_sizes)
+        memory_bytes = sum(size.weights + kv_tokens * size.kv_per_token for size in sizes)
+        return Capacity(streams, tokens_per_s, price_per_million, int(memory_bytes))

@@ -123,8 +123,8 @@ def test_the_recommendation_depends_on_the_load():
         ("speculate", NGRAM, 2),
         ("do not speculate", None, 0),
     ]
-    assert chosen[0].commands == ("paceline up --model 'org/big model' --draft-model org/small",)
-    assert chosen[2].commands == ("paceline up --model 'org/big model' --drafts 0",)
+    assert chosen[0].commands == ("paceline serve --model 'org/big model' --draft-model org/small",)
+    assert chosen[2].commands == ("paceline serve --model 'org/big model' --drafts 0",)
 
 
 def test_a_candidate_that_does_not_fit_is_not_recommended():

@@ -46,7 +46,7 @@ NGRAM = DrafterOption("ngram", "ngram")
 
 
 def cluster_of(words: list[str]) -> tuple[ClusterSpec, Configurations]:
-    assert words[:2] == ["paceline", "up"]
+    assert words[:2] == ["paceline", "serve"]
     fields = up.command.make_context("up", words[2:]).params
     names = fields.keys() - {"restart", "autoscale", "demo", "measure", "no_color"}
     spec = up.build_spec(**{name: fields[name] for name in names})

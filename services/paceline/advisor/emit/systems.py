@@ -30,7 +30,7 @@ class _System:
 
 _SYSTEMS = {
     "paceline": _System(
-        "Configuration for `paceline up`",
+        "Configuration for `paceline serve`",
         lambda target, candidate, _: up.write(target, candidate),
         "this release's configuration loader",
         adapts_draft_length=True,

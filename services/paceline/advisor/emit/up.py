@@ -1,4 +1,4 @@
-"""Settings for ``paceline up``."""
+"""Settings for ``paceline serve``."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def pool_command(target: Target, candidate: DrafterOption, verifiers: int, kv_to
 
 
 def _models(target: Target, candidate: DrafterOption | None) -> list[str]:
-    words = ["paceline", "up", "--model", target.model]
+    words = ["paceline", "serve", "--model", target.model]
     if target.engine == VLLM:
         words += ["--engine", VLLM]
     if target.weights:
@@ -62,7 +62,7 @@ def _parallelism(target: Target) -> list[str]:
 
 
 def write(target: Target, candidate: DrafterOption | None) -> Settings:
-    """Write a file for ``paceline up --config``. Raises Inexpressible."""
+    """Write a file for ``paceline serve --config``. Raises Inexpressible."""
     engine = {"model": portable(target.model), **engine_options(target, candidate)}
     # `up` would add the demo model's drafter or choose a draft model, unless the file clears these keys.
     verifier: dict[str, Any] = {"engine": engine, "projectors": []}
@@ -74,7 +74,7 @@ def write(target: Target, candidate: DrafterOption | None) -> Settings:
             draft["hidden"] = {"checkpoint": absolute(candidate.model), "target": engine["model"], **device}
         else:
             draft["engine"] = {"model": SELF if candidate.method == "self" else portable(candidate.model), **device}
-    start = Command(["paceline", "up", "--config", "FILE", *([] if candidate else ["--drafts", "0"])])
+    start = Command(["paceline", "serve", "--config", "FILE", *([] if candidate else ["--drafts", "0"])])
     router = {} if candidate else {"router": {"default_draft_tokens": 0}}  # in case --drafts is left out
     return Settings(as_yaml({"verifier": verifier, "draft": draft, **router}), ["Start it with:", start])
 

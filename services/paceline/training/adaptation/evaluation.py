@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 
 import torch
 from torch import Tensor
@@ -42,6 +43,8 @@ class Prediction:
             scores = scores / example.source.temperature
             scores = torch.where(scores.exp() >= _MIN_ODDS, scores + self.gumbel, -torch.inf)
         chosen = self.tokens.gather(1, scores.argmax(1, keepdim=True)).flatten().tolist()
+
+        # The tokenizers differ, so several draft tokens may spell one target token, and the reverse.
         verdicts: dict[int, bool] = {}
         for token, expected, span in zip(chosen, example.answer, example.spans, strict=True):
             for index in range(span.first, span.last + 1):
@@ -53,14 +56,22 @@ class Prediction:
 def predict(model: AdaptedModel, example: Example) -> Prediction:
     logits = model.logits(example.prompt, example.answer)
     top = logits.topk(min(SHORTLIST, logits.shape[1]))
-    tokens, values = top.indices.cpu(), top.values.cpu()
-    source, first = example.source, example.first_target_tokens
+    tokens = top.indices.cpu()
+    values = top.values.cpu()
+    gaps = values - values[:, :1]
+    return Prediction(example, tokens, gaps, _target_noise(example, tokens))
+
+
+def _target_noise(example: Example, tokens: Tensor) -> Tensor:
+    """Return the Gumbel noise of each candidate. It is zero where the target was greedy or in the middle of a token."""
+    source = example.source
+    first = example.first_target_tokens
     exponentials = torch.ones(tokens.shape, dtype=torch.float64)
     for row, (span, candidates) in enumerate(zip(example.spans, tokens.tolist(), strict=True)):
         if source.temperature and span.is_aligned:
             ids = candidates if first is None else [_target_token(first, token) for token in candidates]
             exponentials[row] = torch.tensor(target_exponentials(source.seed, source.choice, span.first, ids))
-    return Prediction(example, tokens, values - values[:, :1], -exponentials.log().float())
+    return -exponentials.log().float()
 
 
 def _target_token(first_target_tokens: Sequence[int], token: int) -> int:
@@ -76,7 +87,9 @@ def score(predictions: Iterable[Prediction], temperature: Callable[[Example], fl
         accepted = prediction.accepted(temperature(prediction.example))
         position = 0
         while position < len(accepted):
-            position += 1 + [*accepted[position : position + DRAFT_TOKENS], False].index(False)
+            drafted = accepted[position : position + DRAFT_TOKENS]
+            num_accepted = len(list(takewhile(bool, drafted)))
+            position += num_accepted + 1  # the target adds a token of its own
             rounds[prediction.example.source.conversation] += 1
         num_tokens += len(accepted)
     return Score(num_tokens, rounds)
@@ -106,18 +119,17 @@ class TemperatureFit:
     def without(self, scored: Example) -> float:
         """Return the temperature to score an answer at. One fitted to that answer would count noise as a gain."""
         source = scored.source
-        return self._fit(
-            [
-                example
-                for example in self._counts
-                if example.source.conversation != source.conversation and example.source.prompt != source.prompt
-            ]
-        )
+        unrelated = [
+            example
+            for example in self._counts
+            if example.source.conversation != source.conversation and example.source.prompt != source.prompt
+        ]
+        return self._fit(unrelated)
 
     def _fit(self, examples: Sequence[Example]) -> float:
-        totals = {
-            value: sum(self._counts[example][index] for example in examples)
-            for index, value in enumerate(_TEMPERATURES)
-        }
+        totals = {}
+        for index, temperature in enumerate(_TEMPERATURES):
+            totals[temperature] = sum(self._counts[example][index] for example in examples)
         enough = (1 - _TOLERANCE) * max(totals.values())
-        return min((value for value, total in totals.items() if total >= enough), key=lambda value: abs(value - 1))
+        near_best = [temperature for temperature, total in totals.items() if total >= enough]
+        return min(near_best, key=lambda temperature: abs(temperature - 1))
