@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 import yaml
-from paceline_client import AsyncClient, InvalidRequestError
+from paceline_client import AsyncClient
 
 from tests.deploy.helm import DEPLOY
 from tests.deploy.pods import Pod
@@ -101,11 +101,8 @@ async def test_routers_are_spread_scaled_restarted_and_reconfigured(tmp_path: Pa
         scaled_down = await wait_for_routers(1)
 
         async def limited() -> bool:
-            try:
-                await client.generate([0], max_tokens=3)
-            except InvalidRequestError:
-                return True
-            return False
+            response = await client.generate([0], max_tokens=3)
+            return len(response.token_ids) == 2
 
         await deploy(max_tokens_limit=2)
         await until(limited, "the new limit")
