@@ -184,7 +184,7 @@ families_qwen3_5_4b:
   "*, idle memory *": 1.01
 
 first_run:
-  "time relative to *": 0.6
+  "time relative to *": 0.5
   "longest silence *": 22
 
 gemma:
