@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-RESULTS = Path(__file__).parents[1] / "results"
+from bench.catalogue import RESULTS
+
 _MISSED = re.compile(r"^bar: (.*) MISSED", re.MULTILINE)
 
 

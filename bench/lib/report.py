@@ -19,10 +19,9 @@ from typing import TextIO
 from paceline.engine.hardware import processor
 
 from bench import catalogue
+from bench.catalogue import RESULTS
 from bench.lib import limits, machine, processors
 from bench.lib.arguments import parse
-
-RESULTS = Path(__file__).parents[1] / "results"
 
 
 @contextmanager

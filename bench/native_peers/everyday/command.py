@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import product
 
+from bench.catalogue import RESULTS
 from bench.everyday import figures
 from bench.everyday.collector import Collector
 from bench.everyday.options import (
@@ -34,7 +35,7 @@ from bench.everyday.options import (
 )
 from bench.everyday.runner import run_cases
 from bench.everyday.sides import Side
-from bench.lib import report, stats
+from bench.lib import stats
 from bench.lib.arguments import parse
 from bench.lib.failures import continuing
 from bench.native_peers.everyday import comparison
@@ -75,4 +76,4 @@ def main(argv: Sequence[str]) -> int:
             PEERS[name](arguments, weights)
         return 0
     cases = {case_name(arguments, weights): partial(_run_case, arguments, weights) for weights in arguments.formats}
-    return run_cases("native_peers", cases, arguments, argv, report.RESULTS)
+    return run_cases("native_peers", cases, arguments, argv, RESULTS)

@@ -6,13 +6,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.lib import report
+from bench.catalogue import RESULTS
 from bench.speculation.pair.auto import scenario as auto
 from bench.speculation.pair.everyday import command as everyday
 from bench.speculation.pair.runner import run_scenario
 
 
-def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
+def main(argv: Sequence[str], results: Path = RESULTS) -> int:
     if auto.FLAG in argv:
         return run_scenario(auto.SCENARIO, auto.parse_command(argv), argv, results)
     if "--sibling" in argv:

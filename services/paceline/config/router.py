@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import RedisRegistry, ServiceConfig, Tls
 from paceline.types.requests import ContentPolicy
+from paceline.types.table_sizes import AFFINITY_PREFIXES
 
 # The keys of the tables in ``text``, which this layer cannot import. Tests keep them equal.
 ToolFormatName = Literal[
@@ -188,7 +189,7 @@ class RouterConfig(ServiceConfig):
     affinity: bool = True
     """Route a session to the verifier that recently computed its prompt prefix, unless that verifier's extra load
     outweighs the saving."""
-    affinity_prefixes: int = Field(65_536, ge=1)
+    affinity_prefixes: int = Field(AFFINITY_PREFIXES, ge=1)
     """Number of prompt prefixes whose verifiers a router remembers. Each takes about 200 bytes."""
     affinity_redis: str = ""
     """Redis or Valkey URL through which routers share prefix locations (redis://, rediss:// or unix://, with any

@@ -9,6 +9,7 @@ from pydantic import Field, model_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig, WorkerConfig
 from paceline.types.params import MAX_STOP_STRING_CHARS, MAX_STOP_STRINGS
+from paceline.types.table_sizes import TRACKED_BLOCKS
 
 
 class CaptureConfig(StrictConfig):
@@ -53,7 +54,7 @@ class CacheConfig(StrictConfig):
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
     from memory (`back`). A verifier that drains also writes its latest prompts."""
-    tracked_blocks: int = Field(65_536, ge=1)
+    tracked_blocks: int = Field(TRACKED_BLOCKS, ge=1)
     """Number of blocks that are remembered as written to Redis, and to disk, so that they are not written again. Each
     takes about 200 bytes."""
 

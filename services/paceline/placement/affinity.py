@@ -14,8 +14,9 @@ from collections.abc import Hashable, Mapping, Sequence
 from functools import lru_cache
 from itertools import takewhile
 
+from paceline.types.table_sizes import AFFINITY_PREFIXES
+
 HASH_BLOCK_TOKENS = 64
-MAX_PREFIXES = 65_536
 MAX_VERIFIERS_PER_PREFIX = 4
 DENSE_BLOCKS = 32
 SPARSE_STRIDE = 8
@@ -46,7 +47,7 @@ def _thinned(keys: Sequence[bytes]) -> list[bytes]:
 class Affinity:
     """An LRU map from prefix hash to the verifiers that recently received the prefix."""
 
-    def __init__(self, max_prefixes: int = MAX_PREFIXES) -> None:
+    def __init__(self, max_prefixes: int = AFFINITY_PREFIXES) -> None:
         self._max_prefixes = max_prefixes
         self._verifiers: OrderedDict[Hashable, tuple[str, ...]] = OrderedDict()  # addresses, newest last
 

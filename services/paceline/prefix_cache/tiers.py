@@ -26,6 +26,7 @@ from paceline.prefix_cache.blocks import KEY_BYTES, Buffer, CorruptRecordError, 
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.store import Store
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.table_sizes import TRACKED_BLOCKS
 from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
@@ -272,7 +273,7 @@ class TieredCache:
         *,
         write: WritePolicy = WritePolicy.SELECTIVE,
         max_queued_bytes: int = 256 << 20,
-        max_tracked_keys: int = 65_536,
+        max_tracked_keys: int = TRACKED_BLOCKS,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.memory = memory

@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from bench.catalogue import RUNS
+from bench.catalogue import RESULTS, RUNS
 from bench.lib import limits, processors, stats
 from bench.lib.arguments import base_parser
 from bench.lib.limits import Limits
-from bench.lib.report import RESULTS, benchmark_run
+from bench.lib.report import benchmark_run
 from bench.speculation.ablation.parts import judge
 
 NUMBER = r"-?[\d.]+(?:e[-+]\d+)?"

@@ -39,9 +39,8 @@ def test_a_figure_is_the_measurement_and_not_a_number_of_its_label(reports, land
     assert str(reports.read("first", *landmarks)) == figure
 
 
-def test_a_figure_has_a_value_and_a_lower_end(reports):
-    figure = reports.read("first", "plain")
-    assert (figure.value, figure.low) == ("8.25", "7.93")
+def test_a_figure_has_a_value_without_its_interval(reports):
+    assert reports.read("first", "plain").value == "8.25"
 
 
 @pytest.mark.parametrize("landmarks", [["8 streams"], ["32 streams", "plain:"], ["64 streams"], ["tokens/s"]])

@@ -14,7 +14,7 @@ from tools.docs.markdown import enumeration
 _NUMBER = r"-?\d(?:,?\d)*(?:\.\d+)?(?:e[-+]\d+)?"
 _FIGURE = re.compile(
     rf"(?:[^\n]*? at (?:least|most) {_NUMBER}(?=:))?+:? *"  # the rest of a bar's label
-    rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(](?P<low>{_NUMBER})(?:, |–){_NUMBER}[\])])?)"
+    rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(]{_NUMBER}(?:, |–){_NUMBER}[\])])?)"
 )
 _LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
 _TABLE_ROW = re.compile(r"[^:]+ \d+\.\d+")
@@ -67,10 +67,6 @@ class Excerpt:
     @property
     def value(self) -> str:
         return self._part("value")
-
-    @property
-    def low(self) -> str:
-        return self._part("low")
 
     def __str__(self) -> str:
         return self._part("figure")

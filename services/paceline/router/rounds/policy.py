@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paceline.placement.affinity import MAX_PREFIXES
 from paceline.placement.start import LatencyTargets
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
+from paceline.types.table_sizes import AFFINITY_PREFIXES
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class RoundPolicy:
     credit: int = 128  # rounds that a verifier may run ahead of the router; 1 makes it wait for every task
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
-    affinity_prefixes: int = MAX_PREFIXES
+    affinity_prefixes: int = AFFINITY_PREFIXES
     draft_ahead: AheadMode = "auto"
     max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups
     modes: tuple[Mode, ...] = tuple(Mode)  # that the router chooses from; benchmarks fix one

@@ -23,6 +23,12 @@ _LIBRARY = "kernels.so"
 _MAX_SILENCE_S = 10.0
 
 
+def permitted_variants() -> list[Variant]:
+    """Return the variants that this processor runs and ``PACELINE_KERNELS`` allows, best first."""
+    forced = getenv(KERNELS_ENV)
+    return [variant for variant in runnable(processor().flags) if forced in {"", variant.name}]
+
+
 def compiled_library(variant: Variant, announce: Callable[[str], None]) -> Path:
     """Build the library unless it is cached. Raises Unavailable if the compiler is missing or fails."""
     compiler = shutil.which(os.environ.get("CXX", "c++"))
@@ -52,8 +58,7 @@ def _print(line: str) -> None:
 
 
 def main() -> None:
-    forced = getenv(KERNELS_ENV)
-    candidates = [variant for variant in runnable(processor().flags) if forced in {"", variant.name}]
+    candidates = permitted_variants()
     if not candidates:
         return
     try:

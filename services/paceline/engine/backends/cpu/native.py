@@ -19,7 +19,7 @@ from torch import Tensor
 
 from paceline.config.aliases import getenv
 from paceline.engine.backends.cpu import amx, openmp
-from paceline.engine.backends.cpu.compilation import compiled_library
+from paceline.engine.backends.cpu.compilation import compiled_library, permitted_variants
 from paceline.engine.backends.cpu.team import ThreadTeam
 from paceline.engine.backends.cpu.variants import AMX, KERNELS_ENV, NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.backends.interface import AUTO, FallbackReason, torch_matmuls_requested
@@ -317,7 +317,7 @@ def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kern
         return FallbackReason(f"{KERNELS_ENV}=torch disables the CPU kernels", f"unset {KERNELS_ENV}")
     if dtype != torch.bfloat16 and numerics == AUTO:
         numerics = PORTABLE
-    candidates = [v for v in variants() if numerics in {AUTO, v.numerics} and forced in {"", v.name}]
+    candidates = [variant for variant in permitted_variants() if numerics in {AUTO, variant.numerics}]
     if not candidates:
         supported = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
         requested = f"{KERNELS_ENV}={forced}" if forced else "kernels" if numerics == AUTO else f"{numerics} kernels"
