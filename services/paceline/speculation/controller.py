@@ -90,7 +90,7 @@ class ModeController:
         return other
 
     def retry(self) -> None:
-        """Try the first mode at once, because the text has become predictable."""
+        """Try the first mode at once, because the text may have become predictable."""
         self._enter(self.modes[0], is_trial=True)
 
     def observe(self, step: Measurement) -> None:

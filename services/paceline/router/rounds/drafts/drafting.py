@@ -22,6 +22,7 @@ from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.calibration import RunningCalibration
 from paceline.speculation.controller import Mode
+from paceline.speculation.steering import LOOKUP_MODELS
 from paceline.types.messages import (
     HEAD,
     DraftResult,
@@ -90,12 +91,17 @@ class Drafting:
     def _follow_choice(self, session: Session, lease: Lease, verifier: str) -> Mode:
         assert lease.drafter is not None, "every draft lease has a drafter"
         choice = session.slot.choice
+        is_new = choice is None
         if choice is None or session.rounds_on_verifier == 1:  # the load may have changed during its prefill
             choice = mode_choice(session, lease.worker, lease.drafter, self._state)
-        watch = session.prediction_watch
-        if watch is not None and choice.controller.mode is Mode.PLAIN and watch.reached(session.tokens):
-            choice.controller.retry()
-            self._state.modes[verifier].update(choice)
+        if choice.controller.mode is Mode.PLAIN:
+            # Lookups gain much or nothing, depending on the request, so earlier requests say little about this one.
+            # In a batch, requests begin so often that lookups would never rest.
+            may_repeat = is_new and choice.controller.load == 1 and lease.drafter.model_id in LOOKUP_MODELS
+            watch = session.prediction_watch
+            if may_repeat or (watch is not None and watch.reached(session.tokens)):
+                choice.controller.retry()
+                self._state.modes[verifier].update(choice)
         session.slot.follow(choice)
         return choice.mode
 
