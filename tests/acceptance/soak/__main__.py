@@ -11,7 +11,7 @@ The bars:
 - the audit log verifies, and the usage report matches each request;
 - budgets equal the report, except for responses that lost their router;
 - each kind of fault hits work in flight;
-- memory and descriptors of every permanent process grow by under 5 % in the second half;
+- memory and descriptors of every permanent process grow by at most 5 % in the second half;
 - in heap snapshots, the bounded tables have stopped growing, and other live objects grow by at most 1 MB in that half.
 
 --quick injects each kind of fault once. It ends before the caches are full, so it prints growth without judging it.

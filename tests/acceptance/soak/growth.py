@@ -15,7 +15,7 @@ from bench.lib import stats
 from tests.acceptance.soak.cluster import Cluster
 from tests.waiting import until
 
-MAX_GROWTH = 0.05
+MAX_GROWTH_PERCENT = 5
 SAMPLE_INTERVAL_S = 5.0
 SETTLE_S = 6  # longer than a dead worker stays in the registry
 
@@ -112,6 +112,6 @@ def check_growth(halfway: Footprints, end: Footprints) -> bool:
             for pid, before in halfway.items()
             if pid in end and getattr(before, field)  # a zombie has neither
         )
-        description = f"largest growth of {label} in the second half under {MAX_GROWTH:.0%}: {growth:+.1%} ({name})"
-        met &= stats.bars({description: growth < MAX_GROWTH})
+        print(f"{label} grew most in: {name}")
+        met &= stats.at_most(f"largest growth of {label} in the second half, %,", 100 * growth, MAX_GROWTH_PERCENT)
     return met
