@@ -21,7 +21,7 @@ from paceline.router.rounds.sessions.session import Phase, Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.cohorts import Cohorts
 from paceline.speculation.calibration import RunningCalibration
-from paceline.speculation.controller import Mode
+from paceline.speculation.controller import Mode, ModeController
 from paceline.speculation.steering import LOOKUP_MODELS
 from paceline.types.messages import (
     HEAD,
@@ -32,6 +32,7 @@ from paceline.types.messages import (
     TokenSource,
 )
 from paceline.types.requests import Committed
+from paceline.types.workers import DrafterInfo
 
 _PLAIN = Mode.PLAIN  # looking up an enum's member costs as much as a call
 
@@ -95,9 +96,7 @@ class Drafting:
         if choice is None or session.rounds_on_verifier == 1:  # the load may have changed during its prefill
             choice = mode_choice(session, lease.worker, lease.drafter, self._state)
         if choice.controller.mode is Mode.PLAIN:
-            # Lookups gain much or nothing, depending on the request, so earlier requests say little about this one.
-            # In a batch, requests begin so often that lookups would never rest.
-            may_repeat = is_new and choice.controller.load == 1 and lease.drafter.model_id in LOOKUP_MODELS
+            may_repeat = is_new and _tries_every_request(choice.controller, lease.drafter)
             watch = session.prediction_watch
             if may_repeat or (watch is not None and watch.reached(session.tokens)):
                 choice.controller.retry()
@@ -188,6 +187,15 @@ class Drafting:
             session.pricing.observe(verified, accepted, wait_s)
         if 0 < verified <= len(committed.confidence):
             self._calibration[committed.drafter].add(committed.confidence, verified, accepted)
+
+
+def _tries_every_request(controller: ModeController, drafter: DrafterInfo) -> bool:
+    """Lookups gain much or nothing, depending on the request, so earlier requests say little about the next."""
+    if drafter.model_id not in LOOKUP_MODELS:
+        return False
+    if controller.modes[0] is not Mode.AHEAD:  # a trial of waiting would cost a short answer too much
+        return False
+    return controller.load == 1  # in a batch, requests begin so often that lookups would never rest
 
 
 def _stop_waiting(session: Session, cohorts: Cohorts) -> None:
