@@ -106,8 +106,8 @@ cache_trace:
 
 continuation:
   "exact repeats *": 3.76
-  "near repeats *": 1.13
-  "unseen prompts, *": 0.81
+  "near repeats *": 1.31
+  "unseen prompts, *": 0.88
 
 conversation_speed:
   "*, speed relative to *": 0.85
@@ -304,11 +304,10 @@ pace_guarded:
   "*, guarded / default, *": 0.75
 
 pace_off:
-  "good drafts, 1 at *": 1.91
-  "good drafts, 16 at *": 1.38
+  "good drafts, 1 at *": 2.15
+  "good drafts, 16 at *": 1.5
   "good drafts, 64 at *": 1.02
-  "good drafts, 256 at *": 0.78
-  "*, default / off, *": 0.88
+  "*, default / off, *": 0.91
 
 pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
   "served step time *": 1.39
@@ -475,13 +474,13 @@ simulator:
   "demo, *": 0.2
 
 soak:  # the heap snapshots, which have no margin, are the check for leaks in our own code
-  "largest growth of memory *": 10  # Ray's raylet, where 1 MB is 8 %
-  "largest growth of descriptors *": 11  # a burst of requests enlarges a pool of Redis connections
+  "router: raylet: growth of memory *": 10  # 1 MB is 8 % of it
+  "verifier: growth of descriptors *": 11  # a burst of requests enlarges a pool of Redis connections
 
 speedup:
   # A verify step costs more with AVX2: Zen 3 has always given 1.13 to 1.16.
-  "median speedup over plain decoding": {Intel Skylake: 1.08, AMD Zen 3: 1.05, other: 1.02}
-  "speedup on the worst prompt": 0.85
+  "median speedup over plain decoding": {Intel Skylake: 1.22, AMD Zen 3: 1.05, other: 1.02}
+  "speedup on the worst prompt": 0.87
   "τ of *, mean over sets": 1.79
   "τ of *, minimum over sets": 1.51
   "tokens per target step *": 1.98

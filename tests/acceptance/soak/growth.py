@@ -105,13 +105,13 @@ def print_footprints(start: Footprints, halfway: Footprints, end: Footprints) ->
 
 
 def check_growth(halfway: Footprints, end: Footprints) -> bool:
+    """Judge each process by itself, so that the limit of one does not excuse the others."""
     met = True
-    for label, field in (("memory", "memory_mb"), ("descriptors", "descriptors")):
-        growth, name = max(
-            (getattr(end[pid], field) / getattr(before, field) - 1, before.name)
-            for pid, before in halfway.items()
-            if pid in end and getattr(before, field)  # a zombie has neither
-        )
-        print(f"{label} grew most in: {name}")
-        met &= stats.at_most(f"largest growth of {label} in the second half, %,", 100 * growth, MAX_GROWTH_PERCENT)
+    for pid, before in halfway.items():
+        if pid not in end or not (before.memory_mb and before.descriptors):  # a zombie has neither
+            continue
+        for label, field in (("memory", "memory_mb"), ("descriptors", "descriptors")):
+            percent = 100 * (getattr(end[pid], field) / getattr(before, field) - 1)
+            figure = f"{before.name}: growth of {label} in the second half, %,"
+            met &= stats.at_most(figure, percent, MAX_GROWTH_PERCENT)
     return met

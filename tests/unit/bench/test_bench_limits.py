@@ -17,7 +17,7 @@ SPEEDUP = re.compile(r"speedup(?! of the slowest)|speed (as a multiple|relative 
 CLAIMED_SPEEDUP = 1.1  # the docs call less than this no gain
 DEMO_SPEEDUP = "median speedup over plain decoding"
 TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_loop words it
-GROWTH = re.compile(r"second half under 5%: \+([\d.]+)%")  # as that of soak does
+GROWTH = re.compile(r"largest (growth .*) under 5%: \+([\d.]+)% \((.*)\)")  # as that of soak does
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_a_stored_report_is_within_its_limits(report):
     own = limits.of_report(report.stem, processors.short_name(report.read_text().splitlines()[2]))
     heading = ""
     text = TURNS.sub(r"right turns at least 5: \1", report.read_text())
-    text = GROWTH.sub(r"second half, %, at most 5: \1", text)
+    text = GROWTH.sub(r"\3: \1, %, at most 5: \2", text)
     for line in text.splitlines():
         figure = FIGURE.match(line)
         limit = figure and own.by_pattern.get(f"{heading}: {figure['label']}", own.find(figure["label"]))

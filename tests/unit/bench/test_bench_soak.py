@@ -10,6 +10,7 @@ import psutil
 import pytest
 from paceline.runtime.programs.process import ReadyLine
 
+from bench.lib import limits
 from bench.lib.checkout import checkout_environment
 from bench.lib.machine import ROOT
 from bench.lib.small_cluster import small_cluster
@@ -76,6 +77,12 @@ def test_a_bill_must_match_what_the_client_received():
 def test_each_process_is_judged_by_its_own_growth(memory_mb, descriptors, met):
     halfway = {1: Footprint("small", 100, 40, 0), 2: Footprint("large", 9000, 900, 0)}
     assert check_growth(halfway, halfway | {1: Footprint("small", memory_mb, descriptors, 0)}) is met
+
+
+@pytest.mark.parametrize(("name", "met"), [("router: raylet", True), ("router", False), ("verifier", False)])
+def test_the_raylets_memory_limit_excuses_no_service(name, met):
+    with limits.applying(limits.of_report("soak", limits.OTHER_PROCESSORS)):
+        assert check_growth({1: Footprint(name, 100, 40, 0)}, {1: Footprint(name, 108, 40, 0)}) is met
 
 
 def test_the_upgrade_is_in_the_first_half_and_every_other_fault_in_both():
