@@ -105,8 +105,8 @@ cache_trace:
   "conversations with one-off prompts, points over the LRU": 17.6
 
 continuation:
-  "exact repeats *": 3.76
-  "near repeats *": 1.31
+  "exact repeats *": {Intel Skylake: 3.76, AMD Zen 3: 3.14, other: 2.94}
+  "near repeats *": 1.29  # no margin, because it is already below the 1.55 that Zen 3 once gave
   "unseen prompts, *": 0.88
 
 conversation_speed:
@@ -286,13 +286,13 @@ native_peers_demo:
   "plain decoding *": 0.69
 
 native_peers_everyday_q4_k_m: &everyday_peers
-  "speed as a multiple *": {Intel Skylake: 2.28, AMD Zen 3: 1.38, other: 1.02}  # the peers are faster with VNNI
+  "speed as a multiple *": {Intel Skylake: 2.28, AMD Zen 3: 1.51, other: 1.02}  # the peers are faster with VNNI
 
-native_peers_everyday_q4_k_m_zen3: *everyday_peers
+native_peers_everyday_q4_k_m_skylake: *everyday_peers
 
 own_head:
-  "sampled, speed *": 1.62
-  "greedy, speed *": 1.57
+  "sampled, speed *": {Intel Skylake: 1.62, AMD Zen 3: 1.16, other: 1.16}
+  "greedy, speed *": {Intel Skylake: 1.57, AMD Zen 3: 1.13, other: 1.13}
   "time of a round *": 1.08
 
 pace_faults:
@@ -403,6 +403,7 @@ pair_everyday_q4_k_m: &q4_k_m
   "3 rows *": 1.51
   "4 rows *": 1.54
   "median speedup": 1.07
+  "relative error of the estimate": 0.26
   "speedup of the slowest *": 0.9
   "speed as a multiple of the release's": 1.06
   "speed relative to the last release": 1.01
@@ -505,6 +506,6 @@ vllm_pace:
   "1 at a time, *": 0.93
   "16 at a time, *": 0.87
   "64 at a time, unstreamed, *": 0.62
-  "64 at a time, streamed, *": 0.66
-  "256 at a time, streamed, *": 0.66
+  "64 at a time, streamed, *": {Intel Skylake: 0.66, AMD Zen 3: 0.93, other: 0.66}
+  "256 at a time, streamed, *": {Intel Skylake: 0.66, AMD Zen 3: 0.57, other: 0.57}
   "256 at a time, unstreamed, *": 0.4  # never measured

@@ -44,7 +44,6 @@ def _render(template: str) -> str:
     )
     return environment.get_template(template).render(
         report=reports.read,
-        is_stored=reports.is_stored,
         caption=reports.caption,
         processors=reports.processors,
         pool_panels=pool_panels,

@@ -91,9 +91,6 @@ class Reports:
         self._processors[name] = processors.short_name(machine)
         return Excerpt(name, body).after(*landmarks)
 
-    def is_stored(self, name: str) -> bool:
-        return (self._folder / f"{name}.txt").exists()
-
     def caption(self) -> str:
         """Name each report read since the last caption, and its processor."""
         groups: dict[str, list[str]] = {}
