@@ -68,7 +68,7 @@ def our_proposal(folder, tokens):
 
 async def same_proposals(file):
     """Return the share of texts after which both heads propose the same tokens. llama.cpp only logs its drafts."""
-    folder, matches = resolver.fetch(file), []
+    folder, matches = resolver.resolve(file).folder, []
     with tempfile.NamedTemporaryFile("r", errors="replace") as log:
         drafting = ("--spec-type", "draft-mtp", "--spec-draft-n-max", str(STEPS), "--spec-draft-p-min", "0")
         async with llama_server(file, *drafting, "--verbose", "--log-file", log.name, threads=1) as server:
@@ -116,7 +116,7 @@ def main():
                 met &= stats.at_most(f"{family}, {gguf_type}, median relative error", median(errors), bar)
                 outliers = sum(error > OUTLIER for error in errors)
                 met &= stats.at_most(f"{family}, {gguf_type}: prefixes with an error over {OUTLIER}", outliers, 1)
-                if has_head(resolver.fetch(file)) != has_head(folder):
+                if has_head(resolver.resolve(file).folder) != has_head(folder):
                     print(f"{family}, {gguf_type}: the MTP head was lost")
                     met = False
                 elif has_head(folder) and gguf_type == "F16":
