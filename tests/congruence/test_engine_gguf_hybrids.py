@@ -9,6 +9,7 @@ import gguf
 import numpy as np
 import pytest
 import torch
+from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.loader.gguf.checks import check_header
 from paceline.engine.loader.identity import fingerprint
@@ -112,6 +113,19 @@ def test_an_unquantised_file_gives_the_original_logits_and_drafts(family, tmp_pa
     if head is not None:
         expected = expected_logits(model, head, TOKENS)
         torch.testing.assert_close(served_logits(folder, TOKENS), expected, atol=3e-4, rtol=0)
+
+
+@pytest.mark.parametrize(("family", "is_copy"), [("qwen3_5", True), ("qwen3_5_moe", False)])
+def test_an_unquantised_file_is_fetched_even_if_it_cannot_be_expanded(family, is_copy, tmp_path, monkeypatch):
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "cache"))
+    model = hybrid_model(family, ALIGNED)
+    path = tmp_path / "model.gguf"
+    write(path, family, model, None)
+    lines = []
+    folder = resolver.fetch(str(path), lines.append)
+    assert_matches(load(folder), model, TOKENS)
+    assert any(folder.glob("*.safetensors")) == is_copy
+    assert any("only Paceline can read" in line for line in lines) != is_copy
 
 
 def is_quantised(name, shape):

@@ -156,9 +156,15 @@ def earlier_conversions(model: LocalModel) -> Iterator[LocalModel]:
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
-    """Return a model's folder. Other programs can read it too, unless it is that of a quantised GGUF file."""
+    """Return a model's folder. Other programs can read it too, unless it links to a GGUF file's tensors."""
     model = resolve(name, progress)
-    return expanded(model, progress).folder if model.gguf and not model.is_block_quantised else model.folder
+    if model.gguf is None or model.is_block_quantised:
+        return model.folder
+    try:
+        return expanded(model, progress).folder
+    except InvalidRequest as error:  # such as a mixture of experts, which the native engine still serves
+        (progress or _ignore)(f"warning: only Paceline can read this folder: {error.problem}")
+        return model.folder
 
 
 def check_local_gguf(name: str) -> None:
