@@ -12,6 +12,17 @@ from tools.docs import chart, cli_reference, config_reference, grpc_reference, m
 from tools.docs.figures import pages as figures
 
 ROOT = Path(__file__).parents[2]
+_PAGES_WITH_FIGURES = (
+    "README.md",
+    "docs/design/drafters.md",
+    "docs/design/failures.md",
+    "docs/guides/adapt.md",
+    "docs/guides/agents.md",
+    "docs/guides/capacity.md",
+    "docs/guides/gpu.md",
+    "docs/guides/guardrails.md",
+    "docs/guides/learn.md",
+)
 
 
 def _copy(source: str) -> str:
@@ -23,7 +34,7 @@ def _compact_dashboard() -> str:
 
 
 PAGES: dict[str, Callable[[], str]] = {
-    "README.md": figures.readme,
+    **{path: partial(figures.with_figures, path) for path in _PAGES_WITH_FIGURES},
     "docs/benchmarks.md": figures.benchmarks,
     "docs/pictures/speedup.svg": figures.speedup_plot,
     "docs/pictures/pools.svg": figures.pools_plot,

@@ -24,6 +24,12 @@ def test_generated_pages_are_fresh(capsys: pytest.CaptureFixture[str]) -> None:
     assert generated.main(["--check"]) == 0, capsys.readouterr().out
 
 
+def test_every_generated_part_is_kept_fresh() -> None:
+    with_parts = {str(page.relative_to(ROOT)) for page in PAGES if "End of generated text" in page.read_text()}
+    assert "README.md" in with_parts
+    assert with_parts - generated.PAGES.keys() == set()
+
+
 def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     assert generated._is_stale(page, "new", write=False)
@@ -127,8 +133,9 @@ def test_every_guarantee_names_its_test() -> None:
             assert (ROOT / path).exists() or (ROOT / "bench/results" / path).exists(), path
 
 
-def test_the_benchmarks_page_names_only_stored_reports() -> None:
-    parentheses = re.findall(r"\((`\w+`(?:,\s+`\w+`)*)\)", (DOCS / "benchmarks.md").read_text())
+def test_the_figures_name_only_stored_reports() -> None:
+    templates = "".join(path.read_text() for path in (ROOT / "tools/docs/figures").glob("*.md.jinja"))
+    parentheses = re.findall(r"\((`\w+`(?:,\s+`\w+`)*)\)", templates)
     names = {name for group in parentheses for name in re.findall(r"\w+", group)}
     assert "ahead_pinned" in names
     assert names - {path.stem for path in (ROOT / "bench/results").iterdir()} == set()

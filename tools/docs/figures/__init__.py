@@ -1,1 +1,1 @@
-"""Fills the benchmarks page and the README's speed table from the reports in ``bench/results``."""
+"""Fills the figures of the README and the manual from the reports in ``bench/results``."""

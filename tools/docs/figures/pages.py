@@ -30,8 +30,9 @@ def pools_plot() -> str:
     return _render("pools.svg.jinja") + "\n"
 
 
-def readme() -> str:
-    text = (_ROOT / "README.md").read_text(encoding="utf-8")
+def with_figures(path: str) -> str:
+    """Return a written page with its generated parts filled in."""
+    text = (_ROOT / path).read_text(encoding="utf-8")
     return _GENERATED_PART.sub(lambda part: "\n\n".join([part["start"], _render(part["template"]), part["end"]]), text)
 
 
