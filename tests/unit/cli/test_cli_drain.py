@@ -64,7 +64,7 @@ def test_it_ends_when_no_session_is_left() -> None:
             "sessions left after 5 s: 3; the worker is still draining; run this command again",
         ),
         (grpc.StatusCode.UNAUTHENTICATED, "for a reason; give --cluster-token-file"),
-        (grpc.StatusCode.UNAVAILABLE, "for a reason; `paceline status` lists the workers' addresses"),
+        (grpc.StatusCode.UNAVAILABLE, "for a reason; `paceline status --details` lists the workers' addresses"),
         (grpc.StatusCode.INTERNAL, "for a reason; see its log"),
     ],
 )

@@ -22,7 +22,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
-_ADDRESS_HINT = "`paceline status` lists the workers' addresses"
+_ADDRESS_HINT = "`paceline status --details` lists the workers' addresses"
 _TLS_HINT = "give --tls with the folder of the admin certificate"
 RPC_ERROR_HINTS = {
     grpc.StatusCode.DEADLINE_EXCEEDED: "the worker is still draining; run this command again to wait longer",
@@ -70,7 +70,7 @@ def command(*, address: str, timeout_s: float, cluster_token_file: str, tls_fold
     """Migrate the sessions of a verifier or draft worker, and wait until it is safe to stop.
 
     The worker accepts no new sessions and keeps running until you stop it. No request is lost: a session that no other
-    worker has capacity for continues where it is. `paceline status` lists the workers' addresses.
+    worker has capacity for continues where it is. `paceline status --details` lists the workers' addresses.
     """
     asyncio.run(drain(address, load_trust(cluster_token_file, tls_folder), timeout_s))
     click.echo(f"{address} has no sessions; it is safe to stop")
