@@ -106,7 +106,7 @@ cache_trace:
 
 continuation:
   "exact repeats *": {Intel Skylake: 3.76, AMD Zen 3: 3.14, other: 2.94}
-  "near repeats *": 1.29  # no margin, because it is already below the 1.55 that Zen 3 once gave
+  "near repeats *": 1.29
   "unseen prompts, *": 0.88
 
 conversation_speed:
