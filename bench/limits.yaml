@@ -307,6 +307,7 @@ pace_off:
   "good drafts, 1 at *": 2.15
   "good drafts, 16 at *": 1.5
   "good drafts, 64 at *": 1.02
+  "useless drafts, 256 at *": 0.86  # single runs range from 0.91 to 1.07
   "*, default / off, *": 0.91
 
 pace_overhead:  # from 1.26 [1.21, 1.32] and 11.8 on Zen 3
