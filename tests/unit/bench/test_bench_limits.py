@@ -15,6 +15,7 @@ NUMBER = r"-?[\d.]+(?:e[-+]\d+)?"
 FIGURE = re.compile(rf"bar: (?P<label>.*) (?P<bound>at least|at most) {NUMBER}: (?P<value>{NUMBER})")
 SPEEDUP = re.compile(r"speedup(?! of the slowest)|speed (as a multiple|relative to)|default / off|default decoding")
 CLAIMED_SPEEDUP = 1.1  # the docs call less than this no gain
+NOISE = "good drafts, 256 at a time"  # hardly any draft is accepted there, so the docs claim no gain
 DEMO_SPEEDUP = "median speedup over plain decoding"
 TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_loop words it
 GROWTH = re.compile(r"largest (growth .*) under 5%: \+([\d.]+)% \((.*)\)")  # as that of soak does
@@ -77,6 +78,8 @@ def test_no_limit_accepts_losing_a_whole_speedup(processor):
     for report in RESULTS.glob("*.txt"):
         own = limits.of_report(report.stem, processor)
         for figure in FIGURE.finditer(report.read_text()):
+            if figure["label"].startswith(NOISE):
+                continue
             is_speedup = figure["bound"] == "at least" and SPEEDUP.search(figure["label"])
             limit = own.find(figure["label"])
             if is_speedup and float(figure["value"]) >= CLAIMED_SPEEDUP and limit is not None and limit <= 1:
