@@ -11,6 +11,7 @@ from paceline_client._address_check import AddressCheck
 from paceline_client._config import Metadata
 from paceline_client._errors import PacelineError, RpcFailure
 from paceline_client._failover import Failover
+from paceline_client._idempotency import Idempotency
 from paceline_client._resume import RequestState
 from paceline_client._types import Finish, Partial, SpeculationMetrics, Started, Usage
 from paceline_client._watchdog import MAX_SILENCE_S, CallLater, Watchdog
@@ -30,6 +31,7 @@ class BaseStream:
         self._state = state
         self._servers = servers
         self._metadata = metadata
+        self._idempotency = Idempotency()
         self._clock = clock
         self._call: Any = None
         self._watchdog = Watchdog(call_later, clock)
@@ -104,9 +106,11 @@ class BaseStream:
             self._watchdog.watch(self._call)
 
     def _call_metadata(self) -> Metadata:
-        """Keep a resumed request in its trace, unless the caller's own context already does."""
         started = self.started
-        if started is None or not started.traceparent or "traceparent" in dict(self._metadata):
+        if started is None:
+            return (*self._metadata, *self._idempotency.metadata())
+        # Keep a resumed request in its trace, unless the caller's own context already does.
+        if not started.traceparent or "traceparent" in dict(self._metadata):
             return self._metadata
         return (*self._metadata, ("traceparent", started.traceparent))
 
@@ -115,6 +119,7 @@ class BaseStream:
         self._watchdog.stop()
         delay_s = self._state.on_failure(_SILENT if self._watchdog.expired else failure, self._clock())
         if self.started is None:
+            self._idempotency.on_failure(failure)
             self._addresses.before_retry(self._server_index, failure, self.received)
         self._servers.mark_failed(self._server_index)
         self._call = None

@@ -9,6 +9,8 @@ ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older rout
 GATHER_KEY = "paceline-gather-rounds"
 MERGED_ROUNDS_KEY = "paceline-merged-rounds"  # Of the 0.4 SDK. Routers accept and ignore it.
 KEEP_ALIVE_KEY = "paceline-keep-alive"
+IDEMPOTENCY_KEY = "paceline-idempotency-key"
+RETRY_NUMBER_KEY = "paceline-retry-number"
 
 _ADDRESS = r"(?:ipv4|ipv6|unix):(?P<address>\S+?): "  # The last address that gRPC tried.
 _TEMPLATES: tuple[tuple[str, str], ...] = (

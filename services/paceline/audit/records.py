@@ -94,7 +94,7 @@ class SessionRecords:
             "trace_id": fact.trace.trace_id,
             "content": request.content,
             "resumed_at": len(self._resumed_tokens),
-            "resumed": request.resume is not None,
+            "resumed": request.may_continue,
             **({} if request.route is None else {"route": asdict(request.route)}),
             **({"salted": True} if request.cache_salt else {}),
             "billed": {

@@ -166,7 +166,7 @@ class Generation:
         """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
         request, metering = choice.fact.request, self._context.metering
         requests = self._meter.requests or [choice.request]
-        if request.resume is not None and choice.needs_receipt:
+        if request.may_continue and choice.needs_receipt:
             spec, _ = await self._preparation.resolve(request, deadline)
             await metering.redeem(self.bill, choice, spec)
         if request.quota.budgets or requests[-1].prompt_index:
@@ -197,8 +197,10 @@ class Generation:
             make_reader = partial(prompt.codec.detokenizer, special=True)
             turn = await turn.for_choice(spec, make_reader, prompt.model.eos_token_ids)
         prediction = await start_usage(spec)
+        if fact.request.may_continue and choice.needs_receipt:  # a fallback has another session than the one granted
+            await context.metering.redeem(self.bill, choice, spec)
         self._meter.raise_if_interrupted()
-        if fact.request.resume is None and choice.needs_receipt:
+        if not fact.request.may_continue and choice.needs_receipt:
             context.metering.issue_receipt(self.bill, choice, spec)
         if self._meter.requests and self._meter.requests[-1].choice:
             fact.prompt_cache = prompt.audit_cache

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields, replace
@@ -154,7 +156,8 @@ def resolve(
         _check_resume(resume, max_output)
     _check_tokens("prompt", prompt, model)
     _check_tokens("resume.committed_token_ids", committed, model)
-    sampling = _sampling(request, max_output, encoded.words, config, rng)
+    session_id, default_seed = _session_id_and_seed(request, model.model_id, rng)
+    sampling = _sampling(request, max_output, encoded.words, config, default_seed)
     if request.prompt_options.suffix and codec is not None and not sampling.ignore_eos:
         ends = (token for token in infill_stop_tokens(codec) if token < model.vocab_size)
         sampling = replace(sampling, stop_token_ids=tuple(dict.fromkeys((*sampling.stop_token_ids, *ends))))
@@ -164,7 +167,6 @@ def resolve(
     _check_drafter(request.speculation.drafter, model, workers)
     if not 0 <= request.choice < MAX_CHOICES:
         raise InvalidRequest("choice", expected=f"a whole number from 0 to {MAX_CHOICES - 1}", got=request.choice)
-    session_id = resume.session_id if resume else new_session_id(rng)
     spec = SessionSpec(
         session_id=session_id,
         prompt=prompt,
@@ -174,6 +176,7 @@ def resolve(
         choice=request.choice,
         committed=committed,
         lease_epoch=resume.lease_epoch if resume else 0,
+        retry_number=request.retry_number,
         numerics_class=resume.numerics_class if resume else "",
         request_id=request.request_id,
         tenant=request.tenant,
@@ -186,11 +189,29 @@ def resolve(
 
 
 def new_session_id(rng: random.Random) -> str:
-    return f"s-{rng.getrandbits(SESSION_ID_BITS):024x}"  # unguessable
+    return _session_id(rng.getrandbits(SESSION_ID_BITS))  # unguessable
+
+
+def _session_id(bits: int) -> str:
+    return f"s-{bits:024x}"
+
+
+def _session_id_and_seed(request: Request, model_id: str, rng: random.Random) -> tuple[str, int]:
+    """Return the session id, and the seed to use if the request has none."""
+    if request.resume is not None:
+        return request.resume.session_id, request.resume.seed
+    if not request.idempotency_key:
+        seed = rng.getrandbits(SEED_BITS)
+        return new_session_id(rng), seed
+    # Every router derives the same values, so a retry finds the receipt and the audit records of the lost call.
+    identity = json.dumps([request.tenant, request.idempotency_key, model_id, request.choice])
+    digest = int.from_bytes(hashlib.sha256(identity.encode()).digest())
+    other_bits, seed = divmod(digest, 2**SEED_BITS)
+    return _session_id(other_bits % 2**SESSION_ID_BITS), seed
 
 
 def _sampling(
-    request: Request, max_output: int, words: Sequence[tuple[int, ...]], config: RouterConfig, rng: random.Random
+    request: Request, max_output: int, words: Sequence[tuple[int, ...]], config: RouterConfig, default_seed: int
 ) -> SamplingParams:
     requested = request.sampling
     limit = config.max_tokens_limit or max_output
@@ -200,19 +221,19 @@ def _sampling(
     tenant_limit = request.quota.max_output_tokens or max_output
     resolved = {
         "bad_words": (*requested.bad_words, *dict.fromkeys(words)),
-        "seed": _seed(requested.seed, request.resume, rng),
+        "seed": _seed(requested.seed, request.resume, default_seed),
         "max_tokens": min(max_tokens, limit, max_output, tenant_limit),  # SamplingParams rejects values below 1
     }
     return SamplingParams(**(given | resolved))
 
 
-def _seed(requested: int | None, resume: Resume | None, rng: random.Random) -> int:
-    if resume is None:
-        return rng.getrandbits(SEED_BITS) if requested is None else requested
-    if requested is not None and requested != resume.seed:
+def _seed(requested: int | None, resume: Resume | None, default: int) -> int:
+    if requested is None:
+        return default
+    if resume is not None and requested != resume.seed:
         expected = f"no seed or that of the resumed request ({resume.seed})"
         raise InvalidRequest("sampling.seed", expected=expected, got=requested)
-    return resume.seed
+    return requested
 
 
 def _check_resume(resume: Resume, max_output: int) -> None:

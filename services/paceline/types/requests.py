@@ -229,11 +229,18 @@ class Request:
     prompt_options: PromptOptions = DEFAULT_PROMPT_OPTIONS
     cache_salt: str = ""  # see ``digest_cache_salt``
     response_id_prefix: str = ""  # what the frontend puts before ``request_id``
+    idempotency_key: str = ""  # determines the session id and the default seed, so that a retry gets the same
+    retry_number: int = 0  # earlier calls with this key, of which the client received nothing
 
     @property
     def domain(self) -> str:
         """The caller's label for the kind of text, used by guardrails."""
         return self.baggage.get(DOMAIN, "")
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether an earlier stream may have paid for a part of the response."""
+        return self.resume is not None or self.retry_number > 0
 
 
 @dataclass(frozen=True, slots=True)

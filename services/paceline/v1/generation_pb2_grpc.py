@@ -57,6 +57,10 @@ class GenerationServiceServicer:
         If the stream breaks before `Completed`, call again with `resume`. Status UNAVAILABLE with the trailing metadata
         `paceline-retry-after-ms: 0` means that this router is shutting down, and the client should resume immediately.
 
+        If it breaks before `Started`, repeat the request. To be charged only once, send the metadata
+        `paceline-idempotency-key` (16 to 128 random letters, digits, `_` or `-`, new for each request) with every call, and
+        `paceline-retry-number` (1, 2, ...) with each repetition. The key determines the session id and the default seed.
+
         Two metadata keys reduce the per-message overhead on both sides, by grouping the rounds after the first into
         `Rounds` messages. With `paceline-gather-rounds: true`, a message has all the rounds that are waiting, which suits
         a stream. With `paceline-rounds-per-message` (1 to 64), which takes precedence, it waits for that many.

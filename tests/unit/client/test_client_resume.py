@@ -161,6 +161,18 @@ async def test_a_request_that_has_not_started_is_resent(kind: str) -> None:
     assert not any(request.HasField("resume") for request in router.requests)
 
 
+async def test_only_the_calls_after_a_lost_one_are_marked_as_its_retries(kind: str) -> None:
+    refused = Act(start=False, code=Code.UNAVAILABLE, trailing=(("paceline-retry-after-ms", "0"),))
+    router = FakeRouter(refused, Act(start=False), refused, DIES)
+    async with Server(router) as server, AnyClient(kind, server.address) as client:
+        assert_complete(await client.generate())
+        assert_complete(await client.generate())
+    first, lost, *retries, resume, other = (metadata.get("paceline-idempotency-key") for metadata in router.metadata)
+    assert (retries, resume) == ([lost, lost], None)
+    assert len({first, lost, other, None}) == 4
+    assert [metadata.get("paceline-retry-number") for metadata in router.metadata] == [None, None, "1", "2", None, None]
+
+
 async def test_a_request_that_never_starts_fails_as_unavailable(kind: str) -> None:
     router = FakeRouter(*[Act(start=False, details="no target")] * 9)
     async with Server(router) as server, AnyClient(kind, server.address, retry=RetryPolicy(lost_servers=2)) as client:

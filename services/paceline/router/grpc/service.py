@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from paceline_client.transport import GATHER_KEY, KEEP_ALIVE_KEY, ROUNDS_KEY
+from paceline_client.transport import GATHER_KEY, IDEMPOTENCY_KEY, KEEP_ALIVE_KEY, RETRY_NUMBER_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
@@ -22,13 +23,15 @@ from paceline.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, 
 from paceline.runtime.rpc.certificates import Certificates
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.runtime.threads.offload import offload
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound
+from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, NotFound
 from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
 MAX_ID_CHARS = 128
+_IDEMPOTENCY_KEY = re.compile(r"[\w-]{16,128}", re.ASCII)
+_RETRY_NUMBER = re.compile(r"[0-9]{1,9}")
 _KEEP_ALIVE = generation.GenerateResponse()
 
 
@@ -97,7 +100,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         self, message: generation.GenerateRequest, headers: dict[str, str], context: Context
     ) -> tuple[Request, Meter]:
         caller = self._keys.authenticate(headers)
-        admit = Meter.admit_resume if message.HasField("resume") else Meter.admit
+        idempotency_key, retry_number = _idempotency(headers)
+        admit = Meter.admit_resume if message.HasField("resume") or retry_number else Meter.admit
         meter = await admit(caller)
         context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
@@ -114,7 +118,14 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
             self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
             raise
-        return replace(request, baggage=parse_baggage(headers), delivery=_delivery(headers)), meter
+        request = replace(
+            request,
+            baggage=parse_baggage(headers),
+            delivery=_delivery(headers),
+            idempotency_key=idempotency_key,
+            retry_number=retry_number,
+        )
+        return request, meter
 
 
 def grpc_ingress(
@@ -141,6 +152,18 @@ def grpc_ingress(
         certificates=certificates,
         interceptors=[AuthInterceptor(lambda metadata: keys.authenticate(merge_headers(metadata)))],
     )
+
+
+def _idempotency(headers: Mapping[str, str]) -> tuple[str, int]:
+    """Return the idempotency key, which may be empty, and the retry number."""
+    key = headers.get(IDEMPOTENCY_KEY, "")
+    number = headers.get(RETRY_NUMBER_KEY, "0")
+    if not _RETRY_NUMBER.fullmatch(number):
+        raise InvalidRequest(RETRY_NUMBER_KEY, expected="a whole number of at most 9 digits", got=number)
+    if (key or int(number)) and not _IDEMPOTENCY_KEY.fullmatch(key):
+        expected = "16 to 128 random characters from A-Z a-z 0-9 _ -"
+        raise InvalidRequest(IDEMPOTENCY_KEY, expected=expected, got=Described(f"another value of length {len(key)}"))
+    return key, int(number)
 
 
 def _delivery(headers: Mapping[str, str]) -> Delivery:

@@ -69,7 +69,7 @@ class Metering:
 
     def refuse_if_spent(self, request: Request) -> None:
         """Raise BudgetExceeded before any work is done for the request. A resume may have spent the budget itself."""
-        if request.resume is None:
+        if not request.may_continue:
             self._ledger.raise_if_spent(request.tenant, request.quota.budgets)
 
     def issue_receipt(self, bill: Bill, choice: ChoiceMeter, spec: SessionSpec) -> Bill | None:
@@ -83,10 +83,12 @@ class Metering:
         return previous
 
     async def redeem(self, bill: Bill, choice: ChoiceMeter, spec: SessionSpec) -> None:
-        """Credit a resume with what its response has paid, and issue its own receipt.
+        """Credit a resume or a retry with what its session has paid, and issue its own receipt, once per session.
 
         Raises Overloaded if its key is over the rate limit and the receipt does not exempt it.
         """
+        if bill.receipt is not None and bill.receipt.session_id == spec.session_id:
+            return
         if (previous := self.issue_receipt(bill, choice, spec)) is not None:
             previous.meter.interrupt(StaleLease(f"session {spec.session_id} was resumed on another stream"))
             await previous.saved()

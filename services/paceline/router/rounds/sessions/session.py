@@ -24,6 +24,9 @@ from paceline.types.params import SamplingParams, SpeculationMode, SpeculationPa
 from paceline.types.requests import UNRESTRICTED, Quota
 from paceline.types.workers import Side, VerifierInfo
 
+# A retry must outrank the leases of earlier calls, or a verifier would take its open for a duplicate of theirs.
+EPOCHS_PER_CALL = 2**20
+
 
 class Phase(StrEnum):
     OPENING = "opening"  # not open on any verifier
@@ -71,6 +74,7 @@ class SessionSpec:
     cache_salt: str = ""  # see ``digest_cache_salt``
     quota: Quota = UNRESTRICTED
     has_begun: bool = False  # another choice of its request has started
+    retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
 
     @property
     def cache_scope(self) -> str:
@@ -99,7 +103,7 @@ class Session:
         self.started = False
         self.backpressured = False
         # Leases and placement.
-        self.epoch = spec.lease_epoch
+        self.epoch = max(spec.lease_epoch, spec.retry_number * EPOCHS_PER_CALL)
         self.verifier: Lease | None = None
         self.draft: Lease | None = None
         self.draining_lease: Lease | None = None  # retained until another verifier has opened the session
