@@ -153,6 +153,8 @@ async def test_turning_the_autoscaler_on_and_restarting_it_keeps_every_pod(kubel
     kubelet.hosts["it-paceline-routers"] = kubelet.hosts["it-paceline-router"]
     verifiers, autoscalers = pods_of(kubelet, "verifier"), set()
     values = with_value(SMALL, "verifiers.main.scaling.owner", "autoscaler")
+    # The pool is idle, so it would rightly shrink if the test outlasted this window.
+    values = with_value(values, "autoscaler.config.goals.scale_down_window_s", 3600)
     for interval_s in (1, 1.1):  # a new configuration restarts the autoscalers
         await upgrade(with_value(values, "autoscaler.config.goals.interval_s", interval_s), *UPGRADED)
         autoscalers = pods_of(kubelet, "autoscaler") - autoscalers
