@@ -15,10 +15,9 @@ NUMBER = r"-?[\d.]+(?:e[-+]\d+)?"
 FIGURE = re.compile(rf"bar: (?P<label>.*) (?P<bound>at least|at most) {NUMBER}: (?P<value>{NUMBER})")
 SPEEDUP = re.compile(r"speedup(?! of the slowest)|speed (as a multiple|relative to)|default / off|default decoding")
 CLAIMED_SPEEDUP = 1.1  # the docs call less than this no gain
-NOISE = "good drafts, 256 at a time"  # hardly any draft is accepted there, so the docs claim no gain
+ACCEPTED_PER_ROUND = re.compile(rf"per round: accepted tokens ({NUMBER})")
 DEMO_SPEEDUP = "median speedup over plain decoding"
 TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_loop words it
-GROWTH = re.compile(r"largest (growth .*) under 5%: \+([\d.]+)% \((.*)\)")  # as that of soak does
 
 
 @pytest.mark.parametrize(
@@ -72,14 +71,20 @@ def test_limits_name_known_processors_and_the_others():
                 assert set(entry) - processors.KNOWN == {limits.OTHER_PROCESSORS}
 
 
+def figures_that_may_be_gains(report):
+    """Skip the cases in which too few drafts were accepted for a speedup to be more than noise."""
+    for case in report.read_text().split("\n\n"):
+        accepted = [float(tokens) for tokens in ACCEPTED_PER_ROUND.findall(case)]
+        if not accepted or 1 + max(accepted) >= CLAIMED_SPEEDUP:
+            yield from FIGURE.finditer(case)
+
+
 @pytest.mark.parametrize("processor", [*sorted(processors.KNOWN), limits.OTHER_PROCESSORS])
 def test_no_limit_accepts_losing_a_whole_speedup(processor):
     accepted = []
     for report in RESULTS.glob("*.txt"):
         own = limits.of_report(report.stem, processor)
-        for figure in FIGURE.finditer(report.read_text()):
-            if figure["label"].startswith(NOISE):
-                continue
+        for figure in figures_that_may_be_gains(report):
             is_speedup = figure["bound"] == "at least" and SPEEDUP.search(figure["label"])
             limit = own.find(figure["label"])
             if is_speedup and float(figure["value"]) >= CLAIMED_SPEEDUP and limit is not None and limit <= 1:
@@ -92,7 +97,6 @@ def test_a_stored_report_is_within_its_limits(report):
     own = limits.of_report(report.stem, processors.short_name(report.read_text().splitlines()[2]))
     heading = ""
     text = TURNS.sub(r"right turns at least 5: \1", report.read_text())
-    text = GROWTH.sub(r"\3: \1, %, at most 5: \2", text)
     for line in text.splitlines():
         figure = FIGURE.match(line)
         limit = figure and own.by_pattern.get(f"{heading}: {figure['label']}", own.find(figure["label"]))
