@@ -70,13 +70,11 @@ class _Part:
 class _Response:
     """Parts that continue each other."""
 
-    def __init__(self, first: _Part, *, is_first_of_session: bool = True) -> None:
+    def __init__(self, first: _Part) -> None:
         self.parts: list[_Part] = []
         self.history = ResumeHistory()
         self._tokens: list[int] = []
         self.add(first)
-        if is_first_of_session and first.resumed_at == 0:  # earlier streams had no output, so this is the original
-            self.history = ResumeHistory(first.num_delivered)
 
     def is_continued_by(self, part: _Part) -> bool:
         request = part.response.request
@@ -153,7 +151,7 @@ def _join(parts: Sequence[_Part]) -> list[_Response]:
         if responses and (part.num_delivered or part.completed) and responses[-1].is_continued_by(part):
             responses[-1].add(part)
         elif part.num_delivered:
-            responses.append(_Response(part, is_first_of_session=not responses))
+            responses.append(_Response(part))
     return responses
 
 

@@ -91,16 +91,15 @@ class Receipt:
         self._key_tag = hashlib.sha256(f"{spec.session_id} {key_digest}".encode()).hexdigest()[:16]
         self._stream_id = secrets.token_hex(_NONCE_CHARS // 2) + self._key_tag
         self._prefixes = _PrefixTags(secrets.token_hex(16), spec.session_id)
-        self._resumed_at: int | None = None  # None for the original, which is the first stream with output
+        self._resumed_at: int | None = None
         self._redeemed: _Stored | None = None
         self._num_tagged = 0  # of ``output``
 
     async def redeem(self, *, same_key_only: bool = False) -> Redemption:
         """Begin a resumed stream. With ``same_key_only``, another API key's receipt is left unclaimed."""
         spec, position = self._spec, len(self._spec.committed)
+        self._resumed_at = position
         stored = _Stored.decode(await self._store.get(self.key))
-        is_first_output = position == 0 and (stored is None or stored.history.paid_until == _UNPAID)
-        self._resumed_at = None if is_first_output else position
         if stored is not None:
             self._prefixes = _PrefixTags(stored.salt, spec.session_id)
         tag = partial(self._prefixes.extend, spec.committed)

@@ -65,7 +65,7 @@ async def test_the_sdk_pays_once_although_the_lost_call_has_spent_its_limit(tmp_
     assert await charged(tmp_path) == reported(tmp_path) == (13, 1)
 
 
-@pytest.mark.parametrize("num_lost", [(0,), (1,), (10,), (5, 0), (0, 5)], ids=str)
+@pytest.mark.parametrize("num_lost", [(0,), (1,), (10,), (5, 0), (0, 0)], ids=str)
 async def test_a_retry_on_another_router_is_billed_once_however_far_the_lost_calls_got(tmp_path, num_lost):
     request = unseeded(limit=4)
     async with verifiers() as workers:
@@ -76,6 +76,15 @@ async def test_a_retry_on_another_router_is_billed_once_however_far_the_lost_cal
             events = await collect(served.router, retry(request, len(num_lost)))
     assert tokens_of(events) == plain(PROMPT, 10, started.seed)
     assert await charged(tmp_path) == reported(tmp_path) == (13, 1)
+
+
+async def test_a_second_retry_pays_again_if_the_first_had_output(tmp_path):
+    """Routers cannot tell it from a replay, just as with two resumes from one position."""
+    async with verifiers() as workers, router(tmp_path, workers) as served:
+        await break_off(served.router, unseeded(), 0)
+        await break_off(served.router, retry(unseeded(), 1), 5)
+        await collect(served.router, retry(unseeded(), 2))
+    assert await charged(tmp_path) == reported(tmp_path) == (8 + 13, 2)
 
 
 async def test_a_retry_outranks_the_lease_of_a_router_that_still_runs_the_session(tmp_path):
