@@ -75,7 +75,7 @@ def doubling_deadlines() -> Iterator[float]:
 async def bounded(work: Awaitable[T]) -> T:
     """Await ``work``. Raises TimeoutError if it takes longer than ``PATIENCE_S``."""
     if sys.version_info < (3, 11):  # the SDK's tests also run there
-        return await asyncio.wait_for(work, PATIENCE_S)
+        return await asyncio.wait_for(work, PATIENCE_S)  # noqa: TID251
     async with asyncio.timeout(PATIENCE_S):  # Python 3.11's wait_for loses a cancellation once the work is done
         return await work
 

@@ -51,7 +51,8 @@ async def vllm_serve(folder: Path, args: Sequence[str], log: Path) -> AsyncItera
         for signum in (signal.SIGTERM, signal.SIGKILL):  # its workers must release the GPU for the next server
             with suppress(ProcessLookupError, TimeoutError):
                 os.killpg(server.pid, signum)
-                await asyncio.wait_for(server.wait(), STOP_GRACE_S)
+                async with asyncio.timeout(STOP_GRACE_S):
+                    await server.wait()
 
 
 def describe_backends(log: Path) -> str:

@@ -25,7 +25,7 @@ from tests.congruence.hybrids import config_of, hybrid_model, save
 from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.unit.verifier.test_verifier_prefixes import CODEC, SLOW, Node
 from tests.unit.verifier.verifier_kit import opening, task
-from tests.waiting import PATIENCE_S
+from tests.waiting import bounded
 
 STEP_TOKENS = 96
 ROOMY = {"kv_tokens": 8192, "states": StateCapacity(sessions=4, checkpoints=32)}
@@ -92,7 +92,7 @@ async def run(served, requests, max_steps=10**9):
     while running and (max_steps := max_steps - 1) >= 0:
         served.woken.clear()
         while (plan := served.verifier.plan(0.0)) is None:
-            await asyncio.wait_for(served.woken.wait(), PATIENCE_S)
+            await bounded(served.woken.wait())
             served.woken.clear()
         for piece in plan.slices:
             request = running[piece.session_id]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.waiting import PATIENCE_S, until
+from tests.waiting import PATIENCE_S, bounded, until
 
 PACELINE = str(Path(sys.executable).with_name("paceline"))
 MARKER_VARIABLE = "PACELINE_TEST_CLUSTER"
@@ -44,7 +44,7 @@ async def paceline(*arguments: str, stdin: str = "", **environment: str) -> Comm
         env={**os.environ, **environment},
     )
     try:
-        out, err = await asyncio.wait_for(process.communicate(stdin.encode()), PATIENCE_S)
+        out, err = await bounded(process.communicate(stdin.encode()))
     except TimeoutError:
         process.kill()
         out, err = await process.communicate()
@@ -115,7 +115,7 @@ async def up(stderr_path: Path, *arguments: str) -> AsyncIterator[UpProcess]:
 async def _wait_ready(process: asyncio.subprocess.Process, stderr_path: Path) -> tuple[str, str, str]:
     assert process.stdout is not None
     try:
-        line = (await asyncio.wait_for(process.stdout.readline(), PATIENCE_S)).decode()
+        line = (await bounded(process.stdout.readline())).decode()
     except TimeoutError:
         line = f"nothing within {PATIENCE_S:g} s"
     match = _READY.fullmatch(line)

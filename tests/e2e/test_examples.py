@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.hosting import HostedCluster
 from tests.unit.documentation.pages import PAGES, blocks
-from tests.waiting import PATIENCE_S
+from tests.waiting import bounded
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
 
@@ -29,6 +29,6 @@ async def test_an_example_runs(example: str, demo_cluster: HostedCluster, tmp_pa
     process = await asyncio.create_subprocess_exec(
         sys.executable, str(script), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
-    out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+    out, err = await bounded(process.communicate())
     assert (process.returncode, err.decode()) == (0, "")
     assert out.strip()

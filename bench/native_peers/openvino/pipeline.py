@@ -23,14 +23,17 @@ class OpenVino:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(json.dumps({"prompt": list(prompt), "max_tokens": max_tokens}).encode() + b"\n")
-        if not (line := await asyncio.wait_for(self._process.stdout.readline(), RESPONSE_TIMEOUT_S)):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            line = await self._process.stdout.readline()
+        if not line:
             raise RuntimeError(f"OpenVINO exited with status {await self._process.wait()}")
         return Completion(**json.loads(line))
 
     async def prefill(self, prompt: Sequence[int], limit_s: float) -> PrefillTime:
         limit_s = min(limit_s, RESPONSE_TIMEOUT_S)
         try:
-            return PrefillTime((await asyncio.wait_for(self.complete(prompt, 1), limit_s)).prefill_s)
+            async with asyncio.timeout(limit_s):
+                return PrefillTime((await self.complete(prompt, 1)).prefill_s)
         except TimeoutError:
             return PrefillTime(limit_s, f"{limit_s:.0f} s")
 

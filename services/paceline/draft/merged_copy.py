@@ -56,7 +56,8 @@ async def _merge(base: resolver.LocalModel, adapter: Path, folder: Path, engine:
         *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
     try:
-        output, _ = await asyncio.wait_for(process.communicate(), LOAD_LIMIT_S)
+        async with asyncio.timeout(LOAD_LIMIT_S):
+            output, _ = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()

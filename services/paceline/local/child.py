@@ -331,7 +331,8 @@ def _reserve_ports(ready: ReadyLine) -> Iterator[Reservation]:
 
 async def _wait_for_exit(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(process.wait(), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            await process.wait()
     return process.returncode is not None
 
 

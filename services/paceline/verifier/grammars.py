@@ -51,7 +51,8 @@ class AsyncGrammarCompiler:
         committed = opening.tokens[opening.prompt_len :]
         job = self._threads.submit(opening.tenant, partial(self._compiler.state, grammar, committed))
         try:
-            return await asyncio.wait_for(asyncio.wrap_future(job), self._timeout_s)
+            async with asyncio.timeout(self._timeout_s):
+                return await asyncio.wrap_future(job)
         except TimeoutError:
             if job.cancel():  # it never started
                 raise Overloaded("another grammar is being compiled", retry_after_s=RETRY_AFTER_S) from None

@@ -98,7 +98,8 @@ async def run_client(
         )
         try:
             with status_lines(lambda: f"{client}: {len(results_path.read_text().splitlines())} checks finished"):
-                exit_code: int | None = await asyncio.wait_for(process.wait(), deadline_s)
+                async with asyncio.timeout(deadline_s):
+                    exit_code: int | None = await process.wait()
         except TimeoutError:
             exit_code = None
         finally:

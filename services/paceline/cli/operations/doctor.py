@@ -233,8 +233,13 @@ def check_cache() -> Iterator[Check]:
 
 def check_grpc() -> Iterator[Check]:
     """Measure loopback gRPC latency, the minimum network cost of a round."""
+
+    async def measure() -> float:
+        async with asyncio.timeout(GRPC_TIMEOUT_S):
+            return await round_trip_s()
+
     try:
-        seconds = asyncio.run(asyncio.wait_for(round_trip_s(), GRPC_TIMEOUT_S))
+        seconds = asyncio.run(measure())
     except (OSError, RuntimeError, TimeoutError, grpc.aio.AioRpcError) as error:
         yield Check(Severity.FAIL, "gRPC over loopback", repr(error), "check firewall rules")
         return

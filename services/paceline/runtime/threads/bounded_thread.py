@@ -38,10 +38,13 @@ class BoundedThread:
         result = asyncio.wrap_future(self._executor.submit(call))
         result.add_done_callback(lambda done: done.cancelled() or done.exception())  # retrieved even if abandoned
         try:
-            # Shielded, because a cancelled call would stay in the executor's queue without counting as backlog.
-            return await asyncio.wait_for(asyncio.shield(result), timeout_s)
+            # This never cancels the call, which would then stay in the executor's queue without counting as backlog.
+            await asyncio.wait([result], timeout=timeout_s)
         finally:
             abandoned.set()
+        if not result.done():
+            raise TimeoutError
+        return result.result()
 
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)

@@ -154,7 +154,8 @@ class BudgetLedger:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._counters:  # this router may hold the last copy of them
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.refresh(), CLOSE_TIMEOUT_S)
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self.refresh()
         self._closed = True
         for store in self._stores:
             await store.close()
