@@ -193,7 +193,6 @@ gemma:
 gguf_families:
   "qwen3_5_moe, Q4_K_M, *": 0.2
   "qwen3_next, Q4_K_M, *": 0.13
-  "gpt_oss, Q4_K_M, relative error": 0.8  # only the stored report has this mean over prefixes, one of them a tie
   "qwen3_next, share of equal *": 0.8
 
 learn_shift:
