@@ -51,7 +51,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
         "readers": Run("bench.readers", "Fuzzing, limits and scaling of the YAML, prompt and trace readers"),
         "start": Run("bench.serving.start", "Start-up time, disk and memory, against 0.3.0", "bench-start"),
-        "first_run": Run("bench.serving.first_run", "`make run` from empty caches, against the last release"),
+        "first_run": Run("bench.serving.first_run", "`make run` from empty caches, against release 0.4.0"),
         "quality": Run("bench.quality", "Task score of lossy settings and of routing"),
     },
     "vLLM engine": {

@@ -23,9 +23,11 @@ from bench.lib.tether import tethered
 
 THIS = "this"
 BASELINE = "baseline"
-RELEASE = "72f6b428"
-RELEASE_VERSION = "0.4.0"
-RELEASE_0_3 = "cc9e22e7"  # for bars that demand a gain over that release
+RELEASE = "7b9ca389"
+RELEASE_VERSION = "0.5.0"
+# A bar that demands a gain over a release keeps that baseline.
+RELEASE_0_4 = "72f6b428"
+RELEASE_0_3 = "cc9e22e7"
 _READY_PREFIX = "paceline ready "
 SOURCE_FOLDERS = ("services", "clients/python")
 _STOP_TIMEOUT_S = 60.0

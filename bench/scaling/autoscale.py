@@ -17,8 +17,8 @@ The defaults were tuned on the first half hour of the Azure conversation trace a
 half hour and the Mooncake trace have been looked at before, so they are not clean hold-outs.
 
 Bars:
-- The spike: at least 93 % in time, at no more cost than the last release.
-- Bursts: at most half as many late requests as the last release, at no more cost.
+- The spike: at least 93 % in time, at no more cost than release 0.4.0.
+- Bursts: at most half as many late requests as release 0.4.0, at no more cost.
 - A trace with prefix reuse: at least 0.9 of the best possible share.
 - The unmodified load: at least 99 % with each of the chart's default policies.
 - Every scenario: at most 1 point below the best HPA, and at most 1.15 times the fixed pools' cost, or 0.75 times on a
@@ -38,7 +38,6 @@ from pathlib import Path
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
-from bench.lib.checkout import RELEASE_VERSION
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
 from bench.scaling.comparison import CHART_AUTOSCALER, CHART_SESSIONS, FIXED, HPA, OURS, RELEASED, Result, Row, compare
@@ -74,9 +73,9 @@ def judge(case: Case, results: Mapping[Row, Result]) -> bool:
         met &= at_least("percent in time", ours.attainment, MIN_SPIKE_ATTAINMENT)
     if case.kind == "bursts":
         late_ratio = (100 - ours.attainment) / (100 - released.attainment)
-        met &= at_most(f"late requests relative to {RELEASE_VERSION}", late_ratio, MAX_LATE_RATIO)
+        met &= at_most("late requests relative to 0.4.0", late_ratio, MAX_LATE_RATIO)
     if case.kind in {"spike", "bursts"}:
-        met &= at_most(f"GPU-hours relative to {RELEASE_VERSION}", ours.gpu_hours / released.gpu_hours, 1)
+        met &= at_most("GPU-hours relative to 0.4.0", ours.gpu_hours / released.gpu_hours, 1)
     if case.kind == "prefixes":
         met &= at_least("fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE)
     for row in (CHART_AUTOSCALER, CHART_SESSIONS) if case.kind == "steady" else ():

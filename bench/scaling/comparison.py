@@ -1,7 +1,7 @@
 """Runs every scaling policy on the seeds of one scenario.
 
 Each rival runs twice. With "targets on", the router has latency targets and today's placement.
-With "targets off", it holds nothing and places requests by sessions and cached prefixes, as the last release did.
+With "targets off", it holds nothing and places requests by sessions and cached prefixes, as release 0.4.0 did.
 
 - fixed: the smallest constant pools that attain as much as Paceline with targets on, chosen with hindsight.
 - HPA: Kubernetes' algorithm and defaults, scaling verifiers by requests without a first token and draft workers by
@@ -26,7 +26,6 @@ from paceline.scaling.capacity_simulator.simulation import Scaler, simulate
 from paceline.scaling.planning.settings import Goals, PoolLimits
 from paceline.types.workers import Side
 
-from bench.lib.checkout import RELEASE_VERSION
 from bench.scaling.baselines import CHART_MAX_WORKERS, MAX_WORKERS, chart_scaler, dynamo_scaler, hpa_scaler, keda_scaler
 from bench.scaling.released import SessionCountLoad, released_scaler
 from bench.scaling.scenarios import Case, read_once
@@ -44,7 +43,7 @@ class Row(NamedTuple):
 
 
 OURS = Row("Paceline", True)
-RELEASED = Row(f"release {RELEASE_VERSION}", False)
+RELEASED = Row("release 0.4.0", False)
 FIXED = Row("fixed", True)
 HPA = Row("best HPA", True)
 CHART_AUTOSCALER = Row("chart's autoscaler", True)

@@ -1,4 +1,4 @@
-"""The last release's planner and placement, to run in today's simulator."""
+"""The planner and placement of release 0.4.0, to run in today's simulator."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paceline.placement.load import PREFILL_TOKENS_PER_SESSION, Prefill, Verifie
 from paceline.scaling.capacity_simulator.scenario import Scenario
 from paceline.scaling.capacity_simulator.simulation import Scaler
 
-from bench.lib.checkout import RELEASE, release_checkout
+from bench.lib.checkout import RELEASE_0_4, release_checkout
 
 _PACKAGE = "released_planning"
 _MODULES = ("confidence", "settings", "state", "arrivals", "signals", "policies", "planner")  # imported ones first
@@ -34,7 +34,7 @@ def released_scaler(scenario: Scenario) -> Scaler:
 @cache
 def _import_planning() -> dict[str, ModuleType]:
     """Import the release's package under another name, so that it can be loaded beside today's."""
-    folder = release_checkout(RELEASE) / "services/paceline/scaling/planning"
+    folder = release_checkout(RELEASE_0_4) / "services/paceline/scaling/planning"
     modules = {}
     for name in _MODULES:
         path = folder / f"{name}.py"

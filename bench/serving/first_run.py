@@ -1,6 +1,6 @@
 """Times `make run` as a newcomer sees it: in a terminal, in a fresh copy of the repository, with empty caches.
 
-The committed code and the last release take turns. Each run downloads its packages and the demo model, so the figures
+The committed code and release 0.4.0 take turns. Each run downloads its packages and the demo model, so the figures
 include the network. --quick runs each side once.
 """
 
@@ -20,7 +20,7 @@ from pathlib import Path
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
-from bench.lib.checkout import RELEASE, RELEASE_VERSION
+from bench.lib.checkout import RELEASE_0_4
 from bench.lib.machine import ROOT
 from bench.lib.progress import LINE_INTERVAL_S, log_elapsed
 from bench.lib.report import benchmark_run
@@ -116,17 +116,17 @@ def main() -> int:
     options = base_parser(__doc__)
     options.add_argument("--pairs", type=int, default=2, help="number of runs of each side")
     with benchmark_run(options) as arguments:
-        runs: dict[str, list[FirstRun]] = {_THIS: [], RELEASE: []}
-        labels = {_THIS: "this", RELEASE: f"release {RELEASE_VERSION}"}
+        runs: dict[str, list[FirstRun]] = {_THIS: [], RELEASE_0_4: []}
+        labels = {_THIS: "this", RELEASE_0_4: "release 0.4.0"}
         for pair in range(1 if arguments.quick else arguments.pairs):
-            for commit in (RELEASE, _THIS) if pair % 2 else (_THIS, RELEASE):
+            for commit in (RELEASE_0_4, _THIS) if pair % 2 else (_THIS, RELEASE_0_4):
                 runs[commit].append(first_run(commit))
                 print(f"{labels[commit]}: {runs[commit][-1]}", flush=True)
         seconds = {commit: statistics.median(run.total_s for run in side) for commit, side in runs.items()}
         silence_s = max(run.longest_silence_s for run in runs[_THIS])
         print(f"median seconds: {seconds[_THIS]:.0f}")
         within = [
-            stats.at_most("time relative to the last release", seconds[_THIS] / seconds[RELEASE], 0.5),
+            stats.at_most("time relative to the last release", seconds[_THIS] / seconds[RELEASE_0_4], 0.5),
             stats.at_most("longest silence in seconds", silence_s, 15),
         ]
     return 0 if all(within) or not arguments.check else 1

@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bench.lib.arguments import LONG_DRAFT_DEADLINE
 from bench.lib.chat_stream import stream_chat
-from bench.lib.checkout import RELEASE, paceline_up, release_checkout
+from bench.lib.checkout import RELEASE_0_4, paceline_up, release_checkout
 from bench.lib.real_models import gemma_3_270m
 from tests.waiting import until
 
@@ -56,7 +56,7 @@ def released_folder(tmp_path_factory):
 def released(released_folder):
     options = [f"--model={gemma_3_270m()}", "--draft-model=none", "--served-model-name=gemma"]
     options += [f"--set=cache.folder={released_folder}", f"--set={WRITE_THROUGH}"]
-    with paceline_up(release_checkout(RELEASE), options) as cluster:
+    with paceline_up(release_checkout(RELEASE_0_4), options) as cluster:
         return {name: asyncio.run(ask(cluster.addresses["http"], name)).tokens for name in REQUESTS}
 
 

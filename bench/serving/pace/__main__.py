@@ -1,7 +1,7 @@
 """Measures how much of a GPU-like engine's rate reaches the clients.
 
 All services are real processes with default settings, metrics and tracing. Stand-in engines take 8 ms per target step
-and 1.5 ms per draft step, and their CPU time is reported apart. The baseline is the last release, with the same
+and 1.5 ms per draft step, and their CPU time is reported apart. The baseline is release 0.4.0, with the same
 engines. Times cover whole requests, from sending the first to receiving the last token. Compared settings take turns,
 and bars judge the median. To tune one load, use `--cases replayed --alone --streams 64 --apis HTTP`.
 

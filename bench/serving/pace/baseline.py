@@ -9,7 +9,7 @@ from pathlib import Path
 
 from paceline.engine.loader import cache_folder
 
-from bench.lib.checkout import BASELINE, RELEASE, RELEASE_VERSION, SOURCE_FOLDERS, THIS, release_checkout, source_digest
+from bench.lib.checkout import BASELINE, RELEASE_0_4, SOURCE_FOLDERS, THIS, release_checkout, source_digest
 from bench.lib.machine import ROOT
 from bench.lib.progress import log_elapsed
 
@@ -37,9 +37,9 @@ def checkouts(arguments: Namespace) -> dict[str, Path]:
     """Return the sides of a comparison, and name the baseline in the report."""
     if arguments.alone:
         return {THIS: ROOT}
-    name = arguments.against.name if arguments.against else f"release {RELEASE_VERSION}"
+    name = arguments.against.name if arguments.against else "release 0.4.0"
     print(f"the baseline is {name}, with this checkout's stand-in engines and client")
-    return {THIS: ROOT, BASELINE: _with_our_engines(arguments.against or release_checkout(RELEASE, _FOLDERS))}
+    return {THIS: ROOT, BASELINE: _with_our_engines(arguments.against or release_checkout(RELEASE_0_4, _FOLDERS))}
 
 
 def _with_our_engines(checkout: Path) -> Path:

@@ -1,4 +1,4 @@
-"""The draft model's accepted length at a fixed K, by language, against the last release's."""
+"""The draft model's accepted length at a fixed K, by language, against that of release 0.4.0."""
 
 from __future__ import annotations
 

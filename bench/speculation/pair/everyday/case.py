@@ -11,7 +11,7 @@ from bench.everyday.collector import Collector, Samples
 from bench.everyday.options import TARGET, default_server, selected_conversations
 from bench.everyday.paceline_server import PacelineServer
 from bench.everyday.sides import Side
-from bench.lib.checkout import RELEASE, release_checkout
+from bench.lib.checkout import RELEASE_0_4, release_checkout
 from bench.speculation.pair.client import PLAIN
 from bench.speculation.pair.everyday import accepted, bars, rounds
 
@@ -67,5 +67,5 @@ class Measures:
         return default_server(self._arguments, self._weights, self._kernels)
 
     def _previous_server(self) -> PacelineServer:
-        checkout = self._arguments.against or release_checkout(RELEASE)
+        checkout = self._arguments.against or release_checkout(RELEASE_0_4)
         return PacelineServer(self._server().model, self._arguments.previous_draft, self._kernels, checkout=checkout)

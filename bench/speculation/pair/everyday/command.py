@@ -6,7 +6,7 @@ their 95 % interval in brackets. A case is a format with a kernel variant. The m
 
   plain      defaults against plain decoding: at least 1.9 in bf16 and 1.35 in Q4_K_M, and 1 on every conversation;
              the estimate that `paceline serve` prints is within 15 % of the median
-  previous   defaults against those of the last release, or of --against: at least 1.1, or 1.25 with
+  previous   defaults against those of release 0.4.0, or of --against: at least 1.1, or 1.25 with
              --model allenai/OLMo-2-0425-1B-Instruct; the draft worker takes at most 250 MB more
   accepted   accepted length at K = 4 against that release's, in the first case only: at least 1 in English, and 1.1
              in other languages, which are answered without thinking
@@ -53,7 +53,7 @@ def parser() -> ArgumentParser:
         type=model_name,
         default=AUTO,
         metavar="MODEL",
-        help="draft model of the last release's side (default: %(default)s)",
+        help="draft model of the release's side (default: %(default)s)",
     )
     return options
 
