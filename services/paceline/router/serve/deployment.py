@@ -7,18 +7,21 @@ Import this module only inside a ``RayEnvironment``, because Ray reads environme
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import io
 import logging
 import os
 import re
 import signal
+import threading
 import time
 from pathlib import Path
 from typing import Any
 
 import ray
 from ray import serve
+from ray.exceptions import RayError
 from ray.job_config import JobConfig
 
 from paceline.config.router import RouterConfig
@@ -45,7 +48,7 @@ _LOG_FORMAT = "%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s"
 
 
 class ServedRouter:
-    """The deployment class: a Replica with the hooks that Serve calls."""
+    """The deployment class: a Replica with the hooks that Serve calls. On SIGTERM it drains and exits."""
 
     async def __init__(  # type: ignore[misc]
         self, config: dict[str, Any], grpc_port: int, http_port: int, log_path: str, deadline: float, *, folder: str
@@ -55,17 +58,22 @@ class ServedRouter:
         ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
         """
         _log_to(log_path)
+        self._draining: asyncio.Task[None] | None = None
         try:
             with loading(collect=False):
                 from paceline.router.serve.assembly import build_replica  # noqa: PLC0415  # the host does not need it
             ray_patches.keep_serve_on_loopback()
             self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
-            await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
+            self._starting = asyncio.create_task(self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S)))
+            self._exiting = asyncio.create_task(self._exit_on_sigterm())
+            await self._starting
         except Exception:
             log.exception("a replica failed to start")  # Serve reports it only in its session folder
             raise
 
     async def check_health(self) -> None:
+        if self._draining is not None:
+            raise Unavailable("this replica is draining")  # so Serve starts its replacement before the drain ends
         try:
             self._replica.check()
         except Exception:
@@ -77,7 +85,23 @@ class ServedRouter:
 
     async def __del__(self) -> None:
         if hasattr(self, "_replica"):  # Serve also calls this after a failed constructor
-            await self._replica.stop()
+            await self._drain()
+
+    async def _exit_on_sigterm(self) -> None:
+        await _sigterm()
+        log.info("received SIGTERM; this replica drains and exits")
+        self._starting.cancel()
+        try:
+            await self._drain()
+        except Exception:
+            log.exception("a replica failed to drain")
+        ray.kill(ray.get_runtime_context().current_actor)  # Ray would report a plain exit as a crash
+
+    async def _drain(self) -> None:
+        """When all processes are signalled at once, the signal and Serve's shutdown wait for the same drain."""
+        if self._draining is None:
+            self._draining = asyncio.create_task(self._replica.stop())
+        await asyncio.shield(self._draining)
 
 
 class RayRouter:
@@ -181,6 +205,8 @@ class RayRouter:
         except TimeoutError:
             response.cancel()
             return None
+        except RayError:  # the replica has exited, and Serve replaces it
+            return None
         return status
 
     def failure(self) -> str:
@@ -223,6 +249,22 @@ class RayRouter:
                     with contextlib.suppress(Exception):
                         serve.shutdown()  # type: ignore[no-untyped-call]
             ray.shutdown()
+
+
+async def _sigterm() -> None:
+    """Return once this process has received SIGTERM, which it inherits blocked from Ray's daemons.
+
+    The signal stays blocked, so Ray's handler never aborts the process, and its tokenizer processes outlast the drain.
+    """
+    loop = asyncio.get_running_loop()
+    received = asyncio.Event()
+
+    def wait() -> None:
+        signal.sigwait([signal.SIGTERM])
+        loop.call_soon_threadsafe(received.set)
+
+    threading.Thread(target=wait, name="SIGTERM", daemon=True).start()
+    await received.wait()
 
 
 def _is_running(pid: int) -> bool:

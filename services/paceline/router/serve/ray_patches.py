@@ -78,7 +78,10 @@ def keep_serve_on_loopback() -> None:
 
 @contextlib.contextmanager
 def minimal_head() -> Iterator[None]:
-    """Ray's processes also inherit blocked stop signals. They would exit at once, while the host drains replicas."""
+    """Ray's processes also inherit blocked stop signals. They would exit at once, while the host drains replicas.
+
+    Only a replica acts on SIGTERM, by waiting for it in a thread.
+    """
     start_process = ray_services.start_ray_process
 
     def start_without_signals(*arguments: Any, **options: Any) -> Any:
