@@ -96,6 +96,7 @@ check: install ## Check lint, types, import layers, protocol compatibility and g
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	cd proto && ../$(BIN)/buf lint
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/7b9ca38.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/72f6b42.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/cc9e22e.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/58cdeba.binpb
@@ -170,10 +171,10 @@ page: ## Check the types and formatting of the web page (needs npx)
 	npx --yes --package typescript@7 tsc --project jsconfig.json
 	npx --yes prettier@3 --check --print-width 120 services/paceline/router/http/page/files/*.{js,css,html}
 
-chaos: ## Check that no response is lost while processes are killed (up to 15 minutes)
+chaos: ## Check that no response is lost while processes are killed, also under overload (up to 20 minutes)
 	$(MAKE) bench NAME=chaos
 
-soak: ## Check 100,000 responses under random faults and a rolling upgrade, and look for leaks
+soak: ## Check 100,000 responses under random faults, overload and a rolling upgrade, and look for leaks
 	$(MAKE) bench NAME=soak
 
 ##@ Tests with other software

@@ -7,11 +7,13 @@ import json
 import os
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from bench.lib.small_cluster import small_cluster
+from tests.acceptance.sdk.wheels import build_wheel
 from tests.compat.releases import unpack_release
 from tests.waiting import PATIENCE_S
 
@@ -23,7 +25,7 @@ OPTIONS = {"max_tokens": 12, "seed": 7, "ignore_eos": True}
 
 SCRIPT = f"""
 import asyncio, json, sys
-import paceline.v1, paceline_client
+import paceline_client
 
 async def generate():
     async with paceline_client.AsyncClient(sys.argv[1]) as client:
@@ -33,12 +35,33 @@ with paceline_client.Client(sys.argv[1]) as client, client.stream({PROMPT}, **{O
     streamed = [token.id for chunk in stream for token in chunk.tokens]
     (model,) = client.models()
 print(json.dumps(dict(
-    files=[paceline_client.__file__, paceline.v1.__file__],
+    files=[module.__file__ for name, module in sys.modules.items() if name.startswith("paceline") and module.__file__],
     streamed=streamed,
     generated=asyncio.run(generate()),
     verifiers=getattr(model, sys.argv[2]),
 )))
 """
+
+
+async def check_sdk(folder, search_path, verifiers_field):
+    async with small_cluster("fake", "fake") as (_, client):
+        expected = list((await client.generate(PROMPT, **OPTIONS)).token_ids)
+        (address,) = client._config.addresses
+        process = await asyncio.to_thread(
+            subprocess.run,
+            [sys.executable, "-c", SCRIPT, address, verifiers_field],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, search_path))},
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
+    assert process.returncode == 0, process.stderr
+    result = json.loads(process.stdout)
+    assert all(Path(file).is_relative_to(folder) for file in result["files"])
+    assert len(expected) == OPTIONS["max_tokens"]
+    assert result["streamed"] == result["generated"] == expected
+    assert result["verifiers"] == 1
 
 
 @pytest.mark.parametrize(
@@ -53,22 +76,13 @@ print(json.dumps(dict(
 )
 async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, tmp_path):
     unpack_release(commit, SDK_PATHS, tmp_path)
-    async with small_cluster("fake", "fake") as (_, client):
-        expected = list((await client.generate(PROMPT, **OPTIONS)).token_ids)
-        (address,) = client._config.addresses
-        search_path = os.pathsep.join(str(tmp_path / folder) for folder in ("services", "clients/python"))
-        process = await asyncio.to_thread(
-            subprocess.run,
-            [sys.executable, "-c", SCRIPT, address, verifiers_field],
-            env={**os.environ, "PYTHONPATH": search_path},
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE_S,
-        )
-    assert process.returncode == 0, process.stderr
-    result = json.loads(process.stdout)
-    assert all(Path(file).is_relative_to(tmp_path) for file in result["files"])
-    assert len(expected) == OPTIONS["max_tokens"]
-    assert result["streamed"] == result["generated"] == expected
-    assert result["verifiers"] == 1
+    await check_sdk(tmp_path, [tmp_path / "services", tmp_path / "clients/python"], verifiers_field)
+
+
+@pytest.mark.parametrize("commit", ["7b9ca38"])
+async def test_released_sdk_wheel_generates_the_same_tokens_without_the_servers_package(commit, tmp_path):
+    unpack_release(commit, ["clients/python"], tmp_path)
+    site = tmp_path / "site"
+    with zipfile.ZipFile(build_wheel(tmp_path / "clients/python", tmp_path / "dist")) as wheel:
+        wheel.extractall(site)
+    await check_sdk(site, [site], "verifiers")

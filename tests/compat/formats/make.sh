@@ -1,5 +1,6 @@
 #!/bin/sh
 # Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds each release's source tree, named by commit.
+# PYTHON_WITH_VLLM (absolute) is the interpreter of .venv-vllm-0.35.0.
 # Every path given to the releases is relative, so that none of this machine ends up in a file.
 set -eu
 releases=$1
@@ -8,7 +9,7 @@ export PACELINE_HOME="$PWD/home" PACELINE_NATIVE=0 PACELINE_KERNELS=torch PYTHON
 release() {
     tree=$releases/$1
     mkdir -p "$1"
-    (cd "$1" && PYTHONPATH=$tree/services:$tree/clients/python:$tree python - "$tree")
+    (cd "$1" && PYTHONPATH=$tree/services:$tree/clients/python:$tree "${2:-python}" - "$tree")
 }
 
 [ -d target ] || python - <<'PY'
@@ -408,6 +409,97 @@ values = torch.frombuffer(bytearray(record[64:]), dtype=torch.float32)
 weight_sum = sum(weight.sum().item() for weight in tiny_model(config, torch.float32).parameters())
 block = {"settings": settings, "weight_sum": weight_sum, "key": key.hex(), "sample": values[::4099].tolist()}
 Path("windowed-block.json").write_text(json.dumps(block, indent=2) + "\n")
+PY
+
+release 7b9ca38 <<'PY'
+import asyncio, json, sys, tempfile, zipfile
+from email import message_from_bytes
+from pathlib import Path
+import paceline, torch, transformers
+from paceline.discovery.kube import connected
+from paceline.engine import numerics
+from tests.acceptance.sdk.wheels import SDK, build_wheel
+from tests.congruence.engine_tiny import COMMON, tiny_model
+from tests.congruence.test_sliding_windows import DictStore, answer, trimmed
+from tests.kube_api import kube_api
+from tests.unit.scaling.test_autoscaler import FakeCluster
+assert paceline.__file__.startswith(sys.argv[1])
+expected = {}
+
+async def store_windows(family, **settings):
+    settings = COMMON | {"head_dim": 4, "num_key_value_heads": 1, "sliding_window": 40} | settings
+    config, store = transformers.AutoConfig.for_model(family, **settings), DictStore()
+    await answer(trimmed(config), tuple(range(3, 104)), store, max_tokens=1)
+    Path("windows", family).mkdir(parents=True)
+    for key, content in store.records.items():
+        Path("windows", family, key.hex()).write_bytes(content)
+    weight_sum = sum(weight.sum().item() for weight in tiny_model(config, torch.float32).parameters())
+    return {"settings": settings, "weight_sum": weight_sum}
+
+numerics.numerics_class = lambda facts: "class-a"
+expected["windows"] = {
+    "gemma3_text": asyncio.run(store_windows("gemma3_text", sliding_window_pattern=2)),
+    "mistral": asyncio.run(store_windows("mistral")),
+}
+
+async def autoscale(folder):
+    async with kube_api(folder) as api, connected() as kube:
+        cluster = FakeCluster(api, kube)
+        await cluster.run(100)
+        cluster.rate, cluster.capacity["verifier"] = 20, 3  # so that the new verifiers take a while to start
+        await cluster.run(40)
+        cluster.capacity["verifier"] = 99
+        for cluster.rate in (20, 5):
+            await cluster.run(200)
+        await cluster.save_state()
+        Path("autoscaler-lease.json").write_text(json.dumps(api.objects["leases"]["paceline-autoscaler"]) + "\n")
+        cluster.restart_autoscaler()
+        await cluster.run(30)
+        expected["start_time"] = cluster.decisions[-1][1].message.rpartition("; ")[2]
+
+with tempfile.TemporaryDirectory() as folder:
+    asyncio.run(autoscale(Path(folder)))
+    with zipfile.ZipFile(build_wheel(SDK, Path(folder, "sdk"))) as wheel:
+        metadata = message_from_bytes(wheel.read("paceline_client-0.5.0.dist-info/METADATA"))
+        expected["sdk"] = {name: metadata.get_all(name) for name in ("Name", "Requires-Python", "Requires-Dist")}
+        expected["sdk_public_files"] = [name for name in wheel.namelist() if "/_" not in name and "-info/" not in name]
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
+
+release 7b9ca38 "$PYTHON_WITH_VLLM" <<'PY'
+import asyncio, os, sys, tempfile, zipfile
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+import tests.vllm.conftest
+import paceline, torch, transformers
+from tests.vllm.cache_kit import ARGS, TINY, CacheConfig, LocalModel, Target, loading, new_verifier, save_tiny, verifier_config
+assert paceline.__file__.startswith(sys.argv[1])
+archive = Path("vllm.zip").absolute()
+sizes = {"hidden_size": 16, "intermediate_size": 4, "num_hidden_layers": 2, "num_key_value_heads": 4, "head_dim": 256}
+
+async def store(target):
+    source, tokens = target.request(2, max_tokens=6, temperature=0)
+    async with new_verifier(target, folder="prefixes") as verifier:
+        assert await verifier.generate(source, tokens) == (tokens, 0)
+        await verifier.until_written("folder", 2)
+
+with tempfile.TemporaryDirectory() as folder:
+    os.chdir(folder)
+    model = save_tiny(Path("model"), transformers.LlamaConfig(**TINY | sizes)).requires_grad_(False)
+    for name, weight in model.named_parameters():
+        if "self_attn" in name:  # one channel per head is used, so that blocks of 1 MiB compress well
+            channels = weight.T if "o_proj" in name else weight
+            channels *= 8 * (torch.arange(len(channels)) % 256 == 5)[:, None]
+        weight.copy_(weight.bfloat16() + 0.0)  # the sum removes negative zeros
+    model.save_pretrained("model")
+    settings = verifier_config("model", *ARGS, cache=CacheConfig(folder="unused"))
+    with closing(loading.start(settings, LocalModel(Path("model"), "tiny"))) as engine:
+        engine.info = replace(engine.info, numerics_class="class-a")
+        asyncio.run(store(Target(engine, model, Path("model"))))
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_LZMA) as packed:
+        for path in sorted(Path().rglob("*")):
+            packed.write(path)
 PY
 # 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.
 rm -r home 82cfeeb/cache 82cfeeb/run 82cfeeb/cache.answers.jsonl 82cfeeb/prompts.jsonl
