@@ -1,4 +1,4 @@
-"""Parses the times and token counts of a traffic trace, and detects the unit of its times."""
+"""Parses the times and token counts of a traffic trace."""
 
 from __future__ import annotations
 
@@ -8,25 +8,8 @@ import unicodedata
 from contextlib import suppress
 from datetime import UTC, datetime
 
-import numpy as np
-from numpy.typing import NDArray
-
-from paceline.files.trace_columns import TimeUnit
-
 MAX_TOKENS = 1 << 20
-UNITS_PER_SECOND: dict[TimeUnit, float] = {
-    "s": 1,
-    "ms": 1e3,
-    "us": 1e6,
-    "ns": 1e9,
-    "min": 1 / 60,
-    "h": 1 / 3600,
-    "days": 1 / 86400,
-}
 NUMBERS, ZONED_DATES, LOCAL_DATES = "numbers", "dates with a time zone", "dates without a time zone"
-_UNIX_TIMES_S = (9e8, 1e10)  # from 1998 on
-_SERIAL_DATES = (40_000, 55_000)  # a spreadsheet's day numbers for 2009 to 2050
-_MAX_SERIAL_DAYS = 32
 _AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 _DATE = re.compile(r"\d+[-/. ]\w+[-/. ]\d+")
 _DECIMAL_HINT = "the mark may separate decimals or thousands; pass --set workload.decimal_mark=point or comma"
@@ -109,18 +92,3 @@ class ValueParser:
         ):
             raise ValueProblem(_DECIMAL_HINT)
         return text.replace(",", ".")
-
-
-def unix_time_unit(times: NDArray[np.float64]) -> TimeUnit | None:
-    """Return the unit in which all times are plausible Unix times, if there is one."""
-    units: tuple[TimeUnit, ...] = ("s", "ms", "us", "ns")
-    low, high = _UNIX_TIMES_S
-    for unit in units:
-        if low <= times.min() / UNITS_PER_SECOND[unit] and times.max() / UNITS_PER_SECOND[unit] < high:
-            return unit
-    return None
-
-
-def may_be_serial_dates(times: NDArray[np.float64]) -> bool:
-    first, last = times.min(), times.max()
-    return bool(_SERIAL_DATES[0] <= first < _SERIAL_DATES[1] and last - first < _MAX_SERIAL_DAYS and (times % 1).any())

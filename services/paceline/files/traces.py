@@ -18,24 +18,14 @@ from pydantic import BaseModel, ConfigDict, Field
 from paceline.files.json_records import json_records, looks_like_json
 from paceline.files.tables import SEPARATORS, first_rows, normalise_name, read_rows, split_line
 from paceline.files.text import TextFile, open_text
-from paceline.files.trace_columns import ROLES, ColumnError, TimeUnit, count_known, find_columns, unit_in_name
-from paceline.files.trace_values import (
-    MAX_TOKENS,
-    NUMBERS,
-    UNITS_PER_SECOND,
-    ValueParser,
-    ValueProblem,
-    may_be_serial_dates,
-    unix_time_unit,
-)
+from paceline.files.trace_columns import ROLES, ColumnError, TimeUnit, count_known, find_columns
+from paceline.files.trace_units import UNITS_PER_SECOND, AmbiguousUnit, detect_unit
+from paceline.files.trace_values import MAX_TOKENS, NUMBERS, ValueParser, ValueProblem
 from paceline.types.errors import Described, InvalidRequest, fields_of, quoted
 
 MAX_TRACE_BYTES = 256 << 20
 MAX_DURATION_DAYS = 366
-_SPARSE_DURATION_S = 12 * 3600  # whole numbers that span this long
-_SPARSE_GAP_S = 100  # with gaps this wide are as likely to be milliseconds
-_MOONCAKE = ("timestamp", "inputlength", "outputlength")
-_BURSTGPT = ("timestamp", "requesttokens", "responsetokens")
+_BLOCKS_FIELD = "hash_ids"
 _REQUEST = "a time, prompt tokens and output tokens"
 _UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, h or days"
 _BLOCK_ID = re.compile(r"([-\w/+]+)(?:\.0+)?", re.ASCII)
@@ -103,7 +93,6 @@ class _Source:
     columns: tuple[str, ...]
     parser: ValueParser
     requests: Iterator[tuple[int, Sequence[object]]]  # a line, and its value for each role and for `hash_ids`
-    in_mooncake_format: bool = False
 
 
 def read_trace(path: Path, file_format: TraceFormat = AUTO) -> Trace:
@@ -138,8 +127,9 @@ def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
     if not raw_times:
         raise _no_requests(file)
     times = np.frombuffer(raw_times)
+    blocks = [(prompts[index], len(ids)) for index, ids in block_ids.items()]
     with np.errstate(over="ignore", invalid="ignore"):  # absurd times fail the check of the duration
-        unit, description = _time_unit(file, source, times, file_format.time_unit)
+        unit, evidence = _time_unit(file, source, times, blocks, file_format.time_unit)
         order = np.lexsort((np.asarray(outputs), np.asarray(prompts), times))
         times = times[order] / UNITS_PER_SECOND[unit]
         times -= times[0]
@@ -153,7 +143,7 @@ def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
         np.asarray(outputs)[order],
         file.name,
         source.columns,
-        description,
+        f"{unit} ({evidence})",
         [block_ids.get(index, ()) for index in order.tolist()] if block_ids else (),
     )
 
@@ -165,34 +155,21 @@ def _block_ids(value: object) -> Sequence[int]:
 
 
 def _time_unit(
-    file: TextFile, source: _Source, times: NDArray[np.float64], given: TimeUnit | None
+    file: TextFile,
+    source: _Source,
+    times: NDArray[np.float64],
+    blocks: Sequence[tuple[int, int]],
+    given: TimeUnit | None,
 ) -> tuple[TimeUnit, str]:
-    """Return the unit and a description of the evidence for it."""
+    """Return the unit and the evidence for it."""
     if source.parser.time_kind != NUMBERS:
-        return "s", f"s (from {source.parser.time_kind})"
-    names = tuple(map(normalise_name, source.columns))
-    evidence: list[tuple[TimeUnit | None, str]] = [
-        (given, "workload.time_unit"),
-        (unit_in_name(source.columns[0]) if names else None, "from the column's name"),
-        (unix_time_unit(times), "Unix time"),
-        ("ms" if source.in_mooncake_format else None, "Mooncake's format"),
-    ]
-    for unit, reason in evidence:
-        if unit:
-            return unit, f"{unit} ({reason})"
-    if may_be_serial_dates(times):
-        raise _ambiguous_unit(file, "seconds, or a spreadsheet's dates in days")
-    if names == _BURSTGPT:
-        return "s", "s (BurstGPT's format)"
-    span = times.max() - times.min()
-    sparse = span > max(_SPARSE_DURATION_S, _SPARSE_GAP_S * len(times))
-    if names and span and (sparse or names == _MOONCAKE) and not (times % 1).any():
-        raise _ambiguous_unit(file, "seconds or milliseconds")
-    return "s", "s (assumed; otherwise set workload.time_unit)"
-
-
-def _ambiguous_unit(file: TextFile, options: str) -> InvalidRequest:
-    return InvalidRequest(file.name, problem=f"the times could be {options}", hint=_UNIT_HINT)
+        return "s", f"from {source.parser.time_kind}"
+    if given:
+        return given, "workload.time_unit"
+    try:
+        return detect_unit(times, source.columns, blocks)
+    except AmbiguousUnit as options:
+        raise InvalidRequest(file.name, problem=f"the times could be {options}", hint=_UNIT_HINT) from None
 
 
 def _no_requests(file: TextFile) -> InvalidRequest:
@@ -217,21 +194,36 @@ def _json_source(file: TextFile, file_format: TraceFormat) -> _Source:
 
     def requests() -> Iterator[tuple[int, Sequence[object]]]:
         for line, fields in chain([first], records):
-            try:
-                yield line, [*(fields[name] for name in columns), fields.get("hash_ids")]
-            except KeyError:
+            found = [_spelling(file, line, fields, name) for name in (*columns, _BLOCKS_FIELD)]
+            if None in found[: len(ROLES)]:
                 expected = f"a JSON object with {', '.join(map(quoted, columns))}"
-                raise file.error(line, expected=expected, got=fields_of(fields)) from None
+                raise file.error(line, expected=expected, got=fields_of(fields))
+            yield line, [None if name is None else fields[name] for name in found]
 
     parser = ValueParser(file_format.time_format, file_format.decimal_mark, ",")
-    return _Source(columns, parser, requests(), tuple(map(normalise_name, columns)) == _MOONCAKE)
+    return _Source(columns, parser, requests())
 
 
 def _json_fields(file: TextFile, line: int, record: object) -> dict[str, Any]:
     if not isinstance(record, dict):
         raise file.error(line, expected="a JSON object", got=record)
-    usage = record.get("usage")  # where logs of OpenAI's and Anthropic's responses have the token counts
-    return usage | record if isinstance(usage, dict) else record
+    # Logs of OpenAI's and Anthropic's responses have the token counts under `usage`.
+    name = _spelling(file, line, record, "usage")
+    if name is None or not isinstance(record[name], dict):
+        return record
+    outer = set(map(normalise_name, record))
+    return {key: value for key, value in record[name].items() if normalise_name(key) not in outer} | record
+
+
+def _spelling(file: TextFile, line: int, fields: Mapping[str, object], name: str) -> str | None:
+    """Return the record's own spelling of ``name``, if it has that field."""
+    if name in fields:
+        return name
+    wanted = normalise_name(name)
+    found = [key for key in fields if normalise_name(key) == wanted]
+    if len(found) > 1:
+        raise file.error(line, expected=f"one field for {quoted(name)}", got=found, hint="remove all but one")
+    return found[0] if found else None
 
 
 def _find_table(file: TextFile, file_format: TraceFormat) -> tuple[int, str, list[str]]:
@@ -272,7 +264,8 @@ def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:
         indices = tuple(_column_number(file, role, choice) for role, choice in enumerate(file_format.columns))
     time, prompt, output = indices
     width = max(indices) + 1
-    blocks = next((index for index, name in enumerate(header) if normalise_name(name) == "hashids"), None)
+    names = list(map(normalise_name, header))
+    blocks = names.index(key) if (key := normalise_name(_BLOCKS_FIELD)) in names else None
 
     def requests() -> Iterator[tuple[int, Sequence[object]]]:
         for line, cells, lines in read_rows(file, separator, first_line, strict=False):
@@ -284,13 +277,14 @@ def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:
             if header and len(cells) > len(header) and cells[len(header)].strip().isdecimal():
                 hint = "put numbers that contain the separator in quotation marks"
                 raise file.error(line, expected=f"{len(header)} cells, as in the header", got=lines[0], hint=hint)
-            if not header or cells[prompt].strip() != header[prompt]:  # concatenated files repeat the header
+            # Concatenated files repeat the header.
+            if not header or cells[prompt].isdecimal() or normalise_name(cells[prompt]) != names[prompt]:
                 block_ids = cells[blocks] if blocks is not None and blocks < len(cells) else ""
                 yield line, (cells[time], cells[prompt], cells[output], block_ids)
 
     columns = tuple(header[index] for index in indices) if header else ()
     parser = ValueParser(file_format.time_format, file_format.decimal_mark, separator)
-    return _Source(columns, parser, requests(), blocks is not None)
+    return _Source(columns, parser, requests())
 
 
 def _column_number(file: TextFile, role: int, choice: str) -> int:

@@ -123,3 +123,85 @@ def test_an_empty_or_oversized_file_is_refused(read):
             read(text)
     with pytest.raises(InvalidRequest, match=r"at most 10 bytes.*max_trace_bytes"):
         read("0,900,40\n1,900,40", max_trace_bytes=10)
+
+
+def as_json(records):
+    return "\n".join(map(json.dumps, records))
+
+
+def as_csv(records):
+    rows = [records[0], *(record.values() for record in records)]
+    return "\n".join(",".join(f'"{cell}"' for cell in row) for row in rows)
+
+
+def requests(gap, *, start=0, time="timestamp", ids="hash_ids", num_ids=2):
+    """Return 121 records with Mooncake's names. Two ids are what Mooncake has for their 800 tokens."""
+    blocks = {ids: list(range(num_ids))} if num_ids else {}
+    return [{time: start + n * gap, "input_length": 800, "output_length": 120, **blocks} for n in range(121)]
+
+
+@pytest.mark.parametrize("write", [as_json, as_csv])
+@pytest.mark.parametrize(
+    ("records", "duration_s"),
+    [
+        (requests(5.0125), 601.5),
+        (requests(5.0125, time="time"), 601.5),
+        (requests(5.0125, num_ids=0), 601.5),
+        (requests(0.125, num_ids=50), 15),  # as in Alibaba's Qwen traces
+        (requests(250), 30),
+        (requests(250.0, start=600_000), 30),
+        (requests(250, start=1_741_082_400), 30_000),
+        (requests(5, start=1_741_082_400_000), 0.6),
+        (requests(250, time="timestampSec"), 30_000),
+        (requests(2.5, time="Timestamp (ms)"), 0.3),
+    ],
+)
+def test_the_time_unit_is_detected_alike_in_json_and_csv(read, write, records, duration_s):
+    assert read(write(records)).duration_s == pytest.approx(duration_s, abs=1e-3)
+
+
+@pytest.mark.parametrize("write", [as_json, as_csv])
+@pytest.mark.parametrize(
+    "records",
+    [
+        requests(5),
+        requests(60),
+        requests(5, time="time"),
+        requests(250, time="time"),
+        requests(600, num_ids=0),
+        requests(600, num_ids=50),
+        requests(50.125),
+        requests(500.125, time="time", num_ids=0),
+        requests(250, time="time_s", start=1_741_082_400_000),
+    ],
+)
+def test_a_doubtful_time_unit_is_not_guessed(read, write, records):
+    with pytest.raises(InvalidRequest, match=r"the times could be .*--set workload\.time_unit="):
+        read(write(records))
+    assert read(write(records), time_unit="s").time_unit == "s (workload.time_unit)"
+
+
+@pytest.mark.parametrize("write", [as_json, as_csv])
+@pytest.mark.parametrize("name", ["hashIds", "HASH_IDS", "hash-ids", " Hash IDs "])
+def test_block_ids_are_found_in_any_spelling(read, write, name):
+    trace = read(write(requests(250, ids=name)))
+    assert (list(map(len, trace.block_ids)), trace.duration_s) == ([2] * 121, 30)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        as_json([MOONCAKE, {"TimeStamp": 60_500, "inputLength": 700, "Output-Length": 0}]),
+        '{"ts": 0, "Usage": {"inputTokens": 900, "out": 40}}\n{"TS": 60, "input_tokens": 700, "out": 1}',
+        '{"t": 0, "in": 900, "out": 40, "usage": {"In": 5}}\n{"t": 60, "IN": 700, "out": 1, "usage": {"in": 5}}',
+        '{"t": 0, "in": 900, "out": 40, "id": 1, "_id": 2}\n{"t": 60, "in": 700, "out": 1}',
+        f"{HEADER}0,900,40\nTime,Prompt Tokens,Output Tokens\n60,700,1",
+    ],
+)
+def test_names_may_change_their_spelling_within_a_file(read, text):
+    assert_two_requests(read(text))
+
+
+def test_two_other_spellings_of_a_field_are_refused(read):
+    with pytest.raises(InvalidRequest, match="line 2: expected one field for 'hash_ids'"):
+        read(as_json([MOONCAKE, LATER | {"hashIds": [1], "HashIDs": [2]}]))

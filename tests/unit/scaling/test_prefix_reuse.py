@@ -12,7 +12,7 @@ def trace(tmp_path, block_ids, gap_ms=10_000):
     """Each block has 10,000 tokens, of which the default profile prefills one in time."""
     lines = (
         json.dumps(
-            {"timestamp": gap_ms * index, "input_length": 10_000 * len(ids), "output_length": 1, "hash_ids": ids}
+            {"timestamp_ms": gap_ms * index, "input_length": 10_000 * len(ids), "output_length": 1, "hash_ids": ids}
         )
         for index, ids in enumerate(block_ids)
     )
@@ -40,5 +40,5 @@ def test_cache_hits_lower_the_pool_size(tmp_path):
 
 @pytest.mark.parametrize("cell", ['"[1, 2]"', "1 2", "1.0 2.0", "a9f|b0c"])
 def test_block_ids_in_a_table_follow_their_rows(tmp_path, cell):
-    (tmp_path / "t.csv").write_text(f"timestamp,input_length,output_length,hash_ids\n9,5,5,{cell}\n3,5,5,N/A\n4,5,5\n")
+    (tmp_path / "t.csv").write_text(f"time_s,input_length,output_length,hash_ids\n9,5,5,{cell}\n3,5,5,N/A\n4,5,5\n")
     assert list(map(len, read_trace(tmp_path / "t.csv").block_ids)) == [0, 0, 2]
