@@ -7,6 +7,12 @@ that the same client got from the undisturbed cluster.
 
 Bars: no response is lost over the SDK, none differs in any token, and none ends early over HTTP without an error.
 
+A second cluster gets the same faults with latency targets and more load than fits. Its clients retry, resume and
+cancel, also while they are queued, ask for several choices, and use a route with a fallback.
+
+Bars: every call is served with the right text or cleanly refused, unless a fault explicitly interrupts it. Afterwards
+no queued request, slot, session, KV page or budget reservation is left.
+
 --quick injects every fault, with shorter pauses and intervals. Most of its time goes to restarting processes.
 """
 
@@ -25,6 +31,7 @@ from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
+from tests.acceptance.chaos import overloaded
 from tests.acceptance.chaos.faults import Fault, all_faults
 from tests.acceptance.chaos.probes import ProbeClient, probe_clients
 from tests.acceptance.chaos.workload import (
@@ -76,11 +83,10 @@ async def wait_for_end(injecting: asyncio.Task[None], probes: Sequence[ProbeClie
             await asyncio.sleep(POLL_S)
 
 
-async def measure(arguments: argparse.Namespace, hosted: HostedCluster) -> bool:
+async def measure(
+    arguments: argparse.Namespace, hosted: HostedCluster, faults: Sequence[Fault], interval_s: float
+) -> bool:
     """Return whether the bars are met. After Ctrl-C or the time limit, the responses so far are evaluated."""
-    pause_s = QUICK_PAUSE_S if arguments.quick else PAUSE_S
-    interval_s = QUICK_FAULT_INTERVAL_S if arguments.quick else FAULT_INTERVAL_S
-    faults = random.Random(arguments.seed).sample(all_faults(pause_s), arguments.faults)
     spans: list[FaultSpan] = []
     async with probe_clients(hosted.address, hosted.http, mixed_requests(), http_every=HTTP_EVERY) as probes:
         await asyncio.gather(*(probe.record_baseline() for probe in probes))
@@ -102,6 +108,22 @@ async def measure(arguments: argparse.Namespace, hosted: HostedCluster) -> bool:
     return stats.bars({f"rounds took drafts from trees, since the routers last started: {hits}": hits > 0}) and met
 
 
+def run(arguments: argparse.Namespace) -> bool:
+    pause_s = QUICK_PAUSE_S if arguments.quick else PAUSE_S
+    interval_s = QUICK_FAULT_INTERVAL_S if arguments.quick else FAULT_INTERVAL_S
+    faults = random.Random(arguments.seed).sample(all_faults(pause_s), arguments.faults)
+    met = True
+    if arguments.only != "overloaded":
+        print("starting the cluster", file=sys.stderr, flush=True)
+        with hosted_cluster(CLUSTER) as hosted:
+            met &= asyncio.run(measure(arguments, hosted, faults, interval_s))
+    if arguments.only != "plain":
+        print("starting the overloaded cluster", file=sys.stderr, flush=True)
+        with overloaded.overloaded_cluster(CLUSTER) as hosted:
+            met &= asyncio.run(overloaded.measure(hosted, faults, interval_s, arguments.seed))
+    return met
+
+
 def main() -> int:
     num_faults = len(all_faults(PAUSE_S))
     options = base_parser(__doc__)
@@ -111,7 +133,9 @@ def main() -> int:
         default=SampleSize(2000, quick=200),
         help="minimum number of responses (default: %(default)s)",
     )
-    options.add_argument("--minutes", type=float, default=14, help="time limit (default: %(default)s)")
+    options.add_argument(
+        "--minutes", type=float, default=14, help="time limit of the plain cluster (default: %(default)s)"
+    )
     options.add_argument(
         "--faults",
         type=int,
@@ -121,10 +145,9 @@ def main() -> int:
         help="number of faults to inject (default: all %(default)s)",
     )
     options.add_argument("--seed", type=int, default=0, help="seed for the choice and order of faults (default: 0)")
+    options.add_argument("--only", choices=("plain", "overloaded"), help="run only this cluster (default: both)")
     with benchmark_run(options) as arguments:
-        print("starting the cluster", file=sys.stderr, flush=True)
-        with hosted_cluster(CLUSTER) as hosted:
-            met = asyncio.run(measure(arguments, hosted))
+        met = run(arguments)
     return 0 if met or not arguments.check else 1
 
 

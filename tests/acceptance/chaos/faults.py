@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+import psutil
 from paceline.local.child import ChildState
 
 from tests.e2e.hosting import HostedCluster
@@ -74,6 +75,12 @@ def all_of(*services: str) -> SelectPids:
         return _running_pids(hosted, *(name for name in hosted.cluster.processes if name.partition("-")[0] in services))
 
     return select
+
+
+async def every_process(hosted: HostedCluster) -> list[int]:
+    """Select the services and their descendants, such as Ray's daemons and the replicas, as systemd does."""
+    pids = _running_pids(hosted, *hosted.cluster.processes)
+    return [*(child.pid for pid in pids for child in psutil.Process(pid).children(recursive=True)), *pids]
 
 
 def combined(*selectors: SelectPids) -> SelectPids:
@@ -152,6 +159,7 @@ def all_faults(pause_s: float) -> list[Fault]:
         Fault("kill -9: all processes", all_of("draft", "verifier", "router"), kill),
         Fault(f"{sigstop}: all verifiers", all_of("verifier"), actions[sigstop]),
         Fault("SIGTERM: all verifiers and draft workers", all_of("draft", "verifier"), terminate),
+        Fault("SIGTERM: all processes", every_process, terminate),
         Fault("rolling drain: draft workers", all_of("draft"), rolling_drain),
         Fault("rolling drain: verifiers", all_of("verifier"), rolling_drain),
     ]

@@ -4,12 +4,16 @@ Two routers, two verifiers and two draft workers run the fake engine with tenant
 of the prefix cache. 192 clients use the SDK and all four HTTP APIs, streamed and not; some ask for several choices, and
 some cancel. One member of each pair is only ever paused. The other begins as the last release, and is killed, paused,
 drained and upgraded. Independently, Sentinel fails Redis over. Caches and tables are small, so that they fill early.
+The permanent router has latency targets. Throughout, 24 more clients overload two small models behind it. They retry,
+resume and cancel, also while they are queued, ask for several choices, and use a route with a fallback.
 
 The bars:
 - text, finish reason and usage equal those of a plain decoding loop, and no SDK response is lost;
 - an HTTP request fails only explicitly, and only if its router is killed or stopped;
 - the audit log verifies, and the usage report matches each request;
 - budgets equal the report, except for responses that lost their router;
+- each call to the overloaded models is served with the right text or cleanly refused;
+- no queued request, slot, session, KV page or budget reservation is left at the end;
 - each kind of fault hits work in flight;
 - memory and descriptors of every permanent process grow by at most 5 % in the second half;
 - in heap snapshots, the bounded tables have stopped growing, and other live objects grow by at most 1 MB in that half.
@@ -33,6 +37,10 @@ from typing import TextIO
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
+from tests.acceptance.overload.calls import Call, connected_caller
+from tests.acceptance.overload.crowd import Crowd, check_calls
+from tests.acceptance.overload.drill import check_full_service
+from tests.acceptance.overload.leftovers import check_idle, check_reservations
 from tests.acceptance.soak import coverage, growth, heap
 from tests.acceptance.soak.audit import check_audit, read_sessions
 from tests.acceptance.soak.cluster import Cluster, running_cluster
@@ -44,17 +52,39 @@ RESPONSES_PER_REPEAT = 25_000  # of every kind of fault
 CAPPED_SHARE = 0.01  # the capped tenant's budget, which is about half of what it asks for
 
 
-async def run_half(cluster: Cluster, traffic: Traffic, plan: Sequence[Sequence[Fault]], half: int, size: int) -> None:
-    """Run half 0 or 1, until it has ``size`` responses and all its faults are over."""
+async def run_half(
+    cluster: Cluster, traffic: Traffic, plan: Sequence[Sequence[Fault]], half: int, size: int, *, seed: int
+) -> list[Call]:
+    """Run half 0 or 1, until it has ``size`` responses and all its faults are over. Return the crowd's calls."""
     num_before = traffic.num_responses
 
     def progress() -> float:
         return (half + (traffic.num_responses - num_before) / size) / 2
 
-    async with asyncio.TaskGroup() as tasks:
+    def is_over() -> bool:
+        return 2 * progress() >= half + 1 and all(task.done() for task in injections)
+
+    async with connected_caller(cluster.overloaded_service) as caller, asyncio.TaskGroup() as tasks:
+        await caller.record_baseline()
+        crowd = Crowd(caller, 2 * seed + half)
         sequences = ([fault for fault in faults if int(2 * fault.due) == half] for faults in plan)
         injections = [tasks.create_task(inject_when_due(cluster, faults, progress)) for faults in sequences]
-        await traffic.run_until(lambda: 2 * progress() >= half + 1 and all(task.done() for task in injections))
+        tasks.create_task(crowd.run_until(is_over))
+        await traffic.run_until(is_over)
+    return crowd.calls
+
+
+async def check_overload(cluster: Cluster, calls: Sequence[Call]) -> bool:
+    """No fault may interrupt a call, because the crowd's router and verifiers are never stopped."""
+    service = cluster.overloaded_service
+    met = check_calls(calls)
+    if not await check_idle(service, cluster.metrics_urls):
+        return False  # the drill needs an idle service
+    async with connected_caller(service) as caller:
+        await caller.record_baseline()
+        met &= await check_full_service(service, caller)
+    met &= await check_idle(service, cluster.metrics_urls)
+    return await check_reservations(service) and met
 
 
 async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sample_log: TextIO) -> bool:
@@ -67,19 +97,20 @@ async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sampl
         sampling = tasks.create_task(sampler.run(lambda: traffic.num_responses))
         heap_at_start = await cluster.heap_snapshots("start")
         start, started_at = sampler.sample(), time.time()
-        await run_half(cluster, traffic, plan, 0, (arguments.responses + 1) // 2)
+        calls = await run_half(cluster, traffic, plan, 0, (arguments.responses + 1) // 2, seed=arguments.seed)
         halfway, halfway_at = await sampler.at_rest(), time.time()
         heap_halfway = await cluster.heap_snapshots("halfway")
-        await run_half(cluster, traffic, plan, 1, traffic.num_responses)
+        calls += await run_half(cluster, traffic, plan, 1, traffic.num_responses, seed=arguments.seed)
         end = await sampler.at_rest()
         heap_at_end = await cluster.heap_snapshots("end")
         minutes = f"{(halfway_at - started_at) / 60:.1f} and {(time.time() - halfway_at) / 60:.1f} min"
         sampling.cancel()
         verifier_metrics = await cluster.get(cluster.permanent["verifier"].ready.admin, "/metrics")
+        met = await check_overload(cluster, calls)
         await cluster.stop_routers()
         budgets = read_budgets(cluster.redis.primary)
     print(f"seed {arguments.seed}; the halves took {minutes}")
-    met = check_responses(traffic.exchanges, arguments.responses)
+    met &= check_responses(traffic.exchanges, arguments.responses)
     growth.print_footprints(start, halfway, end)
     met &= arguments.quick or growth.check_growth(halfway, end)
     heap.print_snapshots(heap_at_start, heap_halfway, heap_at_end)

@@ -13,6 +13,7 @@ from paceline.audit.reading import read_events
 from paceline.audit.records import hash_tokens
 from paceline.audit.verification import FileVerification, verify
 
+from tests.acceptance.overload.calls import REQUEST_ID_PREFIX
 from tests.acceptance.soak.cluster import Member
 from tests.acceptance.soak.findings import check_none
 from tests.acceptance.soak.traffic import Exchange
@@ -36,6 +37,7 @@ class Session:
 
 
 def read_sessions(folder: Path) -> list[Session]:
+    """Return all sessions but the crowd's, which run on verifiers of their own."""
     sessions: list[Session] = []
     running: dict[int, Session] = {}
     for response, record in read_events(folder, lambda _: True, rounds=False):
@@ -51,7 +53,7 @@ def read_sessions(folder: Path) -> list[Session]:
             session = running.pop(id(response))
             session.ended_at = record["time"]
             session.output_hash = record["answer_hash"] if response.outcome in ("stop", "length") else ""
-    return sessions
+    return [session for session in sessions if not session.request_id.startswith(REQUEST_ID_PREFIX)]
 
 
 def check_audit(

@@ -1,11 +1,14 @@
-"""Two routers, two verifiers and two draft workers, which find each other through Redis with Sentinels."""
+"""Two routers, two verifiers and two draft workers, which find each other through Redis with Sentinels.
+
+The permanent router also has latency targets, and two small verifiers of other models that a crowd overloads.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +23,7 @@ from bench.lib.checkout import RELEASE, checkout_environment
 from bench.lib.machine import ROOT
 from tests import redis_deployments as deployments
 from tests.acceptance.chaos.probes import DEADLINE_S
+from tests.acceptance.overload import service as overload
 from tests.acceptance.soak import heap, workload
 from tests.compat.releases import unpack_release
 from tests.waiting import until
@@ -61,6 +65,7 @@ class Cluster:
         self.permanent: dict[str, Member] = {}
         self.replaceable: dict[str, Member] = {}
         self.members: list[Member] = []  # all that ever ran
+        self.small_verifiers: list[ReadyLine] = []
         self.children: dict[str, Child] = {}  # by host
         self._http = http
 
@@ -68,22 +73,53 @@ class Cluster:
     def running(self) -> list[Member]:
         return [member for member in self.members if member.ended_at == math.inf]
 
+    @property
+    def overloaded_service(self) -> overload.Service:
+        router = self.permanent["router"].ready
+        return overload.Service(router.address, f"http://{router.http}", self.folder / "keys.yaml")
+
+    @property
+    def metrics_urls(self) -> list[str]:
+        lines = [*(member.ready for member in self.running), *self.small_verifiers]
+        return [f"http://{ready.http or ready.admin}" for ready in lines]
+
     async def launch(self, role: str, *, is_release: bool, permanent: bool = False) -> None:
-        """Like a pod, every process gets a new address."""
-        number = len(self.children)
-        host = f"127.18.{number // 250}.{number % 250 + 1}"
-        path = self.folder / f"{role}-{host}.yaml"
+        host = self._new_host()
         machine = self.folder / ("permanent" if permanent else "replaceable")
         config = self._config(role, host, machine)
-        path.write_text(json.dumps(_with_small_tables(role, config) if permanent else config))
         environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
         if permanent:
+            config = _with_small_tables(role, config) | (self._overload_settings() if role == "router" else {})
             environment = heap.probed_environment(environment, self.folder)
-        spec = ProcessSpec(role, ("-m", f"paceline.{role}", "--config", str(path)), environment=environment)
-        child = self.children[host] = Child(spec, path.with_suffix(".log"), lambda *_: None)
-        member = Member(host, await child.start(), is_release)
+        member = Member(host, await self._start(role, host, config, environment), is_release)
         self.members.append(member)
         (self.permanent if permanent else self.replaceable)[role] = member
+
+    async def launch_small_verifier(self, model_id: str) -> None:
+        """It does not register, so only the permanent router knows it."""
+        host = self._new_host()
+        config = {"host": host, "admin_host": host, "admin_port": 0, "max_sessions": overload.VERIFIER_SESSIONS}
+        config["engine"] = {"model": overload.MODEL, "model_id": model_id, "threads": 1}
+        self.small_verifiers.append(await self._start("verifier", host, config, checkout_environment(ROOT)))
+
+    def _new_host(self) -> str:
+        """Like a pod, every process gets a new address."""
+        number = len(self.children)
+        return f"127.18.{number // 250}.{number % 250 + 1}"
+
+    async def _start(self, role: str, host: str, config: dict[str, Any], environment: Mapping[str, str]) -> ReadyLine:
+        path = self.folder / f"{role}-{host}.yaml"
+        path.write_text(json.dumps(config))
+        spec = ProcessSpec(role, ("-m", f"paceline.{role}", "--config", str(path)), environment=environment)
+        child = self.children[host] = Child(spec, path.with_suffix(".log"), lambda *_: None)
+        return await child.start()
+
+    def _overload_settings(self) -> dict[str, Any]:
+        return overload.TARGETS | {
+            "verifiers": [ready.address for ready in self.small_verifiers],
+            "routes_file": str(self.folder / "routes.yaml"),
+            "routes_state_folder": str(self.folder / "permanent" / "routes"),
+        }
 
     async def get(self, address: str, path: str) -> str:
         headers = {"authorization": f"Bearer {workload.api_key(workload.ADMIN)}"}
@@ -106,10 +142,14 @@ class Cluster:
 
     async def until_connected(self) -> None:
         expected = {member.ready.address for member in self.running if not member.ready.http}
+        small = {ready.address for ready in self.small_verifiers}
 
         async def connected() -> bool:
-            routers = (await self.router_stats()).values()
-            return all({w["address"] for w in stats.get("workers", ()) if w["up"]} == expected for stats in routers)
+            return all(
+                {worker["address"] for worker in stats.get("workers", ()) if worker["up"]}
+                == (expected | small if router is self.permanent["router"] else expected)
+                for router, stats in (await self.router_stats()).items()
+            )
 
         await until(connected, "every router to reach every worker")
 
@@ -161,14 +201,17 @@ def _with_small_tables(role: str, config: dict[str, Any]) -> dict[str, Any]:
 async def running_cluster(folder: Path, response_cap: int) -> AsyncIterator[Cluster]:
     (folder / RELEASE).mkdir()
     unpack_release(RELEASE, ("services", "clients/python"), folder / RELEASE)
-    (folder / "keys.yaml").touch(0o600)
-    (folder / "keys.yaml").write_text(json.dumps(workload.keys_file(response_cap)))
+    overload.write_private(folder / "keys.yaml", workload.keys_file(response_cap) | overload.keys())
+    (folder / "routes.yaml").write_text(json.dumps(overload.ROUTES))
     async with (
         deployments.sentinels(folder, 3) as redis,
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
     ):
         cluster = Cluster(folder, redis, http)
         try:
+            async with asyncio.TaskGroup() as tasks:
+                for model_id in (overload.PRIMARY, overload.FALLBACK):
+                    tasks.create_task(cluster.launch_small_verifier(model_id))
             for role in ROLES:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(cluster.launch(role, is_release=False, permanent=True))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
@@ -13,11 +12,10 @@ from bench.lib.checkout import RELEASE_VERSION
 from tests.acceptance.soak.audit import Session
 from tests.acceptance.soak.cluster import Cluster
 from tests.acceptance.soak.faults import KILL, Fault
-from tests.acceptance.soak.findings import check_none
+from tests.acceptance.soak.findings import bugs_in, check_none
 from tests.acceptance.soak.traffic import Exchange
 
 MIN_PERMANENT_SHARE = 0.1  # about half of the sessions use no draft worker, and each role has two members
-_BUG = re.compile(r"^.*(?:Traceback|internal error|never retrieved|never awaited).*$", re.MULTILINE)
 
 
 def check_faults(faults: Sequence[Fault], exchanges: Sequence[Exchange], sessions: Sequence[Session]) -> bool:
@@ -57,8 +55,8 @@ def check_members(cluster: Cluster, sessions: Sequence[Session], halfway_at: flo
     num_old = sum(any(map(session.used, released)) for session in sessions)
     upgraded = num_old > 0 and not any(member.is_release for member in cluster.running)
     met &= stats.bars({f"release {RELEASE_VERSION} served sessions, and was replaced: {num_old}": upgraded})
-    logs = [cluster.children[member.host].log for member in cluster.members if not member.is_release]
-    bugs = (f"{log.name}: {line}" for log in logs for line in _BUG.findall(log.read_text(errors="replace")))
+    old_hosts = {member.host for member in released}
+    bugs = bugs_in(child.log for host, child in cluster.children.items() if host not in old_hosts)
     return check_none("internal error in this version's logs", bugs) and met
 
 

@@ -11,6 +11,7 @@ from paceline.audit.usage import UsageCaveats, read_usage
 from paceline.router.tenants.budgets.ledger import FLUSH_INTERVAL_S
 
 from bench.lib import stats
+from tests.acceptance.overload.calls import REQUEST_ID_PREFIX
 from tests.acceptance.soak.findings import check_none
 from tests.acceptance.soak.traffic import Exchange, Outcome
 from tests.acceptance.soak.workload import CAPPED, PINNED, ROAMING
@@ -34,7 +35,8 @@ def check_usage(folder: Path, exchanges: Sequence[Exchange], budgets: Mapping[st
     caveats = UsageCaveats()
     report = defaultdict[str, Counts](Counts)
     for usage in read_usage(folder, lambda _: True, EVERYTHING, caveats):
-        report[usage.request["request_id"]].update(usage.counts)
+        if not usage.request["request_id"].startswith(REQUEST_ID_PREFIX):
+            report[usage.request["request_id"]].update(usage.counts)
     billed = [(exchange, report.pop(exchange.request.request_id, Counts())) for exchange in exchanges]
     exact = [_is_exact(*pair) for pair in billed if pair[0].reply.complete]
     print(f"\nusage report: equal to the client's usage for {sum(exact)} of {len(exact)} complete responses")
