@@ -59,6 +59,20 @@ def rendered(values: Object) -> list[Object]:
     return list(filter(None, yaml.load_all(manifest(values), yaml.CSafeLoader)))
 
 
+def installation(values: Object, chart: Path = CHART) -> tuple[str, str]:
+    """Return the manifest and Helm's notes."""
+    options = ("--namespace=llm", "--dry-run=client", "--output=json", "--values=-")
+    release = json.loads(run("helm", "install", "it", chart, *options, stdin=json.dumps(values)))
+    documents = [release["manifest"], *(hook["manifest"] for hook in release["hooks"])]
+    return "\n---\n".join(documents), release["info"]["notes"]
+
+
+def unused_in(notes: str) -> dict[str, str]:
+    """Return the reasons of the values that the notes name as having no effect."""
+    lines = notes.partition("these values have no effect:\n")[2].splitlines()
+    return dict(line.removeprefix("  - ").split(": ", 1) for line in lines if line)
+
+
 def values_of(example: str) -> Object:
     return dict(yaml.safe_load((DEPLOY / f"helm/examples/{example}.yaml").read_text()))
 

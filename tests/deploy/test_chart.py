@@ -388,7 +388,10 @@ ALTERNATIVES: Object = {
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
     "guardrails": {"version": "1"}, "routes": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
     "learn.config": {"tenants": ["other"]}, "learn.pool": "ours", "jaegerUrl": "http://other",
-    "accessMode": "ReadWriteOnce", "sessions": 7, "draftModel": "other",
+    "accessMode": "ReadWriteOnce", "sessions": 7, "draftModel": "a/other", "model": "a/other",
+    "device": "example.com/other", "prometheusUrl": "http://other", "otlpEndpoint": "http://other",
+    "strategy": {"type": "Recreate"}, "resources": {"requests": {"cpu": "300m"}}, "replicas": 3, "max": 5,
+    "affinity": {"nodeAffinity": {"name": "other"}}, "checkpoint": "/other",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 
@@ -448,7 +451,7 @@ def test_defaults_need_no_crds_and_image_tags_match_the_version() -> None:
     ("config", "drafters", "default"),
     [
         ({"engine": None}, "ngram continuation auto", "auto"),
-        ({"engine": {"model": "small"}}, "ngram continuation model auto", "auto"),
+        ({"engine": {"model": "a/small"}}, "ngram continuation model auto", "auto"),
         ({"drafters": ["continuation"]}, "continuation", "continuation"),
         ({"default_drafter": "ngram"}, "ngram continuation auto", "ngram"),
     ],

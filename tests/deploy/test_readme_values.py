@@ -12,7 +12,7 @@ def test_the_readme_installs_an_autoscaler_with_its_targets(tmp_path):
     [values] = blocks(README, "yaml")
     (tmp_path / "values.yaml").write_text(values)
     [command] = [block for block in blocks(README, "sh") if block.startswith("helm install paceline ")]
-    _, _, _, chart, *options = shlex.split(command.replace("$REPOSITORY", "example.com/paceline"))
+    _, _, _, chart, *options = shlex.split(command)
     options = [tmp_path / word if word == "values.yaml" else word for word in options]
 
     objects = list(filter(None, yaml.safe_load_all(run("helm", "template", "it", ROOT / chart, *options))))

@@ -67,6 +67,23 @@ class Scaling(Group):
     worker, but at most three quarters of a worker's `max_sessions`, which is 192 unless you raise that."""
 
 
+class Planned(Group):
+    max: int | None = Field(None, ge=1)
+    """Applies if no `scaling.max` is set."""
+    sessions: int | None = Field(None, ge=1)
+    """Applies if no `scaling.sessions` is set."""
+
+
+class PoolScaling(Scaling):
+    # A template cannot tell a value from an equal default, so these have none in values.yaml.
+    replicas: int | None = Field(None, ge=0)  # type: ignore[assignment]
+    """Replica count when `owner` is `fixed`; 1 by default."""
+    max: int | None = Field(None, ge=1)  # type: ignore[assignment]
+    """Maximum replicas when autoscaled; by default `planned.max`, or else 8."""
+    planned: Planned = Planned()
+    """What `paceline plan` suggests for autoscaling."""
+
+
 class Scheduling(Group):
     node_selector: dict[str, str] = Field({})
     """Node selector of the pods."""
@@ -124,6 +141,7 @@ class Models(Group):
 
 
 class Pool(Pods):
+    scaling: PoolScaling = PoolScaling()
     model: str = "demo"
     """Target model: a Hugging Face id, with :QUANTISATION for GGUF, or a folder or GGUF file under /models. A draft
     pool needs it for a `drafter`, and for a `draftModel` if the verifiers serve several models."""
@@ -361,6 +379,12 @@ def values() -> str:
         lines += textwrap.wrap(description, 120, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
         lines.append(f"{indent}{path[-1]}:" + ("" if isinstance(default, Group) else f" {json.dumps(default)}"))
     return "\n".join(lines) + "\n"
+
+
+def defaults() -> str:
+    """The default of every value by its path. Templates cannot read values.yaml."""
+    leaves = {".".join(path): default for path, _, default in fields() if not isinstance(default, Group)}
+    return json.dumps(leaves, indent=1) + "\n"
 
 
 def schema() -> str:

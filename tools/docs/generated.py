@@ -46,6 +46,7 @@ PAGES: dict[str, Callable[[], str]] = {
     "docs/design/worker-rpcs.md": grpc_reference.worker_rpcs,
     "deploy/helm/paceline/values.yaml": chart.values,
     "deploy/helm/paceline/values.schema.json": chart.schema,
+    "deploy/helm/paceline/files/defaults.json": chart.defaults,
     "deploy/helm/paceline/README.md": chart.readme,
     # Helm reads only the chart's own folder, and symbolic links out of it would break in a copy of the chart.
     "deploy/helm/paceline/files/alerts.yaml": partial(_copy, "deploy/prometheus/alerts.yaml"),

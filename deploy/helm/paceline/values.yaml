@@ -36,15 +36,21 @@ pool:
     # What controls the replica count. `hpa` needs a custom metrics API and `keda` needs monitoring.prometheusUrl.
     # `autoscaler` is Paceline's own, for one verifier pool and at most one draft pool.
     owner: "fixed"
-    # Replica count when `owner` is `fixed`.
-    replicas: 1
+    # Replica count when `owner` is `fixed`; 1 by default.
+    replicas: null
     # Minimum replicas when autoscaled. `hpa` and `keda` read the pods' metrics, so they need at least 1.
     min: 1
-    # Maximum replicas when autoscaled.
-    max: 8
+    # Maximum replicas when autoscaled; by default `planned.max`, or else 8.
+    max: null
     # Target sessions per pod for `hpa` and `keda`. By default 64 for a router, 20 for a verifier and 320 for a draft
     # worker, but at most three quarters of a worker's `max_sessions`, which is 192 unless you raise that.
     sessions: null
+    # What `paceline plan` suggests for autoscaling.
+    planned:
+      # Applies if no `scaling.max` is set.
+      max: null
+      # Applies if no `scaling.sessions` is set.
+      sessions: null
   # Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1.
   strategy: {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
   # Maximum number of pods that may be evicted at once.

@@ -3,6 +3,7 @@ Most of these templates take a *unit*, a dict that describes a group of identica
   root       the chart's context
   name       the name of its Kubernetes objects
   component  router, verifier, draft, …
+  field      the path of its values, for messages
   pool       the worker pool's name; empty for other components
   values     its values, merged over the defaults
   vllm       whether its workers run vLLM
@@ -264,6 +265,7 @@ once another manager owns the field. With client-side apply, it never is.
 
 {{/* A Deployment up to the pod spec, for a unit with a `config`. */}}
 {{- define "paceline.deployment" -}}
+{{- include "paceline.rollout.check" . -}}
 {{- $replicas := include "paceline.replicas" . -}}
 apiVersion: apps/v1
 kind: Deployment
@@ -328,12 +330,7 @@ spec:
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "paceline.selector" . | nindent 6 }}
-{{- if gt (int $scaling.min) (int $scaling.max) }}
-{{- fail (printf "%s: scaling.min: expected at most scaling.max, %v; got %v" .name $scaling.max $scaling.min) }}
-{{- end }}
-{{- if and (has $scaling.owner (list "hpa" "keda")) (not $scaling.min) }}
-{{- fail (printf "%s: scaling.min: expected 1 or more, since %s reads the pods' metrics; got 0" .name $scaling.owner) }}
-{{- end }}
+{{- include "paceline.scaling.check" . }}
 {{- if eq $scaling.owner "hpa" }}
 ---
 apiVersion: autoscaling/v2

@@ -1,6 +1,5 @@
 {{/*
 The units of all worker pools, without `root`, as a JSON list. Takes the chart's context. They also have:
-  field  the path of the pool's values, for messages
   given  those values, without the defaults
   plan   the input of its `plan` container, if it has one
   notes  what the chart decided for it, for Helm's notes
@@ -23,6 +22,8 @@ The units of all worker pools, without `root`, as a JSON list. Takes the chart's
       {{- $_ = set $unit "field" (printf "%ss.%s" $component $pool) -}}
       {{- $_ = set $unit "values" (mergeOverwrite (dict "config" dict) (deepCopy $.Values.pool) (deepCopy $given)) -}}
       {{- $_ = set $unit "root" $ -}}
+      {{- include "paceline.formats.checkPool" $unit -}}
+      {{- include "paceline.scaling.resolve" $unit -}}
       {{- $_ = set $units $component (append (get $units $component) $unit) -}}
     {{- end -}}
   {{- end -}}
@@ -37,7 +38,10 @@ The units of all worker pools, without `root`, as a JSON list. Takes the chart's
   {{- include "paceline.resources.check" (list .field .values.resources) -}}
 {{- end -}}
 {{- include "paceline.models.shareClaims" (concat $units.verifier $units.draft) -}}
-{{- range $all }}{{ $_ := unset . "root" }}{{ end -}}
+{{- range $all -}}
+  {{- include "paceline.rollout.noteSpareDevice" . -}}
+  {{- $_ := unset . "root" -}}
+{{- end -}}
 {{ toJson $all }}
 {{- end }}
 

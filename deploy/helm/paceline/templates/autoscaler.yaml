@@ -49,7 +49,9 @@ goals:
 {{- if $pools }}
 {{- include "paceline.resources.check" (list "autoscaler" .Values.autoscaler.resources) }}
 {{- with dict "root" $ "name" (printf "%s-autoscaler" (include "paceline.name" $)) "component" "autoscaler" "values" .Values.autoscaler "pools" $pools "otherDrafts" (empty $pools.draft | ternary $otherDrafts list) }}
-{{- $config := mergeOverwrite (include "paceline.autoscaler.config" . | fromYaml) .values.config | toYaml }}
+{{- $config := mergeOverwrite (include "paceline.autoscaler.config" . | fromYaml) .values.config }}
+{{- range $pools }}{{ include "paceline.scaling.checkGoals" (list . $config.goals) }}{{ end }}
+{{- $config = toYaml $config }}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "paceline.metadata" . }}

@@ -114,7 +114,7 @@ containers:
 {{- end }}
 {{- end }}
 
-{{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" (deepCopy .Values.router) }}
+{{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "field" "router" "values" (deepCopy .Values.router) }}
 {{- include "paceline.resources.check" (list "router" .values.resources) }}
 {{- include "paceline.guardrails.check" .values.guardrails }}
 {{- if and .values.routes (not .values.routes.version) }}

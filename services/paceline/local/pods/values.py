@@ -11,8 +11,6 @@ import yaml
 
 from paceline.engine.loader import resolver
 from paceline.local.pods.sizing import GIB, PodSize, Sizing
-from paceline.local.spec import NO_MODEL
-from paceline.types.workers import AUTO
 
 _DEVICE = "nvidia.com/gpu"
 _DEFAULT_CLAIM = "models"
@@ -36,12 +34,12 @@ def write_values(model: str, sizing: Sizing, requests: int, claim: str) -> str:
         notes.append(f"Pods cannot read local files, so copy {source} and any other shards to {destination}.")
     else:
         notes.append("If the model is gated, also set pool.models.tokenSecret.")
-    pool: dict[str, Any] = {"model": model, "draftModel": AUTO if sizing.draft_model == AUTO else NO_MODEL}
+    pool: dict[str, Any] = {"model": model, "draftModel": sizing.draft_model}
     if claim:
         pool["models"] = {"claim": claim}
         notes.append(f"The claim `{claim}`, which pods mount at /models, needs {_gib(_claim_bytes(sizing))}.")
     verifier = _pool(sizing.verifier, requests, has_claim=bool(claim))
-    draft = _pool(sizing.draft, requests, has_claim=bool(claim)) | {"draftModel": sizing.draft_model}
+    draft = _pool(sizing.draft, requests, has_claim=bool(claim))
     verifiers, drafts = verifier["scaling"]["replicas"], draft["scaling"]["replicas"]
     if gpus := verifiers * sizing.verifier.gpus + drafts * sizing.draft.gpus:
         notes.append(f"GPUs in all: {gpus}. If the cluster has several kinds, add a nodeSelector.")
@@ -55,12 +53,13 @@ def _pool(pod: PodSize, requests: int, *, has_claim: bool) -> dict[str, Any]:
     replicas = math.ceil(requests / pod.sessions)
     memory = _gib(pod.memory_bytes)
     disk = _gib(_SCRATCH_BYTES + (0 if has_claim else _file_bytes(pod)))
+    planned = {"max": max(_MAX_REPLICAS, 2 * replicas), "sessions": pod.sessions}  # these yield to `pool.scaling`
     values: dict[str, Any] = {
         "resources": {
             "requests": {"cpu": str(pod.cpus), "memory": memory, "ephemeral-storage": disk},
             "limits": {"memory": memory},
         },
-        "scaling": {"replicas": replicas, "max": max(_MAX_REPLICAS, 2 * replicas), "sessions": pod.sessions},
+        "scaling": {"replicas": replicas, "planned": planned},
         "startupSeconds": _STARTUP_S + pod.disk_bytes // _LOAD_BYTES_PER_S,
     }
     if pod.gpus:
