@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 import numpy as np
-from paceline.engine.fake.engine import NAME, FakeEngine, parse_options
+from paceline.engine.fake.engine import FakeEngine, parse_options
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
 from paceline.sampling.noise import dense_exponentials
 from paceline_client import Speculation
@@ -17,7 +17,6 @@ from paceline_client import Speculation
 from tests.acceptance.chaos.workload import SPECULATIONS
 
 TARGET = "fake:step_ms=50,row_ms=0.08"  # rows take time, or no verifier would load a prefix instead of computing it
-MODEL_ID = NAME  # the permanent router also serves the overloaded models
 DRAFT_MODEL = "fake:quality=0.8,step_ms=10"
 
 SDK_GENERATE, SDK_CHAT = "SDK generate", "SDK chat"
