@@ -134,7 +134,7 @@ DRAFT_WAIT_US = "paceline.round.draft_us"  # time the router waited for the draf
 VERIFY_WAIT_US = "paceline.round.verify_us"  # time the router waited for the verdict
 NETWORK_US = "paceline.round.network_us"  # time of both round trips that the workers do not account for
 DRAFT_WORKER = "paceline.draft.worker"  # address
-VERIFIER = "paceline.verifier"  # address
+VERIFIER = "paceline.verifier"  # address; on paceline.failover, of the verifier that was left
 VERIFIER_CHOSEN_FOR = "paceline.verifier.chosen_for_tokens"  # expected cached tokens; 0 if chosen as least loaded
 
 # Parallel arrays over a round's committed tokens, on paceline.round. The ids are also on paceline.verify.

@@ -79,18 +79,19 @@ class Timeline:
         if self._current.name == names.DECODE:
             # A silent verifier is noticed only after a timeout, which is part of what the failover costs.
             self.begin(names.FAILOVER, self._last_commit_ns)
-            self._describe_failover(placement.failover)
+            self._describe_failover(placement)
         elif self._current.name == names.PREFILL and placement.failover:  # whatever was computed is lost
             self._current = Phase(names.FAILOVER, self._current.start_ns)
-            self._describe_failover(placement.failover)
+            self._describe_failover(placement)
         elif self._current.name == names.PREFILL:  # only now is it known how much of it was waiting
             self._current = Phase(names.VERIFIER_QUEUE, self._current.start_ns)
         if fact.committed is not None:
             self._divide_first_round(fact, placement, now_ns)
 
-    def _describe_failover(self, reason: str) -> None:
+    def _describe_failover(self, placement: Placement) -> None:
+        reason = placement.failover
         self.num_failovers += 1
-        self._current.attributes[names.REASON] = reason
+        self._current.attributes |= {names.REASON: reason, names.VERIFIER: placement.left_verifier}
         self._current.error = "" if reason == DRAINING else reason
 
     def _divide_first_round(self, fact: RoundFact, placement: Placement, now_ns: int) -> None:

@@ -90,6 +90,7 @@ class Placement:
 
     failover: str = ""  # why it left the previous one; empty if there was none
     timing: Timing = field(default_factory=Timing)  # of its first round
+    left_verifier: str = ""  # the address of the previous one
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

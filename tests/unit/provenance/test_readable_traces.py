@@ -190,7 +190,7 @@ async def test_a_failover_is_traced_with_every_token_even_if_not_sampled(reason)
                 first.leaving = reason == DRAINING
                 if not first.leaving:
                     await first.kill()
-    assert collector.one(names.FAILOVER).attributes == {names.REASON: reason}
+    assert collector.one(names.FAILOVER).attributes == {names.REASON: reason, names.VERIFIER: first.address}
     prefills = collector.named(names.PREFILL)
     assert [span.attributes[names.VERIFIER] for span in prefills] == [first.address, second.address]
     assert tuple(token.id for token in traced_tokens(collector)) == tokens_of(events)

@@ -196,7 +196,9 @@ class RoundLoop:
                         ahead,
                         slot.draft_step_us * drafted if tree_lease else 0,
                         slot.score_sample(session.tokens) if slot.sample else None,
-                        Placement(session.attempts.failover, result.timing) if is_first else None,
+                        Placement(session.attempts.failover, result.timing, session.attempts.left_verifier)
+                        if is_first
+                        else None,
                     )
                 )
 

@@ -231,7 +231,7 @@ class VerifierPlacement:
         else:
             session.attempts.refused_by.add(address)
             if not (session.started or isinstance(error, Overloaded) or is_draining_refusal(error)):
-                session.attempts.record_failover("the verifier failed to open the session")
+                session.attempts.record_failover("the verifier failed to open the session", address)
         self.place(session, now)
 
     def _fatal_error(self, session: Session) -> PacelineError | None:
@@ -275,8 +275,8 @@ class VerifierPlacement:
         """Move a session to another verifier. ``reason`` completes the error message "the verifier ..."."""
         message = f"the verifier {reason}"
         session.attempts.record_error(Unavailable(message))
-        session.attempts.record_failover(message)
-        self._records.round_lost(session, Placement(message))
+        session.attempts.record_failover(message, session.verifier.worker if session.verifier else "")
+        self._records.round_lost(session, Placement(message, left_verifier=session.attempts.left_verifier))
         self._leases.drop(session, Side.VERIFIER, release=release)
         session.enter(Phase.OPENING)
         self.place(session, now)
@@ -291,7 +291,7 @@ class VerifierPlacement:
                 session.attempts.postpone_migration(now + self._state.policy.retry_max_s)
             return False
         self._leases.drop(session, Side.VERIFIER, release=False)
-        session.attempts.record_failover(DRAINING)
+        session.attempts.record_failover(DRAINING, lease.worker)
         session.begin_migration(lease)
         self.open_on(target, session, now)
         return True

@@ -10,6 +10,7 @@ class Attempts:
     def __init__(self) -> None:
         self.error: PacelineError | None = None  # why it has no verifier
         self.failover = ""  # why it last left a verifier
+        self.left_verifier = ""  # that verifier's address
         self.num_reopens = 0  # since the last commit
         self.refused_by: set[str] = set()  # verifiers, since the last commit
         self.failed_on: set[str] = set()  # verifiers on which its own step failed
@@ -21,8 +22,9 @@ class Attempts:
     def record_error(self, error: PacelineError) -> None:
         self.error = error
 
-    def record_failover(self, reason: str) -> None:
+    def record_failover(self, reason: str, verifier: str) -> None:
         self.failover = reason
+        self.left_verifier = verifier
 
     def count_reopen(self) -> None:
         self.num_reopens += 1
