@@ -37,9 +37,16 @@ def test_the_speedup_is_a_ratio_of_throughputs() -> None:
     assert "dspark, ngram" in message
 
 
+def test_a_few_long_drafts_count_as_a_speedup() -> None:
+    plain = DecodeTiming(tokens=96, seconds=2.0, rounds=96)
+    drafted = DecodeTiming(tokens=96, seconds=1.0, rounds=50, verify_rounds=4, committed=50, drafters={"ngram"})
+    assert format_speedup(plain, drafted).startswith("2.00× plain decoding")
+
+
 def test_the_reason_for_disabled_speculation_is_given() -> None:
     plain = DecodeTiming(tokens=100, seconds=1.0, rounds=100)
-    assert format_speedup(plain, plain).startswith("mostly off, because drafting gave no speed-up: 1.00× plain")
+    assert format_speedup(plain, plain).startswith("mostly off on sample prompts: 0 of 100 rounds had drafts; ")
+    assert "×" not in format_speedup(plain, DecodeTiming(tokens=100, seconds=0.5, rounds=100)), "only noise"
     assert format_speedup(plain, DecodeTiming()).startswith("not measured: the completions were too short")
 
 

@@ -23,7 +23,7 @@ from paceline.types.workers import AUTO
 SAMPLE_TOKENS = 48
 CONNECT_TIMEOUT_S = 10.0
 SAMPLE_TIMEOUT_S = 60.0  # timeout per completion
-MIN_DRAFTED_FRACTION = 0.1  # below this fraction of rounds with drafts, speculation counts as off
+MIN_DRAFTED_FRACTION = 0.1  # below this fraction of tokens from rounds with drafts, speculation counts as mostly off
 _OPENING = "The sky is blue because"
 _HINT = "run `paceline eval FOLDER` to measure your own prompts"
 
@@ -144,8 +144,10 @@ def format_speedup(plain: DecodeTiming, drafted: DecodeTiming) -> str:
     if not plain.rate or not drafted.rate:
         return f"not measured: the completions were too short; {_HINT}"
     speedup = f"{drafted.rate / plain.rate:.2f}× plain decoding ({plain.rate:.3g} → {drafted.rate:.3g} tokens/s)"
-    if drafted.verify_rounds < MIN_DRAFTED_FRACTION * drafted.rounds:
-        return f"mostly off, because drafting gave no speed-up: {speedup} on sample prompts; {_HINT}"
+    if drafted.committed < MIN_DRAFTED_FRACTION * drafted.tokens:
+        # The ratio of the two rates would mostly show how busy the machine was.
+        rounds = f"{drafted.verify_rounds} of {drafted.rounds} rounds"
+        return f"mostly off on sample prompts: {rounds} had drafts; {_HINT}"
     drafters = ", ".join(sorted(drafted.drafters)) or "no drafter"
     tau = drafted.committed / drafted.verify_rounds
     return f"{speedup} on sample prompts, τ {tau:.2f}, drafts from {drafters}; {_HINT}"
