@@ -131,6 +131,9 @@ class RouterConfig(ServiceConfig):
     """Target inter-token latency, averaged over a request. New requests wait while running ones would miss it."""
     queue_timeout_s: float = Field(30.0, gt=0)
     """With a latency target, a request that has been held for this long is refused, with a time to retry."""
+    autoscaler_url: str = Field("", pattern=r"^(http://[^\s/?#@]+/?)?$")
+    """The autoscaler's port, such as http://HOST:9001, whose last decision `paceline status` shows. The host must
+    resolve to all its replicas, and they must accept the token in `metrics_token_file`. `serve --autoscale` sets it."""
     http_origins: tuple[str, ...] = ()
     """Origins allowed by CORS, such as `https://chat.example`. `*` allows any."""
     unknown_fields: UnknownFields = "auto"

@@ -12,6 +12,7 @@ import os
 import re
 from dataclasses import dataclass
 from typing import Literal
+from urllib.parse import urlsplit
 
 from paceline.config.common import Telemetry
 
@@ -55,6 +56,12 @@ class Destination:
     url: str
     protocol: Literal["grpc", "http"]
 
+    def __str__(self) -> str:
+        """Leave out the user and the query, which can contain credentials."""
+        url = urlsplit(self.url)
+        protocol = "gRPC" if self.protocol == "grpc" else "HTTP"
+        return f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path} over {protocol}"
+
     def option(self, name: str) -> str:
         return _otlp_option(self.signal, name)
 
@@ -93,8 +100,12 @@ def destination(config: Telemetry, signal: Signal) -> Destination | None:
     return Destination(signal, url if protocol == "grpc" else url.rstrip("/") + path, protocol)
 
 
-def samples_nothing() -> bool:
-    return _keyword("OTEL_TRACES_SAMPLER") == "always_off"
+def trace_destination(config: Telemetry) -> Destination | None:
+    """Return where to export spans, or None if tracing is off."""
+    found = destination(config, "traces")
+    # Unlike a ratio of 0, always_off also turns off tail sampling.
+    samples_nothing = config.sample_ratio is None and _keyword("OTEL_TRACES_SAMPLER") == "always_off"
+    return None if config.level == "off" or samples_nothing else found
 
 
 def batch_option(name: str, default: int) -> int:

@@ -459,6 +459,14 @@ DESIRED_REPLICAS = _gauge(
     ("deployment",),
     services=("autoscaler",),
 )
+NEEDED_REPLICAS = _gauge(
+    "paceline_autoscaler_needed_replicas",
+    "Workers of each pool that the current load needs, even beyond the pool's maximum or the GPU budget. Only the "
+    "leader reports it, while it has valid metrics.",
+    "max by (deployment) (paceline_autoscaler_needed_replicas)",
+    ("deployment",),
+    services=("autoscaler",),
+)
 READY_REPLICAS = _gauge(
     "paceline_autoscaler_ready_replicas",
     "Workers of each pool that are ready to serve. Only the leader reports it.",

@@ -136,9 +136,8 @@ def combine_observers(first: Callable[[Fact], None], second: Callable[[Fact], No
 
 
 def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
-    destination = environment.destination(config, "traces")
-    # Unlike a ratio of 0, always_off also turns off tail sampling.
-    if destination is None or config.level == "off" or (config.sample_ratio is None and environment.samples_nothing()):
+    destination = environment.trace_destination(config)
+    if destination is None:
         return Tracing(config, NoOpTracer())
     from opentelemetry.sdk.trace import SpanLimits, TracerProvider  # noqa: PLC0415
 

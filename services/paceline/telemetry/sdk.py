@@ -139,11 +139,7 @@ class CountingProcessor(BatchSpanProcessor):
 
 def create_exporter(config: Telemetry, destination: Destination, default_timeout_s: float) -> Any:
     """Create an OTLP exporter. Raises InvalidRequest if ``otlp_ca_file`` cannot be read."""
-    ca_file = config.otlp_ca_file or destination.option("CERTIFICATE")
-    try:
-        ca_pem = Path(ca_file).read_bytes() if ca_file else None
-    except OSError as error:
-        raise InvalidRequest("telemetry.otlp_ca_file", expected="a PEM file", got=ca_file) from error
+    ca_file, ca_pem = read_authorities(config, destination)
     package = f"opentelemetry.exporter.otlp.proto.{destination.protocol}"
     if destination.signal == "traces":
         exporter_class = importlib.import_module(f"{package}.trace_exporter").OTLPSpanExporter
@@ -152,32 +148,51 @@ def create_exporter(config: Telemetry, destination: Destination, default_timeout
     url = destination.url
     headers = {name.lower(): value for name, value in config.otlp_headers.items()}
     options = {"timeout": destination.timeout_s(default_timeout_s), "headers": headers or None}
-    is_local = is_local_host(urlsplit(url).hostname or "")
     if destination.protocol == "grpc":
         # Left to itself, this exporter rejects the compression `none`, lets INSECURE override the URL's scheme, and
         # uses a client certificate only together with a CA file.
         return exporter_class(
             url,
             insecure=url.lower().startswith("http:"),
-            credentials=grpc.ssl_channel_credentials(ca_pem, *_client_identity(destination)),
+            credentials=grpc.ssl_channel_credentials(ca_pem, *client_identity(destination)),
             compression=_GRPC_COMPRESSION.get(
                 destination.option("COMPRESSION").lower(), grpc.Compression.NoCompression
             ),
-            channel_options=(DIRECT,) if is_local else None,
+            channel_options=(DIRECT,) if is_local(url) else None,
             **options,
         )
     _warn_about_broken_settings(url, has_own_authorities=bool(ca_file))
-    if not ca_file and not is_local:
+    if not ca_file and not is_local(url):
         return exporter_class(url, **options)
-    # The exporter is built on requests and takes no other client. In its default session, REQUESTS_CA_BUNDLE, which
-    # many images set, would override the CA file, and a local collector would be called through the proxy. Passing a
-    # session is the only public way to prevent that.
+    # The exporter is built on requests and takes no other client. Passing a session is the only public way to
+    # choose its proxy and authorities.
+    session = http_session(url, ca_file)
+    certificate_file = session.verify if isinstance(session.verify, str) else None
+    return exporter_class(url, certificate_file=certificate_file, session=session, **options)
+
+
+def read_authorities(config: Telemetry, destination: Destination) -> tuple[str, bytes | None]:
+    """Return the path and the content of the CA file, if there is one. Raises InvalidRequest."""
+    ca_file = config.otlp_ca_file or destination.option("CERTIFICATE")
+    try:
+        return ca_file, Path(ca_file).read_bytes() if ca_file else None
+    except OSError as error:
+        raise InvalidRequest("telemetry.otlp_ca_file", expected="a PEM file", got=ca_file) from error
+
+
+def is_local(url: str) -> bool:
+    return is_local_host(urlsplit(url).hostname or "")
+
+
+def http_session(url: str, ca_file: str) -> requests.Session:
+    """By default, REQUESTS_CA_BUNDLE would override the CA file, and a local collector would be called by proxy."""
     session = requests.Session()
     session.trust_env = False
-    session.proxies = {} if is_local else requests.utils.get_environ_proxies(url)
+    session.proxies = {} if is_local(url) else requests.utils.get_environ_proxies(url)
     if not ca_file and (variable := network_settings.first_set(network_settings.REQUESTS_CA_VARIABLES)):
         ca_file = os.environ[variable]
-    return exporter_class(url, certificate_file=ca_file or None, session=session, **options)
+    session.verify = ca_file or True
+    return session
 
 
 def _warn_about_broken_settings(url: str, *, has_own_authorities: bool) -> None:
@@ -191,7 +206,7 @@ def _warn_about_broken_settings(url: str, *, has_own_authorities: bool) -> None:
         log.warning("telemetry cannot be exported: %s", error)
 
 
-def _client_identity(destination: Destination) -> list[bytes]:
+def client_identity(destination: Destination) -> list[bytes]:
     """Read the key and certificate for mutual TLS, if both are set."""
     paths = destination.option("CLIENT_KEY"), destination.option("CLIENT_CERTIFICATE")
     if any(paths) and not all(paths):

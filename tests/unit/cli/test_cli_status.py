@@ -18,6 +18,7 @@ import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.cli.operations.status import STATUS_PATH, audit_lines, mode_lines
+from paceline.cli.operations.status_details import detail_lines
 from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.router.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
@@ -109,13 +110,60 @@ def test_a_local_cluster_bypasses_the_proxy(web: str, monkeypatch: pytest.Monkey
         assert json.loads(status(server.address, web, "--json").stdout)["problems"] == []
 
 
-def test_text_output_has_a_line_per_model_and_a_row_per_counter(web: str) -> None:
+def test_text_output_has_a_line_per_model_and_every_counter(web: str) -> None:
     with Scripted() as server:
         result = status(server.address, web, "--details")
     assert "m: 1 verifiers, 2 draft workers up; drafters ngram, model; context 2048" in result.stdout
     assert "\ncache: memory, redis /tmp/s; folder /full unavailable: No space left on device\n" in result.stdout
-    rows = [" ".join(line.strip("│┃ ").replace("│", " ").split()) for line in result.stdout.splitlines()]
-    assert {"rounds.total 40", "workers[0].up True", "ms 0.5, 1", "status ok"} <= set(rows)
+    assert set(result.stdout.splitlines()) >= {
+        "health: status=ok",
+        "router: sessions=3 ms=[0.5,1]",
+        "router.rounds: total=40 missed=1",
+        "router.workers[0]: address=a:1 up=true",
+    }
+
+
+@pytest.mark.parametrize("width", [20, 80])
+def test_details_share_lines_and_never_split_a_value(width: int) -> None:
+    address = "verifier-main-0.verifier-main.a-long-namespace.svc.cluster.local:9000"
+    worker = {"address": address, "breaker": "", **{f"n{index}": index for index in range(30)}}
+    lines = list(detail_lines("router", {"workers": [worker]}, width))
+    assert f"  address={address}" in lines
+    assert len(lines) < len(worker) / 2
+    assert "breaker" not in "".join(lines)
+
+
+@pytest.mark.parametrize("has_cache", [False, True])
+def test_an_outage_of_one_redis_is_explained_once(web: str, monkeypatch: pytest.MonkeyPatch, has_cache: bool) -> None:
+    def user(name: str, trouble: str = "refused", place: str = "r:1") -> dict[str, str]:
+        return {"name": name, "place": place, "trouble": trouble}
+
+    workers = [{"cache": [user("redis")]}, {"cache": [user("redis", "write refused")]}] if has_cache else []
+    users = [user("registry", "no response: refused"), user("affinity"), user("budgets", "full", "other:1")]
+    monkeypatch.setitem(RESPONSES, STATUS_PATH, {"stats": {"workers": workers, "redis": users}})
+    with Scripted() as server:
+        output = status(server.address, web).stdout
+    assert output.count("refused") == 1
+    assert "registry, affinity r:1 unavailable" in output
+    assert "budgets other:1 unavailable: full" in output
+
+
+@pytest.mark.parametrize(
+    ("autoscaler", "line"),
+    [
+        ({"summary": "keeping 3", "age_s": 1}, "keeping 3"),
+        ({"summary": "keeping 3", "age_s": 300}, "keeping 3; decided 300 s ago"),
+        ({}, "no decision yet"),
+        ({"problem": "URL: no answer"}, "UNREACHABLE at URL: no answer; check it and router.autoscaler_url"),
+    ],
+)
+def test_the_autoscaler_and_the_traces_have_a_line_each(web, monkeypatch, autoscaler, line) -> None:
+    traces = {"destination": "URL", "problem": "down"}
+    monkeypatch.setitem(RESPONSES, "/internal/neighbours", {"traces": traces, "autoscaler": autoscaler})
+    monkeypatch.setitem(RESPONSES, "/metrics", f"{metrics.LOST_SPANS.name} 7\n")
+    with Scripted() as server:
+        lines = status(server.address, web).stdout.splitlines()
+    assert lines[-2:] == [f"autoscaler: {line}", "traces: NOT EXPORTED to URL: down; 7 spans lost so far"]
 
 
 def test_cache_tiers_are_reported_as_far_as_they_are_reachable(

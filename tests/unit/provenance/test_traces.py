@@ -84,7 +84,7 @@ async def test_trace_escapes_control_characters_and_finds_a_renamed_service(monk
     attributes = collector.one(names.GENERATE).attributes
     attributes |= {names.REQUEST_ID: "r", "output": "\x1b]0;title\x07\x9b2J\r"}
     async with fake_jaeger(collector.spans, "v3 only") as jaeger:
-        for option in ("", "--json"):
+        for option in ("--details", "--json"):
             addresses = f"--http http://127.0.0.1:1 --jaeger {jaeger.make_url('')}"
             output = (await run(f"trace r --service gateway {addresses} {option}")).stdout
             assert "0;title" in output

@@ -33,6 +33,7 @@ FREE = {
     *(f"GET {path}" for path in ("/health", "/healthz", "/ping", "/readyz", "/version", "/docs", "/openapi.json")),
     *(f"GET {path}" for path in ("/load", "/internal/status", "/metrics", "/metrics/vllm", *Page().paths)),
     *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model:path}", "/tokenizer_info")),
+    "GET /internal/neighbours",
     "POST /ping",
     "POST /v1/embeddings",  # always refused
     "/paceline.v1.GenerationService/ListModels",

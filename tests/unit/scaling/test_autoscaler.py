@@ -130,7 +130,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[FakeCluster]:
 async def test_pools_grow_at_once_and_shrink_when_load_has_settled(cluster: FakeCluster) -> None:
     cluster.rate = 20
     assert (await cluster.run(10), cluster.size() >= 7) == (["load"], True)
-    _, _, event = cluster.api.objects["events"].values()
+    _, event = cluster.api.objects["events"].values()
     assert (event["reason"], event["message"]) == ("Load", str(cluster.decisions[0][1]))
     assert ((await cluster.run(130))[-1], cluster.size() >= 9) == ("steady", True)
     cluster.rate = 5
@@ -261,7 +261,7 @@ async def test_the_reserve_for_bursts_survives_a_restart(
         await cluster.run(seconds)
     reserve = cluster.size()
     assert reserve > 9
-    assert "provisioning for recent bursts" in cluster.decisions[-1][1].message
+    assert "provisioning for recent bursts" in cluster.decisions[-1][1].evidence
     await cluster.save_state()
     cluster.now += downtime_s
     assert cluster.restart_autoscaler(burst_quantile=0.85).saved_state() is None, "it would overwrite the stored state"

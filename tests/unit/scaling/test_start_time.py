@@ -34,4 +34,4 @@ def test_slow_starts_do_not_count_as_unschedulable_and_are_remembered():
     assert Reason.UNSCHEDULABLE not in {decision.reason for _, decision in result.decisions}
     restarted = Planner(Profile(), Goals())
     restarted.restore(planner.save(0), 0)
-    assert "verifiers start in 405 s" in restarted.decide(result.observations[-1]).message
+    assert "verifiers start in 405 s" in restarted.decide(result.observations[-1]).evidence

@@ -136,6 +136,19 @@ tests:
         expr: max by (deployment) (max_over_time(ALERTS{alertname="PacelineScalingStuck", alertstate="firing"}[1h]))
         exp_samples:
           - {labels: '{deployment="stuck"}', value: 1}
+  - name: autoscalers stay at a pool's maximum or their budget, while others touch the maximum or keep a reserve
+    interval: 1m
+    input_series:
+      - {series: 'paceline_autoscaler_decisions_total{namespace="full", reason="limit"}', values: "0+6x30"}
+      - {series: 'paceline_autoscaler_decisions_total{namespace="poor", reason="budget"}', values: "0+6x30"}
+      - {series: 'paceline_autoscaler_decisions_total{namespace="peak", reason="limit"}', values: "0+6x5 30x25"}
+      - {series: 'paceline_autoscaler_decisions_total{namespace="idle", reason="reserve"}', values: "0+6x30"}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: max by (alertname, namespace) (max_over_time(ALERTS{alertname=~".*Autoscaler.*", alertstate="firing"}[1h]))
+        exp_samples:
+          - {labels: '{alertname="PacelineAutoscalerAtLimit", namespace="full"}', value: 1}
+          - {labels: '{alertname="PacelineAutoscalerAtLimit", namespace="poor"}', value: 1}
   - name: autoscalers lack metrics or a leader, while others see one manual resize or hand over
     interval: 1m
     input_series:

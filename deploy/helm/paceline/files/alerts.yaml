@@ -126,12 +126,19 @@ groups:
           summary: "{{ $labels.deployment }} lacks {{ $value }} of its desired workers."
           action: Look for pending or crashing workers, and for exhausted GPUs or quotas. In `export` mode, check the HPA or KEDA.
       - alert: PacelineAutoscalerBlocked
-        expr: sum by (namespace, reason) (rate(paceline_autoscaler_decisions_total{reason=~"api_error|other_owner|fallback|budget"}[5m])) > 0
+        expr: sum by (namespace, reason) (rate(paceline_autoscaler_decisions_total{reason=~"api_error|other_owner|fallback"}[5m])) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
           summary: The autoscaler cannot follow the load, for the reason {{ $labels.reason }}.
-          action: Its log explains each decision. Check its Role (api_error), a competing HPA (other_owner), its access to metrics (fallback), or its GPU budget.
+          action: Its log explains each decision. Check its Role (api_error), a competing HPA (other_owner), or its access to metrics (fallback).
+      - alert: PacelineAutoscalerAtLimit
+        expr: sum by (namespace, reason) (rate(paceline_autoscaler_decisions_total{reason=~"limit|budget"}[5m])) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: The autoscaler needs more workers than its {{ $labels.reason }} allows.
+          action: paceline_autoscaler_needed_replicas gives the sizes. Raise the pool's maximum (limit) or goals.gpu_hours_per_day (budget), or relax the latency targets.
       - alert: PacelineNoAutoscaler
         expr: |
           count by (namespace) (last_over_time(paceline_autoscaler_leader[6h]))

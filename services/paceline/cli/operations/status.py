@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -12,15 +13,14 @@ from typing import Any
 import click
 from paceline_client import Client, RetryPolicy
 from paceline_client import PacelineError as ClientError
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.neighbours import neighbour_lines, read_neighbours
 from paceline.cli.common.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.common.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.operations.learning_status import learning_lines
 from paceline.cli.operations.speculation_stats import SpeculationStats
+from paceline.cli.operations.status_details import detail_lines
 from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
@@ -63,7 +63,7 @@ def command(
     details: bool,
     as_json: bool,
 ) -> None:
-    """Show a running cluster's models, workers, requests, draft acceptance and guardrails.
+    """Show a running cluster's models, workers, requests, draft acceptance, guardrails, autoscaler and trace export.
 
     An unreachable endpoint is skipped with a warning.
     """
@@ -120,6 +120,7 @@ def gather(
         "health": None,
         "speculation": None,
         "router": None,
+        "neighbours": None,
         "problems": problems,
         "http": http or DEFAULT_HTTP_URL,
     }
@@ -141,6 +142,7 @@ def gather(
     if status["router"] and status["router"].keys() == {"models"}:
         problems.append("the router's counters require an admin key; see --api-key")
     elif status["router"]:
+        status["neighbours"] = read_neighbours(web)
         try:
             status["speculation"] = _speculation(web, token_rate)
         except Failure as error:
@@ -259,10 +261,26 @@ def _state(guardrail: Mapping[str, Any]) -> str:
     return f"{guardrail['state'].replace('_', ' ')}{' (dry run)' * guardrail['dry_run']}"
 
 
-def format_cache_tiers(tiers: Sequence[Mapping[str, str]], label: str = "cache") -> str:
-    """Format the active cache tiers, and the reason why each other tier is unavailable."""
-    used = [f"{tier['name']} {tier['place']}".strip() for tier in tiers if not tier["trouble"]]
-    unused = [f"{tier['name']} {tier['place']} unavailable: {tier['trouble']}" for tier in tiers if tier["trouble"]]
+def format_cache_tiers(
+    tiers: Sequence[Mapping[str, str]], label: str = "cache", above: Sequence[Mapping[str, str]] = ()
+) -> str:
+    """Format the active tiers, and each failing place with one error, unless the tiers ``above`` have printed one.
+
+    The users of one server word its outage differently. ``--details`` has each one's error.
+    """
+    groups: dict[tuple[str, bool], list[Mapping[str, str]]] = {}
+    for tier in tiers:
+        groups.setdefault((tier["place"], bool(tier["trouble"])), []).append(tier)
+    explained = {tier["place"] for tier in above if tier["trouble"]}
+    used, unused = [], []
+    for (place, is_failing), members in groups.items():
+        group = f"{', '.join(dict.fromkeys(tier['name'] for tier in members))} {place}".strip()
+        if not is_failing:
+            used.append(group)
+        elif place in explained:
+            unused.append(f"{group} unavailable, as above")
+        else:
+            unused.append(f"{group} unavailable: {min((tier['trouble'] for tier in members), key=len)}")
     return f"{label}: {'; '.join([', '.join(used) or 'none', *unused])}"
 
 
@@ -278,7 +296,6 @@ def _format_model(model: Mapping[str, Any]) -> str:
 
 
 def _print(status: Mapping[str, Any], *, details: bool) -> None:
-    console = Console()
     for model in status["models"] or ():
         click.echo(_format_model(model))
     for line in unused_drafter_lines(status["router"]):
@@ -288,18 +305,26 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
         click.echo(format_cache_tiers(tiers))
     match status["router"]:
         case {"stats": {"redis": [_, *_] as users}}:
-            click.echo(format_cache_tiers(users, "redis"))
+            click.echo(format_cache_tiers(users, "redis", above=tiers or ()))
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
     counters = status["router"]
     sections = mode_lines, chat_format_lines, audit_lines, guardrail_lines, _learning_section, route_and_budget_lines
     for line in (line for section in sections for line in section(counters)):
         click.echo(printable(line, "\n"))
-    for key in ("health", "router"):
-        if details and status[key] is not None:
-            console.print(_table(key, status[key]))
+    for line in neighbour_lines(status["neighbours"]) if status["neighbours"] else ():
+        click.echo(printable(line))
+    if details:
+        _print_details(status)
     for problem in status["problems"]:
         click.echo(f"warning: {problem}", err=True)
+
+
+def _print_details(status: Mapping[str, Any]) -> None:
+    for key in ("health", "router"):
+        if isinstance(status[key], dict):
+            values = {name: value for name, value in status[key].items() if name != "models"}  # already printed
+            click.echo("\n".join(["", *detail_lines(key, values, shutil.get_terminal_size().columns)]))
 
 
 def _format_engines(model: Mapping[str, Any]) -> str:
@@ -332,27 +357,3 @@ def _speculation_lines(stats: Mapping[str, Any]) -> Iterator[str]:
 def _format_acceptance(drafts: Mapping[str, Any]) -> str:
     rounds = f"{drafts['rounds']:,.0f} rounds"
     return f"τ {drafts['accepted_length']:.2f}, {100 * drafts['acceptance_rate']:.0f} % accepted, {rounds}"
-
-
-def _table(title: str, values: Any) -> Table:
-    table = Table(title=title, title_justify="left")
-    table.add_column("field", no_wrap=True)
-    table.add_column("value", overflow="fold")
-    for field, value in _flatten("", values):
-        if not field.startswith("models["):  # already printed from ListModels
-            table.add_row(Text(printable(field)), Text(printable(value)))  # Rich parses a str as markup
-    return table
-
-
-def _flatten(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield one row per leaf of a JSON value, so that the status of any router version can be shown."""
-    if isinstance(value, dict) and value:
-        for key, inner in value.items():
-            yield from _flatten(f"{prefix}.{key}" if prefix else str(key), inner)
-    elif isinstance(value, list) and any(isinstance(inner, (dict, list)) for inner in value):
-        for index, inner in enumerate(value):
-            yield from _flatten(f"{prefix}[{index}]", inner)
-    elif isinstance(value, list):
-        yield prefix, ", ".join(str(inner) for inner in value)
-    else:
-        yield prefix, f"{value:g}" if isinstance(value, float) else str(value)

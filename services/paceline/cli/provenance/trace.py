@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, fields, replace
 from typing import Any
 
@@ -11,6 +11,7 @@ import click
 
 from paceline.audit.filters import parse_since
 from paceline.cli.common.ingress_tls import IngressTls, tls_options
+from paceline.cli.common.neighbours import describe_traces, export_status, read_neighbours
 from paceline.cli.common.options import api_key_option
 from paceline.cli.common.router_http import DEFAULT_HTTP_URL, RouterHttp
 from paceline.cli.provenance import render
@@ -18,8 +19,19 @@ from paceline.cli.provenance.jaeger import MALFORMED, Span, find_spans, id_tags
 from paceline.telemetry import names
 from paceline.telemetry.traced_tokens import TracedToken, read_tokens
 from paceline.terminal.errors import Failure, handle_cli_errors
-from paceline.terminal.table import table
+from paceline.terminal.table import printable, table
 from paceline.types.errors import reason_of
+
+_SUMMARY = {  # the attributes that are printed before the tokens, by their labels
+    "request": names.REQUEST_ID,
+    "choice": names.CHOICE,
+    "model": names.RESPONSE_MODEL,
+    "finish": names.RESPONSE_FINISH_REASONS,
+    "error": names.ERROR_TYPE,
+    "failovers": names.FAILOVERS,
+    "input tokens": names.USAGE_INPUT_TOKENS,
+    "output tokens": names.TOKENS_BY_MODEL,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +61,9 @@ class TracedResponse:
     default=DEFAULT_HTTP_URL,
     show_default=True,
     metavar="URL",
-    help="HTTP URL of a router, which decodes the tokens of a trace that has only their ids.",
+    help="HTTP URL of a router, which decodes token ids, and says why a trace is missing.",
 )
+@click.option("--details", is_flag=True, help="Print all attributes of the request instead of a summary.")
 @api_key_option
 @render.json_option
 @tls_options
@@ -64,6 +77,7 @@ def command(
     http: str,
     api_key: str | None,
     tls: IngressTls,
+    details: bool,
     as_json: bool,
 ) -> None:
     """Show which model produced each token of a request, from its Jaeger trace.
@@ -77,19 +91,30 @@ def command(
         raise Failure(
             f"{lookup_id}: its spans in Jaeger have incomplete token attributes ({reason_of(error)})"
         ) from error
-    if not responses:
-        causes = "still running, not sampled, too old, or under another --service"
-        raise Failure(f"{lookup_id} is not in Jaeger: {causes}; `paceline audit` has every request")
     router = RouterHttp(http, api_key, tls=tls.context)
+    if not responses:
+        raise Failure(f"{lookup_id} is not in Jaeger: {printable(_why_missing(router))}")
     try:
         for index, response in enumerate(responses):
             responses[index] = replace(response, tokens=_with_texts(response.tokens, router))
     except Failure as error:
         render.warn(f"the tokens could not be decoded ({error}); give --http the URL of a router of their model")
     for response in responses:
-        click.echo(json.dumps(asdict(response)) if as_json else _format(response))
+        click.echo(json.dumps(asdict(response)) if as_json else _format(response, details=details))
     if missing := _count_missing(responses):
         click.echo(f"{missing} of its tokens are not in this trace; `paceline audit` has all", err=True)
+
+
+def _why_missing(router: RouterHttp) -> str:
+    causes = "still running, not sampled, too old, or under another --service"
+    audit = "`paceline audit` has every request"
+    if (neighbours := read_neighbours(router)) is None:
+        return f"not exported, {causes}; to check the export, give a router's --http and an admin key; {audit}"
+    traces = f"the traces of {router.url} are {describe_traces(neighbours)}"
+    status = export_status(neighbours)
+    if status.problem or not status.destination:
+        return traces
+    return f"{'lost, ' if neighbours['lost_spans'] else ''}{causes}; {traces}; {audit}"
 
 
 def _responses(spans: Sequence[Span], lookup_id: str) -> list[TracedResponse]:
@@ -143,8 +168,17 @@ def _count_missing(responses: Sequence[TracedResponse]) -> int:
     return max(0, sum(lengths.values()) - len(positions))
 
 
-def _format(response: TracedResponse) -> str:
-    tags = [("trace", response.trace_id), *sorted(response.tags.items())]
+def _summary(tags: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for label, key in _SUMMARY.items():
+        if key in tags:
+            yield label, tags[key]
+    phases = {key.removeprefix(names.SECONDS): value for key, value in tags.items() if key.startswith(names.SECONDS)}
+    if phases:
+        yield "seconds", ", ".join(f"{phase} {seconds}" for phase, seconds in phases.items())
+
+
+def _format(response: TracedResponse, *, details: bool) -> str:
+    tags = [("trace", response.trace_id), *(sorted(response.tags.items()) if details else _summary(response.tags))]
     header = [field.name for field in fields(TracedToken)]
     rows = [astuple(replace(token, text="" if token.text is None else repr(token.text))) for token in response.tokens]
     return f"{table(tags)}\n\n{table([header, *rows])}\n"

@@ -18,6 +18,7 @@ from paceline.cli.serving.eval_demo import compare
 from paceline.cli.serving.generation_flags import generation_settings
 from paceline.cli.serving.start_progress import StartProgress
 from paceline.cli.serving.stop_signals import stopping_on_signals
+from paceline.cli.serving.trace_export import reporting_export
 from paceline.cli.serving.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
 from paceline.config.common import WEIGHTS
 from paceline.engine.loader.defaults.template_advice import missing_template_advice
@@ -253,8 +254,10 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 else:
                     progress.note(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)")
                     progress.note(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n")
-                    await _welcome(cluster, api_key, progress, measure=measure, chats=chats)
-                    raise Unavailable(await cluster.failed())
+                    telemetry = Configurations(cluster.spec).router.telemetry
+                    async with reporting_export(telemetry, lambda state: progress.note(f"traces         {state}")):
+                        await _welcome(cluster, api_key, progress, measure=measure, chats=chats)
+                        raise Unavailable(await cluster.failed())
         except (asyncio.CancelledError, StartFailed):  # the same signal may have ended a loading worker
             if not received_signals:
                 raise
@@ -272,8 +275,11 @@ def _cluster(spec: ClusterSpec, observe: Observer, progress: StartProgress, *, a
             progress.note("warning: the autoscaler's settings have no effect without --autoscale")
         return LocalCluster(spec, observe=observe)
     from paceline.local.autoscaling.cluster import AutoscaledCluster  # noqa: PLC0415  # slow to import
+    from paceline.scaling.autoscaler.summary import summarise  # noqa: PLC0415
 
-    return AutoscaledCluster(spec, observe=observe, on_decision=lambda made: progress.event("autoscaler", str(made)))
+    return AutoscaledCluster(
+        spec, observe=observe, on_decision=lambda made: progress.event("autoscaler", summarise(made, time.time()))
+    )
 
 
 def _serves_chats(cluster: LocalCluster, progress: StartProgress) -> bool:

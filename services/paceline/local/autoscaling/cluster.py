@@ -45,9 +45,10 @@ class AutoscaledCluster(LocalCluster):
     Once it is prepared, ``self.spec`` has the largest sizes. ``on_decision`` gets each change and each new reason.
     """
 
-    config: AutoscalerConfig  # this and the next two are set by ``start``
+    config: AutoscalerConfig  # this and the next three are set by ``start``
     metrics_url: str
     _pools: ProcessPools
+    _scaler: Autoscaler
 
     def __init__(
         self,
@@ -60,7 +61,7 @@ class AutoscaledCluster(LocalCluster):
         self._on_decision = on_decision
         self._initial: ClusterSpec | None = None  # once prepared
         self._own_registry: SharedCache | None = None
-        self._targets: dict[str, float] = {}
+        self._router_defaults: dict[str, float | str] = {}
         self._scrapers: dict[str, Scraper] = {}  # by service, since their tokens may differ
         self._scaling = AsyncExitStack()
 
@@ -122,7 +123,7 @@ class AutoscaledCluster(LocalCluster):
         defaults["registry.redis"] = self._registry_url
         defaults["registry.name"] = self._configurations.router.registry.name
         if service == ROUTER:
-            return defaults | self._targets | {"metrics_token_file": self._metrics_token_file}
+            return defaults | self._router_defaults | {"metrics_token_file": self._metrics_token_file}
         return defaults | {"admin_port": 0, "drain_timeout_s": DRAIN_TIMEOUT_S}
 
     async def _start_cache(self) -> None:
@@ -140,7 +141,10 @@ class AutoscaledCluster(LocalCluster):
         await self._supervisor.start(*workers)
         address = self.processes[PERMANENT_WORKER].address
         self.config = autoscaler_config(self.spec, await self._describe(address), time.monotonic() - started_at)
-        self._targets = {"target_ttft_ms": self.config.goals.ttft_ms, "target_itl_ms": self.config.goals.itl_ms}
+        url = await self._create_autoscaler()
+        self.metrics_url = f"{url}/metrics"
+        goals = self.config.goals
+        self._router_defaults = {"target_ttft_ms": goals.ttft_ms, "target_itl_ms": goals.itl_ms, "autoscaler_url": url}
         (router,) = await self._supervisor.start(self._router_spec({PERMANENT_WORKER: address}))
         return router
 
@@ -158,19 +162,23 @@ class AutoscaledCluster(LocalCluster):
 
     async def _start_services(self) -> None:
         await super()._start_services()
+        self._run_task("autoscaler", self._scaler.run())
+        self._observe("autoscaler", ChildState.READY, self._summary())
+
+    async def _create_autoscaler(self) -> str:
+        """Return the URL of its port."""
         config = self.config
         self._scrapers = {name: Scraper(config, metrics_token(self._config_of(name))) for name in KINDS}
         self._pools = ProcessPools(self._supervisor, config.goals, self._worker_spec, self._on_decision)
         tracing = setup(config.telemetry, "autoscaler", uuid.uuid4().hex)
         self._scaling.push_async_callback(asyncio.to_thread, tracing.shutdown)
-        scaler = Autoscaler(
+        self._scaler = Autoscaler(
             config, self._pools, self._scrape, is_leader=lambda: True, clock=time.monotonic, tracer=tracing.tracer
         )
-        address = await self._scaling.enter_async_context(serving(config, scaler.render_metrics))
-        self.metrics_url = f"http://{address}/metrics"
+        router_token = metrics_token(self._config_of(ROUTER))
+        address = await self._scaling.enter_async_context(serving(config, self._scaler, router_token))
         self._scaling.push_async_callback(self._pools.close)
-        self._run_task("autoscaler", scaler.run())
-        self._observe("autoscaler", ChildState.READY, self._summary())
+        return f"http://{address}"
 
     async def _replace_draft_workers(self) -> None:
         self._pools.renew(Side.DRAFT)

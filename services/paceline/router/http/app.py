@@ -81,6 +81,7 @@ def http_app(
     metrics_token: str = "",
     keep_alive_s: float = 0.0,
     jaeger_url: str = "",
+    neighbours: Callable[[], Awaitable[object]] | None = None,
 ) -> Starlette:
     """Build the ASGI application of a router.
 
@@ -95,6 +96,7 @@ def http_app(
         metrics_token: a bearer token that also grants access to ``pages``.
         keep_alive_s: the longest silence of a stream. With 0, there are no keep-alives.
         jaeger_url: where the web page links to traces. If empty, it shows no links.
+        neighbours: asks the trace collector and the autoscaler for their state.
     """
     api = _Api(
         backend,
@@ -130,6 +132,7 @@ def http_app(
         ("GET", "/openapi.json", api.openapi),
         ("GET", "/docs", api.docs),
         ("GET", "/internal/status", api.status),
+        *([("GET", "/internal/neighbours", partial(api.neighbours, neighbours))] if neighbours else []),
         *(("GET", path, page.serve) for path in page.paths),
         *(("GET", path, partial(api.metrics, pages, metrics_token)) for path in pages),
     )
@@ -342,6 +345,12 @@ class _Api:
                 stats["rounds"] = with_aliases(stats["rounds"], ROUND_COUNTER_KEYS)
             status |= {"pid": os.getpid(), "stats": stats}
         return Json(status)
+
+    async def neighbours(self, ask: Callable[[], Awaitable[object]], request: HttpRequest) -> ASGIApp:
+        """This is apart from ``status``, which the web page polls, because it waits for other servers."""
+        if not self._authenticate(request).admin:
+            raise Unauthenticated("this requires an API key with `admin: true`")
+        return Json(await ask())
 
     async def metrics(self, pages: Pages, metrics_token: str, request: HttpRequest) -> ASGIApp:
         """Serve the Prometheus metrics of all replicas. They are restricted like the counters in ``status``."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
+from paceline.router.serve.neighbours import neighbour_status
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
 from paceline.router.tenants.auth import AllowedHosts, Keys, load_keys
 from paceline.runtime.http.application import NO_PAGES
@@ -75,6 +77,7 @@ class Replica:
             pages=metrics.pages() if metrics is not None else NO_PAGES,
             metrics_token=metrics_token(config),
             jaeger_url=config.telemetry.jaeger_url,
+            neighbours=partial(neighbour_status, config, metrics_token(config)),
             keep_alive_s=config.http_keep_alive_s,
         )
         self._http_port = http_port

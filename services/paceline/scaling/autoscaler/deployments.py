@@ -23,7 +23,16 @@ from paceline.types.workers import Side
 log = logging.getLogger(__name__)
 
 # Kubernetes events for any other reason are warnings.
-_NORMAL = {Reason.STEADY, Reason.LOAD, Reason.PROBE, Reason.COOLDOWN, Reason.SETTLING, Reason.IN_FLIGHT, Reason.DRY_RUN}
+_NORMAL = {
+    Reason.STEADY,
+    Reason.LOAD,
+    Reason.PROBE,
+    Reason.COOLDOWN,
+    Reason.SETTLING,
+    Reason.IN_FLIGHT,
+    Reason.RESERVE,
+    Reason.DRY_RUN,
+}
 
 
 class Deployments:

@@ -1,8 +1,8 @@
-"""The autoscaler's HTTP port, with /metrics and /healthz."""
+"""The autoscaler's HTTP port, with /metrics, /status and /healthz."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from starlette.requests import Request
@@ -13,6 +13,7 @@ from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.machine.ports import authority, is_loopback, require_free, shared_socket
 from paceline.runtime.rpc.trust import is_token, read_token
+from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.errors import InvalidRequest, Unauthenticated
 
@@ -26,21 +27,27 @@ def check_endpoint(config: AutoscalerConfig) -> None:
 
 
 @asynccontextmanager
-async def serving(config: AutoscalerConfig, render_metrics: Callable[[], str]) -> AsyncIterator[str]:
-    """Serve the port, and yield its address."""
+async def serving(config: AutoscalerConfig, scaler: Autoscaler, router_token: str) -> AsyncIterator[str]:
+    """Serve the port, and yield its address. Routers read /status with ``router_token``, their metrics token."""
     token = read_token(config.metrics_token_file, "metrics_token_file")
 
     async def metrics(request: Request) -> ASGIApp:
         if token and not is_token(bearer(request), token):
             raise Unauthenticated("metrics require the bearer token from metrics_token_file")
-        return Metrics(render_metrics())
+        return Metrics(scaler.render_metrics())
+
+    async def status(request: Request) -> ASGIApp:
+        if router_token and not is_token(bearer(request), router_token):
+            raise Unauthenticated("the status requires the bearer token from the routers' metrics_token_file")
+        return Json(scaler.status())
 
     async def healthz(request: Request) -> ASGIApp:
         return Json({"status": "ok"})
 
     listener = shared_socket(config.host, config.port)
     address = authority(config.host, listener.getsockname()[1])
-    server = HttpServer(application(("GET", "/metrics", metrics), ("GET", "/healthz", healthz)), listener, grace_s=1)
+    app = application(("GET", "/metrics", metrics), ("GET", "/status", status), ("GET", "/healthz", healthz))
+    server = HttpServer(app, listener, grace_s=1)
     await server.start()
     try:
         yield address

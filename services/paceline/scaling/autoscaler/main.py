@@ -67,7 +67,7 @@ async def serve(config: AutoscalerConfig) -> None:
         scaler = Autoscaler(
             config, pools, scrape, is_leader=lambda: elector.is_leader, clock=time.monotonic, tracer=tracing.tracer
         )
-        await stack.enter_async_context(serving(config, scaler.render_metrics))
+        await stack.enter_async_context(serving(config, scaler, token))
         async with asyncio.TaskGroup() as group:
             election = group.create_task(_campaign(elector, scaler))
             scaling = group.create_task(scaler.run())

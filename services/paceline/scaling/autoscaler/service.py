@@ -18,6 +18,7 @@ from opentelemetry.trace import Tracer
 from paceline.scaling.autoscaler.pools import PoolError, Pools
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scrapes
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from paceline.scaling.autoscaler.summary import summarise
 from paceline.scaling.planning.planner import Decision, Planner, Reason
 from paceline.scaling.planning.signals import Observation, PoolSize
 from paceline.telemetry import metrics, names
@@ -60,7 +61,8 @@ class Autoscaler:
         self._ready: Mapping[Side, int] = {}
         self._desired: dict[Side, int] = {}  # as of this leader's last iteration
         self._other_owner_until = dict.fromkeys(Side, -math.inf)
-        self._last_reason = Reason.STEADY
+        self._latest: Decision | None = None  # of this leader
+        self._latest_unix_time = 0.0
 
     def render_metrics(self) -> str:
         """Only a leader that knows the desired sizes exports them, because KEDA or an HPA would act on a 0."""
@@ -69,7 +71,19 @@ class Autoscaler:
         for side, size in self._desired.items() if self._is_leader() else ():
             totals[metrics.DESIRED_REPLICAS.name, (self._deployments[side],)] = [size]
             totals[metrics.READY_REPLICAS.name, (self._deployments[side],)] = [self._ready[side]]
+            if self._latest is not None and side in self._latest.needed:
+                totals[metrics.NEEDED_REPLICAS.name, (self._deployments[side],)] = [self._latest.needed[side]]
         return render("autoscaler", totals)
+
+    def status(self) -> dict[str, object]:
+        """Describe the last decision. It is empty on a standby replica, and until the load has been measured."""
+        if self._latest is None or not self._is_leader():
+            return {}
+        return {
+            "reason": self._latest.reason.value,
+            "summary": summarise(self._latest, self._latest_unix_time),
+            "age_s": self._unix_time() - self._latest_unix_time,
+        }
 
     def saved_state(self) -> str | None:
         """Return what the next autoscaler should start from, or None while the stored state is still the latest."""
@@ -84,6 +98,7 @@ class Autoscaler:
 
     async def run_once(self) -> Decision | None:
         """Return the decision, or None if this replica is not the leader."""
+        is_first_reading = not self._ready
         try:
             if not self._is_restored:
                 await self._restore()
@@ -96,8 +111,11 @@ class Autoscaler:
             decision = Decision(error.reason, str(error), hold_s=self._config.goals.interval_s)
         if not self._is_leader():
             self._desired = {}
+            self._latest = None
             return None
-        await self._report(decision)
+        self._record(decision)
+        if not (is_first_reading and decision.reason is Reason.NO_METRICS):  # the load takes two readings
+            await self._announce(decision)
         return decision
 
     async def _restore(self) -> None:
@@ -129,20 +147,23 @@ class Autoscaler:
         name = self._deployments[side]
         if (remaining_s := self._other_owner_until[side] - now) > 0:
             message = f"{name} needs {size} replicas but was set to {self._sizes[side]} externally; check for an HPA"
-            return Decision(Reason.OTHER_OWNER, message, hold_s=remaining_s)
+            return replace(decision, reason=Reason.OTHER_OWNER, message=message, change=None, hold_s=remaining_s)
         if not dry_run:
             await self._pools.resize(side, size)
         self._desired[side] = size
         return replace(decision, reason=Reason.DRY_RUN) if dry_run else decision
 
-    async def _report(self, decision: Decision) -> None:
-        """Log, count and trace the decision. Changes and the first of a run of holds are also announced."""
+    def _record(self, decision: Decision) -> None:
         log.info("%s", decision)
         self._registry.scalar(metrics.SCALE_DECISIONS, decision.reason.value).inc()
         with self._tracer.start_span(names.AUTOSCALE, attributes={names.REASON: decision.reason.value}) as span:
             span.add_event(str(decision))
-        repeated = decision.reason is self._last_reason
-        self._last_reason = decision.reason
+
+    async def _announce(self, decision: Decision) -> None:
+        """Announce a change, or the first of a run of holds."""
+        repeated = self._latest is not None and decision.reason is self._latest.reason
+        self._latest = decision
+        self._latest_unix_time = self._unix_time()
         if repeated and (decision.change is None or decision.reason is Reason.DRY_RUN):
             return
         await self._pools.announce(decision)

@@ -44,9 +44,9 @@ class AutoscalerConfig(StrictConfig):
     lease: str = "paceline-autoscaler"
     """Name of the Kubernetes Lease used for leader election. It also keeps the planner's state over restarts."""
     host: str = "127.0.0.1"
-    """Listen address for /metrics and /healthz."""
+    """Listen address for /metrics, /status and /healthz."""
     port: int = Field(9001, ge=0, le=65535)
-    """Port for /metrics and /healthz."""
+    """Port for /metrics, /status and /healthz."""
     profile: Profile = Profile()
     goals: Goals = Goals()
     telemetry: Telemetry = Telemetry()

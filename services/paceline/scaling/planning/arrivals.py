@@ -91,6 +91,11 @@ class ArrivalForecast:
         aged = (Interval(age_s + elapsed_s, requests, rate) for age_s, requests, rate in self.history[-MAX_INTERVALS:])
         self.history = [interval for interval in aged if interval.age_s < self._goals.burst_window_s]
 
+    def remembered_for_s(self, rate: float) -> float:
+        """Return how long it takes until every burst above ``rate`` has left the window."""
+        ages_s = (interval.age_s for interval in self.history if interval.burst_rate > rate)
+        return self._goals.burst_window_s - min(ages_s, default=self._goals.burst_window_s)
+
     def burst_rate(self) -> float:
         """Return the lowest rate above which bursts hold at most ``1 - burst_quantile`` of the window's requests."""
         allowed = (1 - self._goals.burst_quantile) * sum(interval.requests for interval in self.history)

@@ -12,6 +12,8 @@ scale-ups come first. When a recommendation is held back, the decision gives the
     in_flight       the change relies on workers still starting    twice their longest start-up time
     unschedulable   requested workers never became ready           the same; then one more is requested
     budget          the GPU budget does not cover the change       one interval; it is checked again each time
+    limit           the load needs more than a pool's maximum      the load falls
+    reserve         workers are kept for a burst                   burst_window_s and scale_down_window_s
 
 Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window. Workers
 that existed at the first observation always get the whole window, even if they are not ready.
@@ -23,12 +25,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.scaling.planning.policies import POLICIES, PolicyInput, Recommendation
 from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
-from paceline.scaling.planning.signals import Activity, Forecast, Observation, PoolSize, ratio, validate_metrics
+from paceline.scaling.planning.signals import Activity, Demand, Forecast, Observation, PoolSize, ratio, validate_metrics
 from paceline.scaling.planning.start_time import StartTime
 from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
@@ -38,7 +40,8 @@ URGENT_GROWTH_FACTOR = 1.1  # a scale-up by this factor, and by at least two wor
 FIRST_START_PATIENCE_S = 900.0  # for verifiers whose start-up time is unknown; they may be downloading their model
 FIRST_BURST_WAIT = 0.25  # of burst_window_s
 MAX_SAVED_HOURS = 12  # of unused GPU budget
-_POOL_NAMES = {Side.VERIFIER: "verifiers", Side.DRAFT: "draft workers"}
+MAX_NEEDED = 4096  # workers of a pool; bounds the search that ignores the pools' limits
+POOL_NAMES = {Side.VERIFIER: "verifiers", Side.DRAFT: "draft workers"}
 
 
 class Reason(StrEnum):
@@ -53,6 +56,8 @@ class Reason(StrEnum):
     IN_FLIGHT = "in_flight"
     UNSCHEDULABLE = "unschedulable"
     BUDGET = "budget"
+    LIMIT = "limit"
+    RESERVE = "reserve"
     # Set by the code that applies a decision:
     DRY_RUN = "dry_run"
     CONFLICT = "conflict"
@@ -63,13 +68,23 @@ class Reason(StrEnum):
 @dataclass(frozen=True, slots=True)
 class Decision:
     reason: Reason
-    message: str
+    message: str  # the cause
     change: tuple[Side, int] | None = None  # a pool and its new size
     hold_s: float = 0.0  # maximum remaining duration of a hold
+    evidence: str = ""  # the forecast, the prediction and the observations
+    sizes: Mapping[Side, int] = field(default_factory=dict)  # of the scaled pools, before the change
+    needed: Mapping[Side, int] = field(default_factory=dict)  # by the current load, whatever the limits; if known
 
     def __str__(self) -> str:
-        action = f"scale {_POOL_NAMES[self.change[0]]} to {self.change[1]}" if self.change else "no change"
-        return f"{action} ({self.reason}{f', for up to {self.hold_s:.0f} s' if self.hold_s else ''}): {self.message}"
+        action = f"scale {POOL_NAMES[self.change[0]]} to {self.change[1]}" if self.change else "no change"
+        hold = f", for up to {self.hold_s:.0f} s" if self.hold_s else ""
+        return f"{action} ({self.reason}{hold}): {'; '.join(filter(None, (self.message, self.evidence)))}"
+
+
+def count_workers(sizes: Mapping[Side, int]) -> str:
+    """Return a phrase such as "2 verifiers and 1 draft worker"."""
+    names = {side: POOL_NAMES[side].removesuffix("s" if size == 1 else "") for side, size in sizes.items()}
+    return " and ".join(f"{size} {names[side]}" for side, size in sizes.items())
 
 
 @dataclass(slots=True)
@@ -140,23 +155,32 @@ class Planner:
 
     def decide(self, observation: Observation) -> Decision:
         """Make the next decision. Call this about every ``interval_s``."""
+        decision = self._decide(observation)
+        return replace(decision, sizes={side: pool.size.desired for side, pool in self._pools.items()})
+
+    def _decide(self, observation: Observation) -> Decision:
+        is_first = not self._pools  # an activity is the difference between two readings
         previously_ready = self._pools[Side.VERIFIER].size.ready if self._pools else 0
         num_verifiers = max(previously_ready, observation.pools[Side.VERIFIER].ready)
         self._observe(observation)
         activity = observation.activity
         if activity is None:
-            return self._decide_without_metrics(Reason.NO_METRICS, "metrics are missing")
+            message = "measuring the load" if is_first else "metrics are missing"
+            return self._decide_without_metrics(Reason.NO_METRICS, message)
         if problem := validate_metrics(activity, num_verifiers, self._profile):
             return self._decide_without_metrics(Reason.IMPLAUSIBLE, problem)
         self._metrics_valid_at = observation.now
         start_time = self._start_times[Side.VERIFIER]
         self._forecast.add(activity, start_time.typical_s)
-        recommended = self._keep_inherited_reserve(self._recommend(observation), observation)
-        decision = self._constrain({Side.VERIFIER: max(1, recommended.verifiers), Side.DRAFT: recommended.drafts})
+        forecast = self._recommend(observation, self._forecast.demand())
+        recommended = self._keep_inherited_reserve(forecast, observation)
+        decision = self._constrain(recommended.sizes)
+        decision = replace(decision, needed=self._needed(observation, forecast))
+        decision = self._explain(decision, recommended, observation)
         reserve = "provisioning for recent bursts" if self._forecast.is_burst_reserve else ""
         start = f"verifiers start in {start_time.typical_s:.0f} s" if start_time.samples_s else ""
-        messages = decision.message, reserve, recommended.message, _describe(observation, activity), start
-        return replace(decision, message="; ".join(filter(None, messages)))
+        evidence = reserve, recommended.message, _describe(observation, activity), start
+        return replace(decision, evidence="; ".join(filter(None, evidence)))
 
     def _observe(self, observation: Observation) -> None:
         now = observation.now
@@ -199,11 +223,11 @@ class Planner:
                 return Decision(Reason.FALLBACK, message, (side, fallback))
         return Decision(Reason.FALLBACK, f"{message}; both pools have at least their fallback size")
 
-    def _recommend(self, observation: Observation) -> Recommendation:
-        demand, perf = self._forecast.demand(), self._forecast.perf_model()
+    def _recommend(self, observation: Observation, demand: Demand) -> Recommendation:
+        perf = self._forecast.perf_model()
 
         def recommend(min_drafts: int, max_drafts: int) -> Recommendation:
-            inputs = PolicyInput(observation, demand, perf, min_drafts, max_drafts)
+            inputs = PolicyInput(observation, demand, perf, min_drafts, max_drafts, self._goals.verifiers.max)
             return POLICIES[self._goals.policy](inputs, self._goals)
 
         ready = observation.pools[Side.DRAFT].ready
@@ -213,17 +237,59 @@ class Planner:
         if drafts.ready_deadline > observation.now:
             return ideal
         degraded = recommend(drafts.limits.min, ready)
-        return Recommendation(degraded.verifiers, ideal.drafts, f"draft workers are unavailable; {degraded.message}")
+        return replace(degraded, drafts=ideal.drafts, message=f"draft workers are unavailable; {degraded.message}")
+
+    def _needed(self, observation: Observation, forecast: Recommendation) -> dict[Side, int]:
+        """Return the sizes that the current load needs. They exceed the limits only if no sizes within them will do."""
+        demand = self._forecast.current_demand()
+        needed = self._recommend(observation, demand) if self._forecast.is_burst_reserve else forecast
+        if needed.misses_targets:
+            max_drafts = MAX_NEEDED if self._max_drafts(observation) else 0  # speculation may be off on purpose
+            perf = self._forecast.perf_model()
+            inputs = PolicyInput(observation, demand, perf, 0, max_drafts, MAX_NEEDED, max_draft_growth=MAX_NEEDED)
+            needed = POLICIES[self._goals.policy](inputs, self._goals)
+        elif Side.DRAFT not in self._pools:
+            return {Side.VERIFIER: needed.sizes[Side.VERIFIER]}
+        return needed.sizes
+
+    def _max_drafts(self, observation: Observation) -> int:
+        return self._goals.drafts.max if Side.DRAFT in self._pools else observation.pools[Side.DRAFT].ready
+
+    def _explain(self, decision: Decision, recommended: Recommendation, observation: Observation) -> Decision:
+        """Name the limit or the reserve that keeps the pools from following the load. This changes no size."""
+        needed = decision.needed
+        maxima = {Side.VERIFIER: self._goals.verifiers.max, Side.DRAFT: self._max_drafts(observation)}
+        excess = {side: size for side, size in needed.items() if size > maxima[side]}
+        if excess and decision.reason in {Reason.STEADY, Reason.SETTLING, Reason.IN_FLIGHT}:
+            limits = " and ".join(str(maxima[side]) for side in excess)
+            message = f"the load needs {count_workers(excess)}, but the maximum is {limits}"
+            return Decision(Reason.LIMIT, message, needed=needed)
+        if decision.reason is Reason.BUDGET:
+            scaled = {side: needed[side] for side in self._pools}
+            return replace(decision, message=f"{decision.message}; the load needs {count_workers(scaled)}")
+        verifiers = max(needed[Side.VERIFIER], self._goals.verifiers.min)
+        has_reserve = verifiers < min(recommended.verifiers, self._goals.verifiers.max)
+        if has_reserve and decision.reason is Reason.STEADY:
+            reserve_s = max(self._forecast.burst_reserve_s, self._inherited_reserve_s(observation, verifiers))
+            message = f"in case of a burst; the load needs {verifiers}"
+            return Decision(Reason.RESERVE, message, hold_s=reserve_s + self._goals.scale_down_window_s, needed=needed)
+        load = f"{self._forecast.demand().requests_per_s:.1f} requests/s are expected"
+        return replace(decision, message=decision.message or load)
+
+    def _inherited_verifiers(self, observation: Observation) -> int:
+        return min(self._inherited[Side.VERIFIER].desired, observation.pools[Side.VERIFIER].desired)
+
+    def _inherited_reserve_s(self, observation: Observation, needed_verifiers: int) -> float:
+        """A new autoscaler has seen no burst yet. Pools that are far too large for the load were sized for one."""
+        is_oversized = 2 * needed_verifiers <= self._inherited_verifiers(observation)
+        return max(0.0, self._inherited_reserve_until - self._now) if is_oversized else 0.0
 
     def _keep_inherited_reserve(self, needed: Recommendation, observation: Observation) -> Recommendation:
-        """A new autoscaler has seen no burst yet. Pools that are far too large for the load were sized for one."""
-        remaining_s = self._inherited_reserve_until - self._now
-        verifiers = min(self._inherited[Side.VERIFIER].desired, observation.pools[Side.VERIFIER].desired)
-        if remaining_s <= 0 or 2 * needed.verifiers > verifiers:
+        if not (remaining_s := self._inherited_reserve_s(observation, needed.verifiers)):
             return needed
         drafts = max(needed.drafts, self._inherited[Side.DRAFT].desired)
         message = f"keeping the initial pools for {remaining_s:.0f} s more, in case of a burst; {needed.message}"
-        return Recommendation(verifiers, drafts, message)
+        return Recommendation(self._inherited_verifiers(observation), drafts, message)
 
     def _constrain(self, recommended: Mapping[Side, int]) -> Decision:
         """Return the first change that is allowed, or else the first hold. The order is up, down, budget cut."""
@@ -251,7 +317,7 @@ class Planner:
         urgent_size = desired + 1 if self._forecast.is_burst_start else max(URGENT_GROWTH_FACTOR * desired, desired + 2)
         if remaining_s <= 0 or size >= urgent_size:
             return decision
-        return Decision(Reason.COOLDOWN, f"waiting to scale {_POOL_NAMES[side]} to {size}", hold_s=remaining_s)
+        return Decision(Reason.COOLDOWN, f"waiting to scale {POOL_NAMES[side]} to {size}", hold_s=remaining_s)
 
     def _scale_up(self, side: Side, size: int, reason: Reason) -> Decision:
         pool = self._pools[side]
@@ -259,15 +325,15 @@ class Planner:
         if pool.ready_deadline <= self._now:
             remaining_s = max(pool.ready_deadline, pool.changed_at) + pool.start_time.patience_s - self._now
             if remaining_s > 0:
-                message = f"only {pool.size.ready} of {desired} {_POOL_NAMES[side]} became ready"
+                message = f"only {pool.size.ready} of {desired} {POOL_NAMES[side]} became ready"
                 return Decision(Reason.UNSCHEDULABLE, message, hold_s=remaining_s)
             size = desired + 1
         affordable = desired + self._spare_gpus() / pool.limits.gpus
         size = max(pool.limits.min, int(min(size, MAX_GROWTH_FACTOR * max(1, desired), affordable)))
         if size <= desired:
-            message = f"the GPU budget allows no scale-up ({self._saved_gpu_hours:.2f} GPU-hours saved)"
+            message = f"the GPU budget allows no more ({self._saved_gpu_hours:.2f} GPU-hours saved)"
             return Decision(Reason.BUDGET, message, hold_s=self._goals.interval_s)
-        return Decision(reason, "", (side, size))
+        return Decision(reason, "testing whether speculation pays off" if reason is Reason.PROBE else "", (side, size))
 
     def _scale_down(self, side: Side) -> Decision:
         pool = self._pools[side]
@@ -278,10 +344,10 @@ class Planner:
         if size >= pool.size.desired:
             last_needed_at = max(time for time, needed in pool.recommended if needed >= pool.size.desired)
             hold_s = last_needed_at + goals.scale_down_window_s + goals.interval_s - now
-            return Decision(Reason.SETTLING, f"waiting to scale {_POOL_NAMES[side]} down", hold_s=hold_s)
+            return Decision(Reason.SETTLING, f"waiting to scale {POOL_NAMES[side]} down", hold_s=hold_s)
         for other_side, other in self._pools.items():
             if other_side is not side and size < pool.size.ready and now < other.ready_deadline < math.inf:
-                message = f"{_POOL_NAMES[other_side]} are still starting"
+                message = f"{POOL_NAMES[other_side]} are still starting"
                 return Decision(Reason.IN_FLIGHT, message, hold_s=other.ready_deadline - now)
         return Decision(Reason.LOAD, "", (side, size))
 
@@ -307,6 +373,6 @@ def _describe(observation: Observation, activity: Activity) -> str:
     itl_ms = 1e3 * ratio(activity.itl_sum_s, activity.output_tokens)
     evaluated = activity.evaluated_tokens
     acceptance = f"{activity.accepted_tokens / evaluated:.2f}" if evaluated else "unknown"
-    idle = ", ".join(f"{_POOL_NAMES[side]} {max(0.0, 1 - observation.utilisation(side)):.0%} idle" for side in Side)
+    idle = ", ".join(f"{POOL_NAMES[side]} {max(0.0, 1 - observation.utilisation(side)):.0%} idle" for side in Side)
     latencies = f"TTFT {ttft_ms:.0f} ms, ITL {itl_ms:.0f} ms"
     return f"observed {latencies}, acceptance {acceptance}, {activity.waiting:.0f} waiting, {idle}"

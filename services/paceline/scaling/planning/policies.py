@@ -40,6 +40,8 @@ class PolicyInput:
     perf: PerfModel
     min_drafts: int
     max_drafts: int  # draft workers that are obtainable
+    max_verifiers: int
+    max_draft_growth: int = 4  # the factor by which the sizes that are compared may exceed the current draft pool
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,11 @@ class Recommendation:
     verifiers: int
     drafts: int
     message: str
+    misses_targets: bool = False  # no sizes within the input's limits meet them
+
+    @property
+    def sizes(self) -> dict[Side, int]:
+        return {Side.VERIFIER: max(1, self.verifiers), Side.DRAFT: self.drafts}
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +112,7 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
         return Recommendation(max(1, pools[Side.VERIFIER].desired), current_drafts, "no output observed yet")
     demand = replace(inputs.demand, requests_per_s=inputs.demand.requests_per_s * goals.headroom)
     unit = VERIFIER_FRACTIONS
-    counts = range(unit * max(1, goals.verifiers.min), unit * max(1, goals.verifiers.max) + 1)
+    counts = range(unit * max(1, goals.verifiers.min), unit * max(1, inputs.max_verifiers) + 1)
 
     def best_state(verifiers: float, drafts: int) -> SteadyState:
         ks = _geometric_range(perf.profile.k if drafts else 0)
@@ -133,7 +140,7 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
         cost *= factor / (HYSTERESIS if drafts == current_drafts else 1)
         return factor > 1, cost, math.ceil(verifiers), drafts
 
-    nearby = (*_geometric_range(4 * max(1, current_drafts)), current_drafts)
+    nearby = (*_geometric_range(inputs.max_draft_growth * max(1, current_drafts)), current_drafts)
     candidates = {min(max(size, inputs.min_drafts), inputs.max_drafts) for size in nearby}
     nearest, *others = sorted(candidates, key=lambda size: abs(size - current_drafts))
     best = evaluate(nearest)
@@ -144,14 +151,18 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
             best = min(best, evaluate(size))
     missed, _, verifiers, drafts = best
     state = best_state(verifiers, drafts)
+    prediction = "queues would grow without bound"
+    if state.itl_s < math.inf:
+        prediction = (
+            f"predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
+            f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"
+        )
     message = (
         f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} uncached prompt"
         f" + {demand.output_tokens:.0f} output tokens)"
-        f" need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers;"
-        f" predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
-        f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"
+        f" need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers; {prediction}"
     )
-    return Recommendation(verifiers, drafts, message)
+    return Recommendation(verifiers, drafts, message, misses_targets=bool(missed))
 
 
 def _geometric_range(last: int) -> list[int]:

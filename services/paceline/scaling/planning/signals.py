@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 from paceline.scaling.planning.arrivals import ArrivalForecast, Interval
 from paceline.scaling.planning.settings import Goals, PerfModel, Profile
@@ -135,6 +135,11 @@ class Forecast:
         return self._burst_rate > self._current_rate()
 
     @property
+    def burst_reserve_s(self) -> float:
+        """The longest that the reserve lasts, unless there is another burst."""
+        return self._arrivals.remembered_for_s(self._current_rate())
+
+    @property
     def is_burst_start(self) -> bool:
         return self._arrivals.is_burst_start
 
@@ -204,6 +209,12 @@ class Forecast:
         output = ratio(2 * totals.output_tokens, totals.started + totals.finished)
         context = max(prefill, ratio(totals.prompt_tokens, totals.finished)) + output / 2
         return Demand(max(self._burst_rate, self._current_rate()), prefill, output, context)
+
+    def current_demand(self) -> Demand:
+        """Return the demand without the reserve. A burst whose requests still wait is not over, even if none arrive."""
+        demand = self.demand()
+        rate = self._arrivals.current_rate + self._backlog / self._start_s
+        return replace(demand, requests_per_s=min(rate, demand.requests_per_s))
 
     def perf_model(self) -> PerfModel:
         """Return the profile, corrected by the measured speed and acceptance rate."""
