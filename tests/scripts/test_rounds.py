@@ -205,7 +205,10 @@ class Router:
             deadline=float(options.get("deadline", 1000)),
             progress_timeout_s=float(options.get("progress", "inf")),
         )
-        self.rounds.submit(spec, self.rounds.workers.resolve(MODEL), self.now)
+        self.rounds.submit(spec, self.rounds.workers.resolve(MODEL), self.now, self.ticket_for(options))
+
+    def ticket_for(self, options):
+        return None
 
     def do_cancel(self, session_id: str) -> None:
         self.rounds.cancel(session_id, self.now)

@@ -35,11 +35,11 @@ DRAIN_TIMEOUT_S = 1.0
 class Cluster(VirtualRouter):
     """Runs a scenario."""
 
-    def __init__(self, seed: int, scenario: Scenario, observers=()) -> None:
+    def __init__(self, seed: int, scenario: Scenario, observers=(), queue=None) -> None:
         self.seed, self.scenario = seed, scenario
         self.world = World(seed)
         self.facts: list[RoundFact] = []
-        super().__init__(self.world, scenario.policy, (*observers, self.facts.extend))
+        super().__init__(self.world, scenario.policy, (*observers, self.facts.extend), queue)
         self._guardrail_k = MAX_DRAFT_TOKENS
         self.outcomes: dict[str, Outcome] = {}
         self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
@@ -111,7 +111,7 @@ class Cluster(VirtualRouter):
             start = scenario.busy_at if index else scenario.busy_at - scenario.idle_s / 2
             self.world.after(start + self.world.rng.uniform(0, scenario.arrivals_s), partial(self._submit, f"s{index}"))
 
-    def _submit(self, session_id: str) -> None:
+    def _random_spec(self, session_id: str) -> SessionSpec:
         rng = self.world.rng
         prompt = tuple(rng.randrange(97, 123) for _ in range(rng.randrange(1, 60)))
         sampling = SamplingParams(
@@ -127,9 +127,13 @@ class Cluster(VirtualRouter):
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
-        spec = replace(spec, prediction=self.scenario.predict(spec))
+        return replace(spec, prediction=self.scenario.predict(spec))
+
+    def _submit(self, session_id: str) -> None:
+        rng = self.world.rng
+        spec = self._random_spec(session_id)
         if len(self.world.poison) < self.scenario.poisoned:
-            self.world.poison[session_id] = len(prompt) + rng.randrange(30)
+            self.world.poison[session_id] = len(spec.prompt) + rng.randrange(30)
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)
         if rng.random() < self.scenario.cancel_rate:
             self.world.after(rng.uniform(0, 0.4), partial(self._cancel, outcome))

@@ -21,7 +21,7 @@ def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
         prefix = f"{outcome.spec.session_id}: "
         poisoned = outcome.spec.session_id in cluster.world.poison and isinstance(outcome.error, InvalidRequest)
         assert outcome.error is None or poisoned, prefix + f"failed with {outcome.error!r}"
-        _check_tokens(outcome, prefix)
+        check_tokens(outcome, prefix)
         _check_proposers(cluster, outcome, prefix)
         if not (outcome.cancelled or poisoned):
             _check_completed(outcome, prefix)
@@ -66,7 +66,7 @@ def _check_proposers(cluster: Cluster, outcome: Outcome, prefix: str) -> None:
             assert reported == expected, prefix + f"round {commit.round_id} verified {used}, not {reported}"
 
 
-def _check_tokens(outcome: Outcome, prefix: str) -> None:
+def check_tokens(outcome: Outcome, prefix: str) -> None:
     """Check that the delivered tokens are a prefix of the target's own output, without gaps or duplicates."""
     spec = outcome.spec
     opening = SessionOpen(spec.session_id, 1, "plain", spec.prompt, len(spec.prompt), spec.sampling)

@@ -7,7 +7,6 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
-from paceline.placement.start import LatencyTargets
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SpeculationMode, SpeculationParams
@@ -40,18 +39,6 @@ def test_every_request_finishes_with_the_targets_own_tokens(seed: int) -> None:
         check_after_settling(run(seed, scenario_for_seed(seed))[0])
     except AssertionError as error:
         pytest.fail(f"{error}\nreplay: .venv/bin/python -m tests.sim.replay {seed}")
-
-
-def test_held_requests_survive_faults(request: pytest.FixtureRequest) -> None:
-    targets = LatencyTargets(ttft_s=0.01, itl_s=0.01, queue_timeout_s=0.04)
-    refusals = set()
-    for seed in range(max(12, request.config.getoption("seeds") // 3)):
-        scenario = scenario_for_seed(seed)
-        policy = replace(scenario.policy, targets=targets)
-        cluster, outcomes = run(seed, replace(scenario, policy=policy, sessions=16, slow_client_rate=0))
-        check_after_settling(cluster)
-        refusals |= {str(outcome.error) for outcome in outcomes if outcome.refused}
-    assert str(targets.refusal()) in refusals
 
 
 def test_predictions_and_long_lookups_survive_faults(request: pytest.FixtureRequest) -> None:

@@ -225,6 +225,8 @@ class SpeculationMetrics:
     """The router's own processing time, excluding waits."""
     network_us: int = 0
     """The round-trip time minus the time spent inside workers."""
+    queue_us: int = 0
+    """The time spent waiting for a budget, a concurrency slot and the first step on a verifier."""
 
     @property
     def acceptance_rate(self) -> float | None:

@@ -92,6 +92,7 @@ def parse_metrics(message: generation_pb2.SpeculationMetrics, before: Speculatio
         verify_wait_us=message.verify_wait_us,
         router_us=message.router_us,
         network_us=message.network_us,
+        queue_us=message.queue_us,
     )
 
 

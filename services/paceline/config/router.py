@@ -50,6 +50,7 @@ ReasoningParserName = Literal[
 UnknownFields = Literal["auto", "refuse", "warn"]
 VllmNames = Literal["beside", "within", "none"]
 DEFAULT_KEEP_ALIVE_S = 10.0
+_REFUSAL_DELAY_S = 0.1  # the queue is polled
 MAX_DEFAULT_SILENCE_S = 50.0  # many proxies end a response that is silent for a minute
 
 
@@ -130,7 +131,8 @@ class RouterConfig(ServiceConfig):
     target_itl_ms: float | None = Field(None, gt=0)
     """Target inter-token latency, averaged over a request. New requests wait while running ones would miss it."""
     queue_timeout_s: float = Field(30.0, gt=0)
-    """With a latency target, a request that has been held for this long is refused, with a time to retry."""
+    """With a latency target, a request that has not started this long after its arrival is refused, with a time to
+    retry. A route's models share this time."""
     autoscaler_url: str = Field("", pattern=r"^(http://[^\s/?#@]+/?)?$")
     """The autoscaler's port, such as http://HOST:9001, whose last decision `paceline status` shows. The host must
     resolve to all its replicas, and they must accept the token in `metrics_token_file`. `serve --autoscale` sets it."""
@@ -269,3 +271,14 @@ class RouterConfig(ServiceConfig):
         if not self.has_latency_target or self.keep_alive_s != DEFAULT_KEEP_ALIVE_S:
             return self.keep_alive_s
         return max(self.keep_alive_s, min(self.queue_timeout_s + 5, MAX_DEFAULT_SILENCE_S))
+
+    @property
+    def late_refusal_warning(self) -> str:
+        """Why a queued HTTP stream could be refused without the status 429, or an empty string."""
+        if not (self.has_latency_target and 0 < self.http_keep_alive_s < self.queue_timeout_s + _REFUSAL_DELAY_S):
+            return ""
+        return (
+            f"a stream that is queued for {self.http_keep_alive_s:g} s gets a keep-alive, so its refusal is an error "
+            f"event and not status 429; lower router.queue_timeout_s ({self.queue_timeout_s:g}), "
+            "or set a longer router.keep_alive_s if your proxies allow it"
+        )

@@ -6,7 +6,7 @@ A router sees only its own requests. Those of other routers show in the measured
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Mapping, Sized
+from collections.abc import Collection, Hashable, Mapping, Sized
 from dataclasses import dataclass
 
 from paceline.speculation.cost import CostCurve
@@ -56,6 +56,10 @@ class VerifierLoad:
         self._recent_tokens = 0.0
         self._recent_rounds = 0.0
         self._last_round_at = -math.inf
+
+    @property
+    def prefilling(self) -> Collection[Hashable]:
+        return self._prefills.keys()
 
     def begin_prefill(self, session: Hashable, expected_tokens: int, now: float) -> None:
         if not self._prefills:

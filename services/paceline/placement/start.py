@@ -24,7 +24,6 @@ class LatencyTargets:
     ttft_s: float = math.inf
     itl_s: float = math.inf
     queue_timeout_s: float = 30.0
-    max_late: int = 256  # held requests that can no longer meet ``ttft_s``
 
     def refusal(self) -> Overloaded:
         message = "the service is overloaded, and had no room for this request within its queue limit"

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from functools import partial
 
+from paceline.placement.fair_queue import FairQueue
 from paceline.round_simulator.events import EventQueue
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
@@ -19,9 +20,15 @@ from paceline.types.workers import Release
 
 
 class VirtualRouter(ABC):
-    def __init__(self, events: EventQueue, policy: RoundPolicy, observers: Sequence[RoundObserver] = ()) -> None:
+    def __init__(
+        self,
+        events: EventQueue,
+        policy: RoundPolicy,
+        observers: Sequence[RoundObserver] = (),
+        queue: FairQueue | None = None,
+    ) -> None:
         workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
-        self.rounds = Rounds(policy, workers, observers=observers, traced=False)
+        self.rounds = Rounds(policy, workers, queue=queue, observers=observers, traced=False)
         self._events = events
         self._tick_at: float | None = None
 

@@ -13,6 +13,7 @@ from paceline.router.event_queue import EventQueue
 from paceline.router.monitors import Monitors
 from paceline.router.prediction import count_usage, start_usage
 from paceline.router.preparation import Preparation, PreparationContext
+from paceline.router.rounds.sessions.session import Session
 from paceline.router.routes.fallback import Attempt, generate_with_fallbacks
 from paceline.router.sessions import Sessions
 from paceline.router.spans import RequestSpan, RouterSpans
@@ -75,7 +76,7 @@ class Generation:
             return Deadline(at=self._clock() + timeout_s)
         return Deadline(progress_timeout_s=config.progress_timeout_s)
 
-    async def _attempt(  # noqa: C901, PLR0912 - it shows the path of a chunk from top to bottom
+    async def _attempt(  # noqa: C901 - it shows the path of a chunk from top to bottom
         self, choice: ChoiceMeter, deadline: Deadline, attempt: Attempt
     ) -> AsyncGenerator[StreamEvent, None]:
         """Serve a choice with the one model that the attempt names."""
@@ -84,14 +85,16 @@ class Generation:
         span = context.spans.start_request(request, context.monitors.versions(), self._trace)
         self._trace = span.trace()
         fact = choice.fact = RequestFact(request=request, trace=self._trace, buffered=self._meter.buffered)
-        queue = turn = None
+        queue = turn = session = admitted_at = None
         try:
             await self._admit(choice, span, attempt, deadline)
-            fact.admitted_s = self._clock() - arrived_at
             async with self._turn_to_open(request.tenant):
-                queue, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
+                admitted_at = self._clock()
+                queue, session, turn, prediction = await self._submit(choice, span, arrived_at, deadline)
                 attempt.on_submitted()
                 first: StreamEvent | None = await queue.get()
+                context.metering.set_accepted(choice, True)
+                span.session_opened(0.0 if session is None else session.queue_time.held_s)
             while not choice.completed:
                 event, first = turn.parse(first or await queue.get()), None
                 if auditor is not None:
@@ -108,6 +111,8 @@ class Generation:
                     choice.start()
                     event = replace(event, route=request.route, traceparent=span.sampled_traceparent())
                 else:
+                    queue_s = choice.earlier_queue_s + self._queue_s(arrived_at, admitted_at, session)
+                    event = replace(event, waits=replace(event.waits, queue_us=int(1e6 * queue_s)))
                     event = await self._complete(choice, event, arrived_at, deadline)
                 yield event
         except BaseException as error:
@@ -117,13 +122,27 @@ class Generation:
             fact.outcome = fact.outcome or error
             raise
         finally:
-            assert fact.outcome is not None, "a request either completes or fails"
-            context.sessions.end(fact, queue)
-            if not choice.completed:
-                self._report_end(fact, arrived_at)
-            if context.on_request is not None:
-                context.on_request(fact)
-            context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
+            if choice.ticket is not None:
+                fact.queue_s = self._queue_s(arrived_at, admitted_at, session)
+                choice.earlier_queue_s += fact.queue_s
+            choice.cached_tokens = 0 if session is None else session.stats.cached
+            self._end_attempt(choice, span, queue, arrived_at)
+
+    def _end_attempt(self, choice: ChoiceMeter, span: RequestSpan, queue: EventQueue | None, arrived_at: float) -> None:
+        context, fact = self._context, choice.fact
+        assert fact.outcome is not None, "a request either completes or fails"
+        context.metering.set_accepted(choice, False)
+        context.sessions.end(fact, queue)
+        if not choice.completed:
+            self._report_end(fact, arrived_at)
+        if context.on_request is not None:
+            context.on_request(fact)
+        context.spans.end_request(span, fact.outcome, drifted=fact.drifted)
+
+    def _queue_s(self, arrived_at: float, admitted_at: float | None, session: Session | None) -> float:
+        """Return the time waited for a budget, a slot and a verifier. Tokenising lies between them, and is work."""
+        now = self._clock()
+        return (admitted_at or now) - arrived_at + (0.0 if session is None else session.queue_time.seconds(now))
 
     @asynccontextmanager
     async def _turn_to_open(self, tenant: str) -> AsyncIterator[None]:
@@ -157,6 +176,8 @@ class Generation:
         except PacelineError:
             attempt.refused = True
             raise
+        assert choice.ticket is not None
+        choice.ticket.num_fallbacks = attempt.num_fallbacks
 
     def _queue_time_left_s(self, deadline: Deadline) -> float:
         """A queued request makes progress while verifiers work, since that ends the requests that hold the slots."""
@@ -166,7 +187,7 @@ class Generation:
         """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
         request, metering = choice.fact.request, self._context.metering
         requests = self._meter.requests or [choice.request]
-        if request.may_continue and choice.needs_receipt:
+        if request.may_continue and metering.needs_receipt(choice):
             spec, _ = await self._preparation.resolve(request, deadline)
             await metering.redeem(self.bill, choice, spec)
         if request.quota.budgets or requests[-1].prompt_index:
@@ -178,7 +199,7 @@ class Generation:
 
     async def _submit(
         self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: Deadline
-    ) -> tuple[EventQueue, ChatTurn, PredictionUsage | None]:
+    ) -> tuple[EventQueue, Session | None, ChatTurn, PredictionUsage | None]:
         context, fact = self._context, choice.fact
         span.begin_phase(names.TOKENIZE)
         prompt = await self._preparation.check(fact.request)
@@ -189,18 +210,17 @@ class Generation:
             progress_timeout_s=deadline.progress_timeout_s,
             trace=fact.trace if fact.trace.is_sampled else NO_TRACE,
             arrived_at=arrived_at,
-            quota=fact.request.quota,
-            has_begun=bool(self._last_opening_s),
         )
         turn = prompt.turn
         if prompt.codec is not None:
             make_reader = partial(prompt.codec.detokenizer, special=True)
             turn = await turn.for_choice(spec, make_reader, prompt.model.eos_token_ids)
         prediction = await start_usage(spec)
-        if fact.request.may_continue and choice.needs_receipt:  # a fallback has another session than the one granted
+        needs_receipt = context.metering.needs_receipt(choice)
+        if fact.request.may_continue and needs_receipt:  # a fallback has another session than the one granted
             await context.metering.redeem(self.bill, choice, spec)
         self._meter.raise_if_interrupted()
-        if not fact.request.may_continue and choice.needs_receipt:
+        if not fact.request.may_continue and needs_receipt:
             context.metering.issue_receipt(self.bill, choice, spec)
         if self._meter.requests and self._meter.requests[-1].choice:
             fact.prompt_cache = prompt.audit_cache
@@ -212,7 +232,8 @@ class Generation:
         delivery = fact.request.delivery
         if delivery.is_stream and not context.preparation.config.stream_merge_ms:
             delivery = replace(delivery, max_rounds=1)
-        return context.sessions.submit(spec, prompt.model, finish, delivery), turn, prediction
+        queue, session = context.sessions.submit(spec, prompt.model, finish, delivery, choice.ticket)
+        return queue, session, turn, prediction
 
     async def _complete(
         self, choice: ChoiceMeter, event: Completed, arrived_at: float, deadline: Deadline

@@ -104,8 +104,8 @@ class RouterMetrics:
         model = self._model(fact.model)
         if not isinstance(outcome, Overloaded):  # the autoscaler divides this by the completed requests
             model.prompt_tokens.inc(fact.prompt_tokens)
-        if fact.admitted_s is not None:
-            model.queue_time.observe(fact.admitted_s)
+        if fact.queue_s is not None:
+            model.queue_time.observe(fact.queue_s)
         if isinstance(outcome, Completed):
             model.duration.observe(fact.lasted_s)
 

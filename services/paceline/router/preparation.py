@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from paceline.config.router import RouterConfig
+from paceline.placement.ticket import Work
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.chat.formats import chat_format_of
 from paceline.router.chat.turn import ChatTurn
@@ -27,7 +28,6 @@ from paceline.router.rounds.workers.table import Workers
 from paceline.router.routes.fallback import possible_attempts
 from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.sampling_defaults import with_model_defaults
-from paceline.router.tenants.admission import Work, estimate_max_work
 from paceline.router.tenants.metering import PromptSize
 from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
@@ -42,6 +42,7 @@ from paceline.types.workers import VerifierInfo
 
 T = TypeVar("T")
 
+CHARACTERS_PER_TOKEN = 4  # typical of English; the final charge uses the true count
 MAX_INLINE_CHARACTERS = 8 * INLINE_CHARACTERS  # over all prompts of a batch
 
 
@@ -199,6 +200,15 @@ class Preparation:
                 return await self.once(key, encode)
         except TimeoutError:
             raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
+
+
+def estimate_max_work(request: Request, texts: RequestTexts, max_tokens: int) -> Work:
+    """Estimate a request's maximum work before tokenisation. ``max_tokens`` is the output's default and limit."""
+    token_ids: Sequence[int] = request.resume.prompt_tokens if request.resume else request.tokens or ()
+    requested = request.sampling.max_tokens  # a value out of range is rejected later
+    output_tokens = max_tokens if requested is None else min(max(requested, 1), max_tokens)
+    prompt_chars = texts.characters - len(texts.prediction)
+    return Work(len(token_ids) + prompt_chars // CHARACTERS_PER_TOKEN, output_tokens)
 
 
 def _planned_bytes(request: Request) -> int:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 import random
 import time
@@ -15,6 +16,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from paceline.config.router import RouterConfig
+from paceline.placement.fair_queue import FairQueue, Tenant
 from paceline.placement.start import LatencyTargets
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
@@ -26,7 +28,7 @@ from paceline.router.monitors import Monitors
 from paceline.router.pacer import Pacer
 from paceline.router.preparation import PreparationContext
 from paceline.router.rounds.actions import RoundObserver
-from paceline.router.rounds.counters import RouterStats
+from paceline.router.rounds.counters import RouterStats, TenantState
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.records import best_effort
 from paceline.router.rounds.rounds import Rounds
@@ -35,7 +37,7 @@ from paceline.router.routes.model_aliases import alias_cards
 from paceline.router.routes.table import RouteTable
 from paceline.router.sessions import Sessions
 from paceline.router.spans import NoSpans, RouterSpans
-from paceline.router.tenants.admission import Admission, ConcurrencySlots
+from paceline.router.tenants.admission import Admission
 from paceline.router.tenants.auth import OPEN, Keys
 from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
@@ -69,7 +71,6 @@ def _latency_targets(config: RouterConfig) -> LatencyTargets | None:
         ttft_s=(config.target_ttft_ms or math.inf) / 1e3,
         itl_s=(config.target_itl_ms or math.inf) / 1e3,
         queue_timeout_s=config.queue_timeout_s,
-        max_late=config.max_waiting,
     )
 
 
@@ -87,8 +88,12 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         affinity=config.affinity,
         affinity_prefixes=config.affinity_prefixes,
         draft_ahead=config.draft_ahead,
-        targets=_latency_targets(config),
     )
+
+
+def _tenant_state(name: str, tenant: Tenant) -> TenantState:
+    num_running = tenant.num_tickets - tenant.num_waiting
+    return TenantState(name, tenant.quota.weight, num_running, tenant.num_waiting, tenant.num_refused)
 
 
 class Router:
@@ -130,9 +135,11 @@ class Router:
         self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
         telemetry = [best_effort(observer) for observer in (*span_observers, on_round) if observer is not None]
+        self._queue = FairQueue(config.max_sessions, config.max_waiting, _latency_targets(config))
         self._rounds = Rounds(
             policy,
             self._workers,
+            queue=self._queue,
             observers=(*telemetry, *self._monitors.observers),
             traced=bool(span_observers),
             perf=time.perf_counter,
@@ -140,13 +147,12 @@ class Router:
         self._texts = texts or TextPool()
         self._owns_texts = texts is None
         self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
-        self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting, policy.targets)
         pacer = Pacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
         self._sessions = Sessions(self._rounds, self._monitors, self._affinity, pacer, flush=self._flush, clock=clock)
         self._driver = Driver(
             config, self._rounds, self._sessions.deliver, router_id=self.router_id, clock=clock, rng=self._rng
         )
-        admission = Admission(self._slots, clock, self._sessions.refuse_late_request)
+        admission = Admission(self._queue, clock, self._queue_changed)
         self._metering = Metering(admission, self._storage.ledger, self._storage.receipts, config.max_waiting)
         preparation = PreparationContext(
             config=config,
@@ -200,7 +206,7 @@ class Router:
     async def close(self, grace_s: float = 0.0) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                while self._generations or self._slots.num_running:
+                while self._generations or self._queue.num_tickets:
                     self._request_ended.clear()
                     await self._request_ended.wait()
         if self._closed:
@@ -263,6 +269,7 @@ class Router:
         choice = meter.add_choice(request)
         try:
             try:
+                self._metering.take_over(choice)
                 async with aclosing(await generation.events(request, choice)) as events:
                     async for event in events:
                         yield event
@@ -312,7 +319,8 @@ class Router:
             self._monitors.auditor.request_ended(RequestFact(request=request, trace=span.trace(), outcome=error))
 
     def num_requests(self, tenant: str) -> int:
-        return self._slots.num_requests(tenant)
+        active = self._queue.active.get(tenant)
+        return 0 if active is None else active.num_tickets
 
     def refusal(self) -> str:
         return "" if self._monitors.auditor is None else self._monitors.auditor.refusal
@@ -335,11 +343,11 @@ class Router:
         return stats | self._storage.stats()
 
     def snapshot(self) -> RouterStats:
-        held = self._rounds.held_by_tenant()  # these have a slot, but are not running
+        busiest = heapq.nlargest(MAX_REPORTED_TENANTS, self._queue.active.items(), lambda item: item[1].num_tickets)
         return RouterStats(
-            under_way=self._slots.num_running - held.total(),
-            waiting=self._slots.num_waiting + held.total(),
-            tenants=self._slots.busiest_tenants(MAX_REPORTED_TENANTS, held),
+            under_way=self._queue.num_tickets - self._queue.num_waiting,
+            waiting=self._queue.num_waiting,
+            tenants=tuple(_tenant_state(name, tenant) for name, tenant in busiest),
             rounds=replace(self._rounds.counters),
             workers=self._driver.workers(),
             leases=self._rounds.leases(),
@@ -353,6 +361,11 @@ class Router:
     def _steer(self, steering: Steering) -> None:
         if not self._closed:
             self._rounds.steer(steering, self._clock())
+            self._driver.flush()
+
+    def _queue_changed(self) -> None:
+        if not self._closed:
+            self._rounds.watch_queue(self._clock())
             self._driver.flush()
 
     def _flush(self) -> None:

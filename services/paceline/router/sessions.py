@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from functools import partial
 
+from paceline.placement.ticket import Ticket
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
 from paceline.router.pacer import Pacer
 from paceline.router.rounds.rounds import Rounds
-from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.router.rounds.sessions.session import Session, SessionSpec
 from paceline.text.codec import TextCodec
 from paceline.types.errors import NotFound, PacelineError, StaleLease
 from paceline.types.facts import RequestFact
@@ -57,23 +57,24 @@ class Sessions:
         self._monitors.session_started(fact, codec)
         self._facts[spec.session_id] = fact
 
-    def submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None, delivery: Delivery) -> EventQueue:
+    def submit(
+        self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None, delivery: Delivery, ticket: Ticket | None
+    ) -> tuple[EventQueue, Session | None]:
         """Start the session's rounds, unless it had already finished, and return its event queue."""
         session_id, now = spec.session_id, self._clock()
-        previous = self._rounds.sessions.get(session_id)
-        if previous is not None:  # the client resumed before the loss of its old stream was detected
-            spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
-            self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
-            self._rounds.cancel(session_id, now)
+        if (previous := self._queues.pop(session_id, None)) is not None:  # its loss has not been detected yet
+            previous.fail(StaleLease(f"session {session_id} was resumed on another stream"))
         queue = EventQueue(delivery, self._pacer, partial(self._set_backpressure, session_id))
-        if finish is not None:
+        session = None
+        if finish is None:
+            self._queues[session_id] = queue
+            session = self._rounds.submit(spec, model, now, ticket)
+        else:
+            self._rounds.cancel(session_id, now)
             for event in already_finished(spec, model, finish):
                 queue.put(event)
-            return queue
-        self._queues[session_id] = queue
-        self._rounds.submit(spec, model, now)
         self._flush()
-        return queue
+        return queue, session
 
     def deliver(self, events: Iterable[tuple[str, Event | PacelineError]]) -> None:
         """Queue the events of a step, each with its session id, and wake the readers whose turn it is."""
@@ -98,10 +99,6 @@ class Sessions:
         session = self._rounds.sessions.get(session_id)
         if self._affinity is not None and session is not None and session.verifier is not None:
             self._affinity.record(session.spec.cache_scope, session.spec.prompt, session.verifier.worker)
-
-    def refuse_late_request(self, tenant: str | None) -> None:
-        self._rounds.refuse_late_request(tenant, self._clock())
-        self._flush()
 
     def end(self, fact: RequestFact, queue: EventQueue | None) -> None:
         """Release the session on both workers if it is still running and was not resumed on another stream."""

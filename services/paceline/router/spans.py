@@ -26,6 +26,9 @@ class RequestSpan(Protocol):
     def begin_phase(self, name: str, /) -> None:
         """Name what the request does from now on. Once it has a session, the phases follow from its rounds."""
 
+    def session_opened(self, held_s: float, /) -> None:
+        """Note that a verifier has accepted the session, after the router had held it for so long."""
+
     def add_deltas(self, deltas: Sequence[Delta], /) -> None:
         """Record the tool calls in the next part of the parsed output."""
 
@@ -66,6 +69,8 @@ class _NoSpan:
         return ""
 
     def begin_phase(self, name: str) -> None: ...
+
+    def session_opened(self, held_s: float) -> None: ...
 
     def add_deltas(self, deltas: Sequence[Delta]) -> None: ...
 

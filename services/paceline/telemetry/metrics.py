@@ -100,7 +100,7 @@ OVERLOAD_TOKENS = _counter(
 )
 QUEUE_TIME = _histogram(
     "paceline_request_queue_seconds",
-    "Time from a request's arrival to its admission.",
+    "Time that a request waited for a budget, a concurrency slot and its first step, or until it was refused.",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_request_queue_seconds_bucket[5m])))",
     ("model",),
     LONG_BUCKETS_S,

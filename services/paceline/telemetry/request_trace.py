@@ -87,7 +87,10 @@ class RequestTrace:
         self._attributes |= {names.SESSION_ID: session_id, **effective_sampling(sampling)}
         if reader is not None:
             self._transcriber = Transcriber(reader)
-        self.begin_phase(names.PREFILL)
+        self.begin_phase(names.VERIFIER_QUEUE)
+
+    def session_opened(self, held_s: float) -> None:
+        self._timeline.session_opened(int(1e9 * held_s))
 
     def add_round(self, fact: RoundFact, now_ns: int) -> None:
         self._timeline.add_round(fact, now_ns)

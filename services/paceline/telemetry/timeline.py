@@ -58,6 +58,11 @@ class Timeline:
         else:
             self.ended.append(phase)
 
+    def session_opened(self, held_ns: int) -> None:
+        """Assume a prefill since the router stopped holding it. The first round tells how much of that was waiting."""
+        if self._current.name == names.VERIFIER_QUEUE:
+            self.begin(names.PREFILL, self._current.start_ns + held_ns)
+
     def add_round(self, fact: RoundFact, now_ns: int) -> None:
         if fact.placement is not None:
             self._change_verifier(fact, fact.placement, now_ns)
@@ -76,6 +81,7 @@ class Timeline:
             self.begin(names.DECODE, now_ns)
 
     def _change_verifier(self, fact: RoundFact, placement: Placement, now_ns: int) -> None:
+        self.session_opened(0)  # if the round is reported first
         if self._current.name == names.DECODE:
             # A silent verifier is noticed only after a timeout, which is part of what the failover costs.
             self.begin(names.FAILOVER, self._last_commit_ns)

@@ -21,7 +21,7 @@ class RequestFact:
     """One request, filled in as it progresses and reported when it ends."""
 
     model: str = ""  # empty until the model is resolved
-    admitted_s: float | None = None  # time queued for admission; None if never admitted
+    queue_s: float | None = None  # waiting for a budget, a slot and a verifier; None if it never reached the queue
     prompt_tokens: int = 0
     lasted_s: float = 0.0
     outcome: Completed | BaseException | None = None

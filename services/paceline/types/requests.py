@@ -337,6 +337,7 @@ class Waits:
     verify_us: int = 0
     router_us: int = 0
     network_us: int = 0
+    queue_us: int = 0  # only in a request's total
 
 
 NO_WAITS = Waits()

@@ -301,7 +301,7 @@ class Usage(_message.Message):
     def __init__(self, prompt_tokens: _Optional[int] = ..., completion_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., reasoning_tokens: _Optional[int] = ..., accepted_prediction_tokens: _Optional[int] = ..., rejected_prediction_tokens: _Optional[int] = ...) -> None: ...
 
 class SpeculationMetrics(_message.Message):
-    __slots__ = ("rounds", "verify_rounds", "drafted_tokens", "verified_tokens", "accepted_tokens", "corrected_tokens", "bonus_tokens", "target_only_tokens", "per_round_verified", "per_round_accepted", "missed_drafts", "draft_wait_us", "verify_wait_us", "router_us", "network_us")
+    __slots__ = ("rounds", "verify_rounds", "drafted_tokens", "verified_tokens", "accepted_tokens", "corrected_tokens", "bonus_tokens", "target_only_tokens", "per_round_verified", "per_round_accepted", "missed_drafts", "draft_wait_us", "verify_wait_us", "router_us", "network_us", "queue_us")
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     VERIFY_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     DRAFTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -317,6 +317,7 @@ class SpeculationMetrics(_message.Message):
     VERIFY_WAIT_US_FIELD_NUMBER: _ClassVar[int]
     ROUTER_US_FIELD_NUMBER: _ClassVar[int]
     NETWORK_US_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_US_FIELD_NUMBER: _ClassVar[int]
     rounds: int
     verify_rounds: int
     drafted_tokens: int
@@ -332,7 +333,8 @@ class SpeculationMetrics(_message.Message):
     verify_wait_us: int
     router_us: int
     network_us: int
-    def __init__(self, rounds: _Optional[int] = ..., verify_rounds: _Optional[int] = ..., drafted_tokens: _Optional[int] = ..., verified_tokens: _Optional[int] = ..., accepted_tokens: _Optional[int] = ..., corrected_tokens: _Optional[int] = ..., bonus_tokens: _Optional[int] = ..., target_only_tokens: _Optional[int] = ..., per_round_verified: _Optional[_Iterable[int]] = ..., per_round_accepted: _Optional[_Iterable[int]] = ..., missed_drafts: _Optional[int] = ..., draft_wait_us: _Optional[int] = ..., verify_wait_us: _Optional[int] = ..., router_us: _Optional[int] = ..., network_us: _Optional[int] = ...) -> None: ...
+    queue_us: int
+    def __init__(self, rounds: _Optional[int] = ..., verify_rounds: _Optional[int] = ..., drafted_tokens: _Optional[int] = ..., verified_tokens: _Optional[int] = ..., accepted_tokens: _Optional[int] = ..., corrected_tokens: _Optional[int] = ..., bonus_tokens: _Optional[int] = ..., target_only_tokens: _Optional[int] = ..., per_round_verified: _Optional[_Iterable[int]] = ..., per_round_accepted: _Optional[_Iterable[int]] = ..., missed_drafts: _Optional[int] = ..., draft_wait_us: _Optional[int] = ..., verify_wait_us: _Optional[int] = ..., router_us: _Optional[int] = ..., network_us: _Optional[int] = ..., queue_us: _Optional[int] = ...) -> None: ...
 
 class Completed(_message.Message):
     __slots__ = ("finish", "usage", "speculation", "lossy", "tool_call_truncated")

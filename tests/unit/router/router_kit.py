@@ -24,6 +24,7 @@ async def cluster(
     targets: Sequence[ScriptedVerifier],
     drafts: Sequence[ScriptedDraft] = (),
     spans: RouterSpans | None = None,
+    on_request: Any = None,
     **settings: Any,
 ) -> AsyncIterator[Router]:
     workers: list[Scripted] = [*targets, *drafts]
@@ -34,7 +35,9 @@ async def cluster(
         drafts=tuple(worker.address for worker in drafts),
         **({**PATIENT_ROUTER, "reconnect_max_s": PATIENCE_S} | settings),
     )
-    router = await Router.connect(config, rng=random.Random(7), spans=spans, timeout_s=PATIENCE_S)
+    router = await Router.connect(
+        config, rng=random.Random(7), spans=spans, on_request=on_request, timeout_s=PATIENCE_S
+    )
     try:
         await until(lambda: all(worker.up for worker in router.snapshot().workers), "every worker to be up")
         yield router

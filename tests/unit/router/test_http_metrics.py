@@ -70,7 +70,7 @@ async def test_the_paceline_record_distinguishes_drafted_from_verified() -> None
     assert ours["tokens"] == {"accepted": 5, "corrected": 2, "bonus": 1, "target_only": 1}
     assert ours["rounds"] == len(ROUNDS)
     assert ours["models"] == {"verifiers": ["fake"], "proposers": ["ngram"], "drafters": ["ngram"]}
-    assert ours["waits_us"] == {"draft": 10, "verify": 20, "router": 30, "network": 40}
+    assert ours["waits_us"] == {"queue": 0, "draft": 10, "verify": 20, "router": 30, "network": 40}
     assert ours["finish"] == {"reason": "stop", "stop_token_id": 2, "stop_string": None}
     assert (ours["request_id"], ours["seed"], ours["numerics_class"]) == ("r", 7, "c" * 64)
 

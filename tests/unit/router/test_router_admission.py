@@ -8,17 +8,28 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.placement.start import LatencyTargets
-from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work
+from paceline.placement.fair_queue import FairQueue
+from paceline.placement.ticket import Ticket, Work
+from paceline.router.tenants.admission import Admission
 from paceline.types.errors import DeadlineExceeded, Overloaded
 from paceline.types.requests import Quota
 
 from tests.waiting import PATIENCE_S, bounded
 
 
-def make_admission(max_running: int, max_waiting: int) -> tuple[ConcurrencySlots, Admission]:
-    slots = ConcurrencySlots(max_running, max_waiting)
-    return slots, Admission(slots, time.monotonic)
+class ReleasingAdmission(Admission):
+    async def acquire(self, ticket, timeout_s):
+        """Release a ticket that fails to get a slot, as the router does."""
+        try:
+            await super().acquire(ticket, timeout_s)
+        except BaseException:
+            self.release(ticket, Work())
+            raise
+
+
+def make_admission(max_running: int, max_waiting: int) -> tuple[FairQueue, Admission]:
+    slots = FairQueue(max_running, max_waiting)
+    return slots, ReleasingAdmission(slots, time.monotonic, lambda: None)
 
 
 def ticket(tenant: str = "a") -> Ticket:
@@ -38,7 +49,7 @@ async def test_slots_are_granted_in_order() -> None:
 
     await asyncio.gather(*(run_request(name) for name in "abc"))
     assert entered == list("abc")
-    assert (slots.num_running, slots.num_waiting) == (0, 0)
+    assert (slots.num_slots, slots.num_waiting) == (0, 0)
 
 
 async def test_a_full_queue_rejects_with_retry_after() -> None:
@@ -57,7 +68,7 @@ async def test_waiting_ends_with_the_deadline() -> None:
         await admission.acquire(ticket(), 0.01)
     assert slots.num_waiting == 0
     admission.release(running, running.max_work)
-    assert slots.num_running == 0
+    assert slots.num_slots == 0
 
 
 @pytest.mark.parametrize("first", ["cancelled", "admitted"])
@@ -75,7 +86,7 @@ async def test_a_cancelled_waiter_leaks_no_slot(first: str) -> None:
         await asyncio.sleep(0)
         admission.release(running, running.max_work)
     await waiting[1]
-    assert (slots.num_running, slots.num_waiting) == (1, 0)
+    assert (slots.num_slots, slots.num_waiting) == (1, 0)
 
 
 STEPS = st.sampled_from(["enter", "enter other", "enter soon over", "leave", "cancel", "turn", "turn"])
@@ -104,7 +115,7 @@ async def test_no_slot_is_leaked_or_granted_twice(steps: list[str], max_running:
             admission.release(running.pop(), Work(1, 1))
         elif step == "turn":
             await asyncio.sleep(0)
-        assert len(running) <= slots.num_running <= max_running
+        assert len(running) <= slots.num_slots <= max_running
     for _ in requests:  # release every admitted request, which admits others
         for _ in range(4):
             await asyncio.sleep(0)
@@ -112,23 +123,4 @@ async def test_no_slot_is_leaked_or_granted_twice(steps: list[str], max_running:
             admission.release(running.pop(), Work(1, 1))
     ends = await bounded(asyncio.gather(*requests, return_exceptions=True))
     assert all(isinstance(end, None | DeadlineExceeded | Overloaded | asyncio.CancelledError) for end in ends), ends
-    assert (slots.num_running, slots.num_waiting) == (0, 0)
-
-
-def test_with_a_target_a_slot_goes_to_a_request_that_can_still_meet_it() -> None:
-    slots = ConcurrencySlots(1, 5, LatencyTargets(ttft_s=2))
-    running, late, timely = ticket(), ticket(), ticket()
-    for arriving, now in ((running, 0), (late, 0), (timely, 3)):
-        slots.arrive(arriving, now)
-    assert slots.release(running, Work(), 3.5) == [timely]
-    assert slots.release(timely, Work(), 4) == [late]
-
-
-async def test_with_a_target_a_request_asks_for_a_late_ones_slot_and_is_refused_after_the_timeout() -> None:
-    slots = ConcurrencySlots(1, 5, LatencyTargets(ttft_s=2, queue_timeout_s=0.01))
-    asked = []
-    admission = Admission(slots, time.monotonic, asked.append)
-    await admission.acquire(ticket(), PATIENCE_S)
-    with pytest.raises(Overloaded, match="queue limit"):
-        await admission.acquire(ticket(), PATIENCE_S)
-    assert (asked, slots.num_waiting) == ([None], 0)
+    assert (slots.num_slots, slots.num_waiting) == (0, 0)

@@ -285,6 +285,7 @@ def _completed(event: Completed) -> generation.Completed:
             verify_wait_us=waits.verify_us,
             router_us=waits.router_us,
             network_us=waits.network_us,
+            queue_us=waits.queue_us,
         ),
         lossy=stats.lossy,
         tool_call_truncated=event.call_truncated,

@@ -114,6 +114,7 @@ def record(started: Started, completed: Completed, models: ContributingModels) -
         "acceptance_over_drafted": stats.accepted / stats.drafted if stats.drafted else None,
         "acceptance_over_verified": stats.acceptance_rate,
         "waits_us": {
+            "queue": waits.queue_us,
             "draft": waits.draft_us,
             "verify": waits.verify_us,
             "router": waits.router_us,

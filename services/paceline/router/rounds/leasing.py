@@ -122,6 +122,7 @@ class Leasing:
     def end(self, session: Session) -> None:
         """Remove a session and release it on both workers."""
         del self._state.sessions[session.session_id]
+        self._state.unplaced.pop(session.session_id, None)
         session.enter(Phase.DONE)
         if session.pricing is not None:
             session.pricing.average_ahead_rounds()

@@ -174,11 +174,13 @@ class RoundLoop:
                 ahead = None
                 if slot.ahead_since_round:
                     ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
-                lasted_s, since_s, waits = session.times.commit(now)
                 is_first = session.rounds_on_verifier == 1
                 if is_first:
+                    if session.stats.rounds == 1:
+                        session.queue_time.record_first_round(session.times, result.timing)
                     computed = None if index else len(session.spec.prompt) - verdict.cached
                     state.workers.verifiers[verifier.worker].load.end_prefill(session.session_id, computed, now)
+                lasted_s, since_s, waits = session.times.commit(now)
                 facts.append(
                     RoundFact(
                         session.session_id,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paceline.placement.start import LatencyTargets
 from paceline.speculation.controller import Mode
 from paceline.speculation.processors import AheadMode
 from paceline.types.table_sizes import AFFINITY_PREFIXES
@@ -25,4 +24,3 @@ class RoundPolicy:
     draft_ahead: AheadMode = "auto"
     max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups
     modes: tuple[Mode, ...] = tuple(Mode)  # that the router chooses from; benchmarks fix one
-    targets: LatencyTargets | None = None  # without them, no session is held

@@ -11,7 +11,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 
+from paceline.placement.fair_queue import FairQueue
+from paceline.placement.ticket import Ticket
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState, ModeState, QueueTotals
 from paceline.router.rounds.credit import CreditGrants
@@ -44,6 +47,7 @@ class Rounds:
 
     Args:
         workers: the worker table, which this class keeps up to date.
+        queue: the queue of the tickets that sessions are submitted with.
         observers: called with the rounds of every step.
         traced: whether an observer creates round spans, which then become the parents of the workers' spans.
         perf: a clock in seconds for measuring router overhead. The default measures nothing.
@@ -54,6 +58,7 @@ class Rounds:
         policy: RoundPolicy,
         workers: Workers,
         *,
+        queue: FairQueue | None = None,
         observers: Sequence[RoundObserver] = (),
         traced: bool = True,
         perf: Callable[[], float] = _no_clock,
@@ -77,18 +82,16 @@ class Rounds:
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )
         self._holding: Holding | None = None
-        if policy.targets is not None:
-            self._holding = Holding(state, policy.targets, self._verifiers, self._start_session)
-
-    def held_by_tenant(self) -> Counter[str]:
-        return Counter(request.tenant for request in self._holding.held.values()) if self._holding else Counter()
+        if queue is not None and queue.has_targets:
+            self._holding = Holding(state, queue, self._verifiers, self._start_session)
 
     def queue_totals(self) -> tuple[QueueTotals, ...]:
         return tuple(self._holding.totals.values()) if self._holding else ()
 
-    def refuse_late_request(self, tenant: str | None, now: float) -> None:
+    def watch_queue(self, now: float) -> None:
+        """Call this when a ticket begins to wait for a slot."""
         if self._holding is not None:
-            self._holding.refuse_one(tenant, now)
+            self._holding.keep_polling(now)
 
     def calibration_errors(self) -> tuple[tuple[str, float], ...]:
         return self._drafting.calibration_errors()
@@ -153,18 +156,27 @@ class Rounds:
             times.append(at)
         return min(times, default=None)
 
-    def submit(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
-        """Start a session. Its events, or the error that ends it, appear in ``Actions.events``."""
+    def submit(self, spec: SessionSpec, model: VerifierInfo, now: float, ticket: Ticket | None = None) -> Session:
+        """Start a session, in place of any with its id. Its events, or its error, appear in ``Actions.events``.
+
+        With latency targets, a session that has a ticket waits for its turn in the queue.
+        """
+        if (previous := self.sessions.get(spec.session_id)) is not None:
+            spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
+        self.cancel(spec.session_id, now)
         session = Session(spec, model, now, self._state.router_us_per_session)
         self.counters.answers_started += 1
-        if self._holding is None:
+        if self._holding is None or ticket is None:
             self._start_session(session, now, "")
         else:
-            self._holding.submit(session, now)
+            session.ticket = ticket
+            self._holding.submit(session, ticket, now)
+        return session
 
     def _start_session(self, session: Session, now: float, verifier: str) -> None:
         self.sessions[session.session_id] = session
         session.times.advance(now)
+        session.queue_time.record_start(now)
         self._expiry.watch(session)
         if verifier:
             self._verifiers.open_on(self.workers.verifiers[verifier], session, now)
@@ -180,7 +192,8 @@ class Rounds:
             self._records.round_lost(session)
             self._leases.end(session)
             self._loop.dispatch(now)  # its cohort may have been waiting only for this session
-        elif self._holding is not None and self._holding.remove(session_id):
+        elif self._holding is not None and session_id in self._holding.tickets:
+            self._holding.remove(session_id)
             self.counters.answers_cancelled += 1
 
     def set_backpressure(self, session_id: str, now: float, backpressured: bool) -> None:
@@ -213,6 +226,7 @@ class Rounds:
         if call.side is Side.DRAFT:
             return
         self._leases.release_draining(session)
+        session.queue_time.record_opening(now)
         self._verifiers.opened(session, self.workers.verifiers[call.address].info)
         self._drafts.check_verifier(session, now)
         self._loop.begin(session, now)
@@ -268,8 +282,8 @@ class Rounds:
             cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting, step.cost_curve)
             self._state.modes[address].observe_step(self.sessions, results, step, now)
         facts = self._loop.commit_step(results, now)
-        if self._holding is not None:
-            self._holding.step_ended(address, facts, now)
+        if self._holding is not None and verifier is not None:
+            self._holding.step_ended(verifier, facts, now)
         self._loop.dispatch(now)
 
     def tick(self, now: float) -> None:

@@ -26,6 +26,7 @@ class RoundsState:
         self.policy = policy
         self.workers = workers
         self.sessions: dict[str, Session] = {}
+        self.unplaced: dict[str, Session] = {}  # those that wait for a verifier to come up or to have capacity
         self.cohorts: dict[str, Cohorts] = {}  # by verifier
         self.modes: dict[str, VerifierModes] = {}  # by verifier
         self.counters = RoundCounters()

@@ -68,7 +68,7 @@ class VerifierPlacement:
         )
         self._state.modes[address] = VerifierModes(self._state.cohorts[address])
         self._check_health(address, router_id, now)
-        for session in [session for session in self._state.sessions.values() if session.verifier is None]:
+        for session in list(self._state.unplaced.values()):
             session.attempts.refused_by.discard(address)
             self.place(session, now)
         for other in self._state.workers.verifiers.values():
@@ -144,10 +144,10 @@ class VerifierPlacement:
             return 0
         num_blocks = num_tokens // HASH_BLOCK_TOKENS
         last_block = slice(num_blocks - 1, num_blocks)
-        for other in self._state.sessions.values():
-            if other.verifier is None or other.rounds_on_verifier:
-                continue
-            if other.prefix_hashes[last_block] == session.prefix_hashes[last_block]:  # it is still being computed
+        for other_id in (other_id for verifier in verifiers for other_id in verifier.load.prefilling):
+            other = self._state.sessions[str(other_id)]
+            is_being_computed = other.prefix_hashes[last_block] == session.prefix_hashes[last_block]
+            if is_being_computed and other.verifier is not None:
                 num_tokens = min(num_tokens, other.verifier.expected_cached_tokens)
         return num_tokens
 
@@ -183,11 +183,12 @@ class VerifierPlacement:
 
     def place_waiting(self, now: float) -> None:
         """Give free capacity to running sessions at once. Those that a verifier refused keep backing off."""
-        for session in [session for session in self._state.sessions.values() if session.verifier is None]:
+        for session in list(self._state.unplaced.values()):
             if not isinstance(session.attempts.error, Overloaded) and self.candidates(session, now):
                 self.place(session, now)
 
     def open_on(self, verifier: KnownVerifier, session: Session, now: float) -> None:
+        self._state.unplaced.pop(session.session_id, None)
         prefill = self.expected_prefill(session)
         if self._state.policy.affinity:
             self._affinity.record(session.prefix_hashes, verifier.address)
@@ -250,11 +251,11 @@ class VerifierPlacement:
         """Retry or fail. A running request waits until it expires, or for ``grace_s`` if no verifier is up."""
         model_id, options = session.model.model_id, session.required_options
         model_is_up = self._state.workers.serves(model_id, options)
-        running = session.started or session.spec.lease_epoch > 0
+        ticket = session.ticket
+        running = session.started or (session.spec.lease_epoch > 0 if ticket is None else ticket.has_begun)
         error = session.attempts.error
         grace_ends_at = session.attempts.mark_unplaced(now) + self._state.policy.grace_s
-        targets = self._state.policy.targets  # other routers may have filled the verifier for which it was held
-        may_queue = targets is not None and now < session.times.last_commit_at + targets.queue_timeout_s
+        may_queue = ticket is not None and not ticket.is_overdue(now)  # other routers may have filled its verifier
         waits_for_capacity = model_is_up and (running or (may_queue and isinstance(error, Overloaded)))
         fail_fast = not (running or waits_for_capacity) and (error is None or isinstance(error, Overloaded))
         if fail_fast or (not waits_for_capacity and now >= grace_ends_at):
@@ -266,6 +267,7 @@ class VerifierPlacement:
             self._leases.fail(session, error or Unavailable(message))
             return
         session.attempts.refused_by.clear()
+        self._state.unplaced[session.session_id] = session
         retry_at = now + self._leases.backoff_s(session.attempts.count_retry(Side.VERIFIER))
         if not model_is_up:
             retry_at = min(retry_at, grace_ends_at)

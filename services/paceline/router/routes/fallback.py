@@ -26,6 +26,7 @@ class Attempt:
     """A choice's try of one model. Whoever serves it reports its progress here."""
 
     request: Request
+    num_fallbacks: int = 0  # models that are up, and would be tried if this one were overloaded
     refused: bool = False  # by the tenant's limits or the router's queue, which all models share
     on_submitted: Callable[[], None] = lambda: None  # from then on, it waits only for the model
 
@@ -66,7 +67,8 @@ async def generate_with_fallbacks(
     first_error: PacelineError | None = None
     for index, model in enumerate(models):
         has_fallback = index + 1 < len(models)
-        attempt = Attempt(_request_for(model, request, choice))
+        num_fallbacks = sum(map(is_up, models[index + 1 :])) if "overloaded" in route.fallback_on else 0
+        attempt = Attempt(_request_for(model, request, choice), num_fallbacks)
         async with aclosing(generate(attempt)) as events:
             try:
                 if has_fallback and "unavailable" in route.fallback_on and not is_up(model):

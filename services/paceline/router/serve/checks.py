@@ -8,7 +8,7 @@ The modules of optional features are slow to import, and Ray starts only after t
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
@@ -45,14 +45,19 @@ def check_config(config: RouterConfig, warn: Callable[[str], None] = log.warning
 
         check_guardrails(config)
         check_routes(config)
-    if load_keys(config).tenants_with_budgets:
-        from paceline.router.tenants.storage import durability_warning
-
-        if warning := durability_warning(config):
-            warn(warning)
+    for warning in filter(None, _warnings(config)):
+        warn(warning)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")
     trust = cluster_trusts(config)[0]
     for address in (*config.verifiers, *config.drafts):
         trust.require("a worker", host_of(address))
     return config
+
+
+def _warnings(config: RouterConfig) -> Iterator[str]:
+    yield config.late_refusal_warning
+    if load_keys(config).tenants_with_budgets:
+        from paceline.router.tenants.storage import durability_warning
+
+        yield durability_warning(config)

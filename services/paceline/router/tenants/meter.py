@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from paceline.router.tenants.admission import Ticket, Work
+from paceline.placement.ticket import Ticket, Work
 from paceline.router.tenants.auth import Caller
 from paceline.router.tenants.rate_limit import RateLimit
 from paceline.router.tenants.reservations import Amounts
@@ -32,6 +32,8 @@ class Meter:
         self.started = False  # a verifier has accepted a prompt
         self.num_completed = 0
         self.billed_prompts: set[int] = set()  # by index
+        self.accepted: set[ChoiceMeter] = set()  # the choices whose current attempt a verifier has opened
+        self.is_proven_resume = False  # it has the receipt of an earlier stream
         self.closed = False
         self.interruption: PacelineError | None = None  # why nothing more may be delivered
         self.refusal: Overloaded | None = None  # by the rate limit; it stands unless a receipt exempts the request
@@ -78,6 +80,11 @@ class Meter:
             buffered: the client gets no output until all of it is complete.
         """
         self.requests, self.buffered = requests, buffered
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the response has output, or a verifier is working on it. A failed attempt does not count."""
+        return bool(self.billed_prompts or self.accepted or self.is_proven_resume)
 
     def add_choice(self, request: Request) -> ChoiceMeter:
         self.choices.append(ChoiceMeter(self, request))
@@ -133,9 +140,11 @@ class ChoiceMeter:
         self.request = request  # before routing
         self.meter = meter
         self.fact = RequestFact(request=request)  # of the current attempt; earlier ones delivered nothing
-        self.ticket: Ticket | None = None  # once admitted; it is kept through fallbacks
+        self.ticket: Ticket | None = None  # once queued; it is kept through fallbacks
         self.paid_until: int | None = None  # output tokens that earlier streams paid for, if this continues them
         self.output: list[int] | None = None  # collects the delivered tokens if a receipt needs them
+        self.earlier_queue_s = 0.0  # of the attempts that have ended
+        self.cached_tokens = 0  # of its prompt
         self.completed = False
 
     def start(self) -> None:
@@ -170,9 +179,8 @@ class ChoiceMeter:
         )
 
     @property
-    def needs_receipt(self) -> bool:
-        """Whether it can be resumed, and a limit would then count it twice."""
-        return not self.meter.requests and bool(self.request.quota.budgets or self.meter.rate.is_limited)
+    def is_limited(self) -> bool:
+        return bool(self.request.quota.budgets or self.meter.rate.is_limited)
 
     @property
     def is_new_response(self) -> bool:
@@ -197,11 +205,11 @@ class ChoiceMeter:
 
     @property
     def work(self) -> Work:
-        """What the choice used its slot for, whoever pays. A prompt that was not tokenised keeps its estimate."""
-        assert self.ticket is not None, "only an admitted choice has a slot"
+        """What was computed for the choice, whoever pays. A prompt that was not tokenised keeps its estimate."""
+        assert self.ticket is not None, "only a queued choice is charged"
         if not self.fact.prompt_tokens:
             return Work(self.ticket.max_work.prompt_tokens)
-        return Work(self.fact.prompt_tokens + self._resumed_at, self.fact.delivered_tokens)
+        return Work(max(0, self.fact.prompt_tokens + self._resumed_at - self.cached_tokens), self.fact.delivered_tokens)
 
     @property
     def _resumed_at(self) -> int:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from paceline.placement.ticket import Ticket, Work
 from paceline.router.rounds.sessions.session import SessionSpec
-from paceline.router.tenants.admission import Admission, Ticket, Work
+from paceline.router.tenants.admission import Admission
 from paceline.router.tenants.budgets.ledger import CLOSE_TIMEOUT_S, FLUSH_INTERVAL_S, BudgetLedger
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.receipt_stores import ReceiptStore
@@ -45,7 +46,7 @@ class Bill:
 
 
 class Metering:
-    """Belongs to one event loop. Requests without a budget or a rate limit touch no store."""
+    """Belongs to one event loop. Requests touch a store only for a budget, a rate limit or a latency target."""
 
     def __init__(self, admission: Admission, ledger: BudgetLedger, receipts: ReceiptStore, max_waiting: int) -> None:
         self._admission = admission
@@ -55,6 +56,7 @@ class Metering:
         self._max_waiting = max_waiting
         self._bills: set[Bill] = set()
         self._by_receipt: dict[str, Bill] = {}  # until the receipt is final and saved
+        self._calls: dict[Hashable, ChoiceMeter] = {}  # the latest of each response that a client can send again
         self._saves: set[asyncio.Task[None]] = set()
         self._ticker: asyncio.Task[None] | None = None
 
@@ -66,6 +68,23 @@ class Metering:
         self._bills.add(bill)
         meter.when_closed(partial(self._settle, bill))
         return bill
+
+    def take_over(self, choice: ChoiceMeter) -> None:
+        """End an earlier call for the same response if it is still queued. A running one ends with its session."""
+        if (key := _call_key(choice.request)) is None:
+            return
+        error = StaleLease("the request was sent again on another stream")
+        if (previous := self._calls.get(key)) is not None:
+            is_delayed = choice.request.resume is None and choice.request.retry_number < previous.request.retry_number
+            if is_delayed:
+                raise error
+            if not previous.meter.started:
+                previous.meter.interrupt(error)
+        self._calls[key] = choice
+
+    def needs_receipt(self, choice: ChoiceMeter) -> bool:
+        """Whether it can be resumed, and a limit or the queue would then take it for a new request."""
+        return not choice.meter.requests and (choice.is_limited or self._admission.queue.has_targets)
 
     def refuse_if_spent(self, request: Request) -> None:
         """Raise BudgetExceeded before any work is done for the request. A resume may have spent the budget itself."""
@@ -96,6 +115,8 @@ class Metering:
         meter = bill.meter
         redemption = await bill.receipt.redeem(same_key_only=meter.refusal is not None)
         choice.paid_until = redemption.paid_until
+        meter.is_proven_resume = bill.receipt.is_redeemed and choice.request.resume is not None
+        self._update_tickets(meter)
         if redemption.same_key:
             meter.exempt(choice.request.prompt_index, len(spec.prompt))
         if meter.refusal is not None:
@@ -125,13 +146,32 @@ class Metering:
         """Wait for a slot as ``Admission.acquire`` does, unless an earlier attempt got one."""
         if choice.ticket is None:
             request = choice.fact.request
-            ticket = Ticket(request.tenant, request.quota, max_work, has_begun=bool(choice.meter.billed_prompts))
-            await self._admission.acquire(ticket, timeout_s, extension_s)
-            choice.ticket = ticket
+            choice.meter.raise_if_interrupted()
+            choice.ticket = Ticket(request.tenant, request.quota, max_work, choice.meter.has_begun)
+            await self._admission.acquire(choice.ticket, timeout_s, extension_s)
+
+    def set_accepted(self, choice: ChoiceMeter, is_accepted: bool) -> None:
+        """Note that a verifier has opened the choice's attempt, or that the attempt has ended."""
+        meter = choice.meter
+        had_begun = meter.has_begun
+        if is_accepted:
+            meter.accepted.add(choice)
+        else:
+            meter.accepted.discard(choice)
+        if meter.has_begun != had_begun:
+            self._update_tickets(meter)
+
+    def _update_tickets(self, meter: Meter) -> None:
+        for choice in meter.choices:
+            if choice.ticket is not None:
+                self._admission.queue.set_begun(choice.ticket, meter.has_begun)
 
     def complete(self, bill: Bill, choice: ChoiceMeter) -> None:
         """Close the meter after its last choice. After any other, free what the choice did not use."""
         meter = bill.meter
+        if not choice.is_limited:  # only the queue needed its receipt, so the end waits for no store
+            self._forget_receipt(bill)
+            bill.receipt = None
         if meter.num_completed >= len(meter.requests):
             meter.close()
         elif bill.reservation is not None and not meter.closed:
@@ -142,6 +182,8 @@ class Metering:
         if choice.ticket is not None:
             choice.meter.rate.charge(choice.output_tokens)
             self._admission.release(choice.ticket, choice.work)
+        if self._calls.get(key := _call_key(choice.request)) is choice:
+            del self._calls[key]
         if not choice.meter.requests:
             choice.meter.close()
 
@@ -160,6 +202,9 @@ class Metering:
 
     def _settle(self, bill: Bill) -> None:
         self._bills.remove(bill)
+        if (error := bill.meter.interruption) is not None:
+            for ticket in filter(None, (choice.ticket for choice in bill.meter.choices)):
+                self._admission.refuse(ticket, error)
         self._charge(bill)
         if bill.reservation is not None:
             self._reservations.release(bill.reservation)
@@ -210,6 +255,12 @@ class Metering:
                 self._charge(bill)
             if (saving := self._save(self._bills)) is not None:
                 await asyncio.wait([saving])
+
+
+def _call_key(request: Request) -> Hashable:
+    if request.resume is not None:
+        return request.tenant, request.resume.session_id
+    return (request.tenant, request.idempotency_key, request.model, request.choice) if request.idempotency_key else None
 
 
 def _stream_state(meter: Meter) -> StreamState:

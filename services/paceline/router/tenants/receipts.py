@@ -6,6 +6,8 @@ Each stream's receipt can be redeemed once.
 
 A receipt also exempts a resume from the rate limit of the API key that it was issued to. That limit counts a prompt
 before its first token, so a stream that has none yet gets a receipt on which nothing is paid.
+
+With latency targets, a receipt proves to the queue that the response has begun.
 """
 
 from __future__ import annotations
@@ -114,6 +116,10 @@ class Receipt:
         self._redeemed = stored
         paid_until = stored.history.paid_until
         return Redemption(None if paid_until == _UNPAID else paid_until, same_key)
+
+    @property
+    def is_redeemed(self) -> bool:
+        return self._redeemed is not None
 
     def snapshot(self, stream: StreamState) -> bytes | None:
         """Return what to store under ``key`` now that the output so far has been charged, if anything."""

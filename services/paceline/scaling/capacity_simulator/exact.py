@@ -24,7 +24,6 @@ from operator import sub
 import numpy as np
 
 from paceline.placement.load import Prefill, VerifierLoad
-from paceline.placement.overload_queue import HeldRequest
 from paceline.scaling.capacity_simulator.prefixes import PrefixCaches
 from paceline.scaling.capacity_simulator.router import SimulatedRouter
 from paceline.scaling.capacity_simulator.scenario import Latencies, Scenario, best_k
@@ -137,22 +136,21 @@ class ExactCluster:
         return Latencies.from_times(self._arrivals, np.array(self._first_token_at), np.array(self._finished_at))
 
     def _arrive(self, request: int) -> None:
-        held = HeldRequest(request, self._caches.expected_prefill(request), self._now)
-        self._router.add(held)
+        ticket = self._router.add(request, self._caches.expected_prefill(request), self._now)
         self.activity.arrived += 1
         if self._scenario.holds_requests:
             self.activity.offered += 1
-            self.activity.offered_tokens += held.expected_tokens
+            self.activity.offered_tokens += ticket.expected_tokens
         self._admit()
 
     def _admit(self) -> None:
-        for held, load in self._router.take_startable(self._now):
+        for request, ticket, load in self._router.take_startable(self._now):
             if self._scenario.holds_requests:
                 self.activity.placed += 1
-                self.activity.placed_tokens += held.expected_tokens
-            verifier = self._assign(held.key, load)
-            num_tokens = self._caches.place(held.key, load.address)
-            self._start_prefill(verifier, held.key, num_tokens, held.prefill.tokens_on(load.address))
+                self.activity.placed_tokens += ticket.expected_tokens
+            verifier = self._assign(request, load)
+            num_tokens = self._caches.place(request, load.address)
+            self._start_prefill(verifier, request, num_tokens, ticket.prefill.tokens_on(load.address))
 
     def _start_prefill(self, verifier: _Verifier, request: int, num_tokens: int, expected_tokens: int) -> None:
         verifier.prefills.append([request, num_tokens, num_tokens])

@@ -1,59 +1,89 @@
-"""The simulated router's queue and placement, which call the same policies as the real one's."""
+"""The simulated router, which has the real one's queue and placement."""
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
 
+from paceline.config.router import RouterConfig
+from paceline.placement.fair_queue import FairQueue
 from paceline.placement.load import Prefill, VerifierLoad
-from paceline.placement.overload_queue import HeldRequest, OverloadQueue
 from paceline.placement.start import LatencyTargets
+from paceline.placement.ticket import Ticket, Work
 from paceline.scaling.capacity_simulator.scenario import Scenario
+from paceline.types.errors import PacelineError
+
+MODEL = "model"
+
+
+class Start(NamedTuple):
+    request: int
+    ticket: Ticket
+    verifier: VerifierLoad
 
 
 class SimulatedRouter:
-    """Without latency targets, requests wait only for a free session, oldest first."""
+    """It has a slot for every request. Without latency targets, they wait only for a free session, oldest first."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.verifiers: list[VerifierLoad] = []
         self._max_sessions = scenario.profile.max_sessions
         self._queue_timeout_s = scenario.queue_timeout_s
-        self._fifo: deque[HeldRequest[int]] = deque()
-        self._held: OverloadQueue[int] | None = None
+        self._requests: dict[Ticket, int] = {}  # those that wait
+        self._fifo: deque[Ticket] = deque()
+        self._queue: FairQueue | None = None
         if scenario.holds_requests:
             goals = scenario.goals
             targets = LatencyTargets(goals.ttft_ms / 1e3, goals.itl_ms / 1e3, scenario.queue_timeout_s)
-            self._held = OverloadQueue(targets, lambda *_: self._with_free_session())
+            self._queue = FairQueue(sys.maxsize, RouterConfig.model_fields["max_waiting"].default, targets)
 
     @property
     def num_waiting(self) -> int:
-        return len(self._fifo if self._held is None else self._held.requests)
+        return len(self._requests)
 
-    def add(self, request: HeldRequest[int]) -> None:
-        if self._held is None:
-            self._fifo.append(request)
+    def add(self, request: int, prefill: Prefill, now: float) -> Ticket:
+        ticket = Ticket(prefill=prefill, arrived_at=now)
+        self._requests[ticket] = request
+        if self._queue is None:
+            self._fifo.append(ticket)
         else:
-            self._held.add(request, self.verifiers)
+            self._queue.arrive(ticket, now)
+            ticket.on_decision = partial(self._refuse, ticket)
+            self._queue.hold(ticket, MODEL, prefill, self.verifiers, now)
+        return ticket
 
     def has_room(self, verifier: VerifierLoad, now: float) -> bool:
         has_session = len(verifier.sessions) < self._max_sessions
-        return has_session and (self._held is None or self._held.policy.has_room(verifier, now))
+        return has_session and (self._queue is None or self._queue.policy.has_room(verifier, now))
 
-    def take_startable(self, now: float) -> Iterator[tuple[HeldRequest[int], VerifierLoad]]:
+    def take_startable(self, now: float) -> Iterator[Start]:
         """Also drops the requests that are refused."""
-        if self._held is not None:
-            list(self._held.take_refused(now))
-            yield from self._held.take_startable(self._with_free_session(), now)
+        if self._queue is not None:
+            self._queue.refuse_overdue(now)
+            free = self._with_free_session
+            for ticket, verifier in self._queue.take_startable(MODEL, free(), lambda _: free(), now):
+                yield Start(self._remove(ticket), ticket, verifier)
             return
         while self._fifo and now - self._fifo[0].arrived_at > self._queue_timeout_s:
-            self._fifo.popleft()
+            self._remove(self._fifo.popleft())
         while self._fifo and self._with_free_session():
-            request = self._fifo.popleft()
-            yield request, self.least_loaded(request.prefill, now)
+            ticket = self._fifo.popleft()
+            yield Start(self._remove(ticket), ticket, self.least_loaded(ticket.prefill, now))
 
     def least_loaded(self, prefill: Prefill, now: float) -> VerifierLoad:
         verifiers = self._with_free_session() or self.verifiers
         return min(verifiers, key=lambda verifier: verifier.cost(prefill, now))
+
+    def _refuse(self, ticket: Ticket, _: PacelineError | None) -> None:
+        self._remove(ticket)
+
+    def _remove(self, ticket: Ticket) -> int:
+        if self._queue is not None:  # with one tenant, the work that it goes on to do changes no order
+            self._queue.release(ticket, Work(), ticket.arrived_at)
+        return self._requests.pop(ticket)
 
     def _with_free_session(self) -> list[VerifierLoad]:
         return [verifier for verifier in self.verifiers if len(verifier.sessions) < self._max_sessions]

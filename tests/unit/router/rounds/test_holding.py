@@ -3,7 +3,9 @@
 from dataclasses import replace
 
 import pytest
+from paceline.placement.fair_queue import FairQueue
 from paceline.placement.start import LatencyTargets
+from paceline.placement.ticket import Ticket
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
 from paceline.types.workers import CacheTier
@@ -12,12 +14,22 @@ from tests.scripts.test_rounds import Router
 from tests.unit.router.rounds.test_rounds import played
 
 
+class QueueingRouter(Router):
+    def __init__(self):
+        super().__init__()
+        self.queue = FairQueue(16, 16, LatencyTargets(ttft_s=1, queue_timeout_s=3))
+        self.rounds = Rounds(RoundPolicy(grace_s=1), self.rounds.workers, queue=self.queue)
+
+    def ticket_for(self, options):
+        ticket = Ticket(has_begun="proven" in options)
+        self.queue.arrive(ticket, self.now)
+        return ticket
+
+
 @pytest.fixture
 def router():
     """Its only verifier is full, and `held` waits."""
-    router = Router()
-    policy = RoundPolicy(grace_s=1, targets=LatencyTargets(ttft_s=1, queue_timeout_s=3))
-    router.rounds = Rounds(policy, router.rounds.workers)
+    router = QueueingRouter()
     for command in ("verifier v max_sessions=1 step=0.01", "drafter d", "submit first mode=off", "opened first"):
         router.play(command)
     assert router.play("submit held") == []
@@ -36,7 +48,7 @@ def test_a_held_session_opens_on_both_workers_in_the_step_that_makes_room(router
 
 def test_a_newer_request_overtakes_a_late_one(router):
     assert "open new on v" in said(router, "wait 2", "submit new", "verdict first 4 end")
-    assert router.rounds.held_by_tenant().total() == 1
+    assert router.queue.num_waiting == 1
 
 
 @pytest.mark.parametrize(
@@ -51,21 +63,52 @@ def test_a_newer_request_overtakes_a_late_one(router):
 )
 def test_every_held_session_leaves_the_queue(router, commands, expected):
     assert expected in said(router, *commands)
-    assert not router.rounds.held_by_tenant()
+    assert not router.queue.num_waiting
 
 
 def test_a_resumed_session_is_never_refused(router):
-    assert "resumed:" not in said(router, "submit resumed committed=8 epoch=2", "wait 3.5")
-    assert "open resumed on w" in said(router, "verifier w")
+    assert "resumed:" not in said(router, "submit resumed committed=8 epoch=2 proven=1", "wait 3.5")
+    assert "open resumed on w" in said(router, "verifier w", "wait 0.1")
 
 
-def test_only_a_late_session_gives_up_its_slot(router):
-    router.rounds.refuse_late_request(None, router.now)
-    assert said(router, "wait 1.1") == ""
-    router.rounds.refuse_late_request("another tenant", router.now)
-    assert router.drain_actions() == []
-    router.rounds.refuse_late_request(None, router.now)
-    assert "held: Overloaded" in router.drain_actions()[0]
+@pytest.mark.parametrize("resume", ["epoch=1", "epoch=1 committed=8", "committed=8"])
+def test_an_unproven_resume_waits_its_turn_and_times_out(router, resume):
+    assert "open held on v" in said(router, f"submit invented {resume}", "verdict first 4 end")
+    assert "invented: Overloaded" in said(router, "wait 3.1")
+
+
+def test_an_unproven_resume_times_out_at_a_verifier_that_other_routers_have_filled(router):
+    assert "open invented on v" in said(router, "cancel held", "submit invented epoch=1", "verdict first 4 end")
+    assert "invented: Overloaded" in said(router, "wait 3.1", "refused invented full")
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [(["verifier v", "wait 0.1"], "open resumed on v"), (["wait 0.6"], "resumed: Unavailable")],
+)
+def test_a_resume_waits_one_grace_period_for_a_verifier(router, commands, expected):
+    assert "resumed:" not in said(
+        router, "cancel first", "cancel held", "lost v", "submit resumed epoch=2 proven=1", "wait 0.5"
+    )
+    assert expected in said(router, *commands)
+
+
+def test_a_session_replaces_a_held_one_with_its_id(router):
+    assert said(router, "wait 2", "submit held", "wait 2") == ""
+    assert router.queue.num_waiting == 1
+    assert said(router, "verdict first 4 end").count("open held on v") == 1
+    assert not router.queue.num_waiting
+
+
+def test_a_step_looks_at_no_other_session_while_requests_are_held(router):
+    class Unscannable(dict):
+        def __iter__(self):
+            raise AssertionError("all sessions were scanned")
+
+        values = items = keys = __iter__
+
+    router.rounds.sessions = router.rounds._state.sessions = Unscannable(router.rounds.sessions)
+    assert "open held on v" in said(router, "verdict first 4", "verdict first 4 end")
 
 
 @pytest.mark.parametrize(("commands", "chosen"), [([], "w"), (["opened long", "verdict long 4"], "v")])
@@ -83,7 +126,7 @@ def test_a_verifier_that_other_routers_have_filled_is_asked_again(router):
 
 
 def test_a_resumed_session_gets_the_next_free_place(router):
-    lines = said(router, "submit resumed committed=8 epoch=2", "verdict first 4 end")
+    lines = said(router, "submit resumed committed=8 epoch=2 proven=1", "verdict first 4 end")
     assert "open resumed on v" in lines
     assert "open held" not in lines
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from paceline.types.messages import Timing
 from paceline.types.requests import Waits
 
 
@@ -63,6 +64,31 @@ class RoundTimes:
     def end_pause(self, now: float) -> None:
         """A pause caused by the client does not count as latency."""
         self.last_commit_at = now
+
+
+@dataclass(slots=True)
+class QueueTime:
+    """The time from a session's submission to its first step, without the waits for drafts and the cache tiers."""
+
+    submitted_at: float
+    held_s: float = 0.0  # the part in the router's queue
+    _known_s: float | None = None
+
+    def record_start(self, now: float) -> None:
+        self.held_s = now - self.submitted_at
+
+    def record_opening(self, now: float) -> None:
+        """How long the verifier lets it wait is known only from its first round."""
+        if self._known_s is None:
+            self._known_s = now - self.submitted_at
+
+    def record_first_round(self, times: RoundTimes, timing: Timing) -> None:
+        loaded_at = max(times.ready_at, times.began_at + (timing.cache_load_us or 0) / 1e6)
+        step_at = times.sent_at + timing.queue_us / 1e6
+        self._known_s = (self._known_s or 0.0) + max(0.0, step_at - loaded_at)
+
+    def seconds(self, now: float) -> float:
+        return now - self.submitted_at if self._known_s is None else self._known_s
 
 
 @dataclass(slots=True)

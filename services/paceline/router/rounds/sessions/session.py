@@ -7,10 +7,11 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from paceline.placement.affinity import prefix_hashes
+from paceline.placement.ticket import Ticket
 from paceline.router.rounds.sessions.attempts import Attempts
 from paceline.router.rounds.sessions.draft_slot import DraftSlot
 from paceline.router.rounds.sessions.lease import Lease
-from paceline.router.rounds.sessions.round_progress import GrantedCredit, RoundTimes
+from paceline.router.rounds.sessions.round_progress import GrantedCredit, QueueTime, RoundTimes
 from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
@@ -21,7 +22,6 @@ from paceline.types.facts import UNPAIRED, Pairing
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
 from paceline.types.moving_average import Ema
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.types.requests import UNRESTRICTED, Quota
 from paceline.types.workers import Side, VerifierInfo
 
 # A retry must outrank the leases of earlier calls, or a verifier would take its open for a duplicate of theirs.
@@ -72,8 +72,6 @@ class SessionSpec:
     prediction: tuple[int, ...] = ()  # the output that the client expects
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
-    quota: Quota = UNRESTRICTED
-    has_begun: bool = False  # another choice of its request has started
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
 
     @property
@@ -109,10 +107,12 @@ class Session:
         self.draining_lease: Lease | None = None  # retained until another verifier has opened the session
         self.rounds_on_verifier = 0  # committed under the current lease
         self.attempts = Attempts()
+        self.ticket: Ticket | None = None  # set if latency targets apply to it
         # The current round.
         self.round_id = 0
         self.trace = NO_TRACE
         self.times = RoundTimes(now if spec.arrived_at is None else spec.arrived_at, now, initial_router_us)
+        self.queue_time = QueueTime(now)
         self.credit = GrantedCredit()
         self.on_credit = False  # the verifier began it without a task
         self.pairing = UNPAIRED

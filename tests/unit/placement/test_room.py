@@ -3,9 +3,10 @@
 from collections import Counter
 
 import pytest
+from paceline.placement.fair_queue import FairQueue
 from paceline.placement.load import ITL_EXPIRY_S, Prefill, VerifierLoad
-from paceline.placement.overload_queue import HeldRequest, OverloadQueue
 from paceline.placement.start import LatencyTargets
+from paceline.placement.ticket import Ticket, Work
 from paceline.speculation.cost import CostCurve
 from paceline.types.requests import Quota
 
@@ -13,35 +14,45 @@ CURVE = CostCurve([(1, 0.02), (512, 0.512)])
 
 
 class Pool:
-    def __init__(self, addresses="v", interleaves=False, **targets):
+    def __init__(self, addresses="v", interleaves=False, max_slots=1000, max_waiting=256, **targets):
         self.verifiers = [VerifierLoad(address, set(), CURVE, interleaves=interleaves) for address in addresses]
         self.first = self.verifiers[0]
-        self.queue = OverloadQueue(LatencyTargets(ttft_s=2, **targets), lambda *_: self.verifiers)
+        self.queue = FairQueue(max_slots, max_waiting, LatencyTargets(ttft_s=2, **targets))
+        self.tickets = {}
+        self.keys = {}
+        self.refusals = []
         self.now = 0.0
         self.prefilling = []
 
     def add(self, key, tokens=400, cached=None, shared=0, **options):
-        self.queue.add(HeldRequest(key, Prefill(tokens, cached or {}, shared), self.now, **options), self.verifiers)
+        ticket = self.tickets[key] = Ticket(**options)
+        self.keys[ticket] = key
+        self.queue.arrive(ticket, self.now)
+        ticket.on_decision = lambda error: error and self.refusals.append(key)
+        if ticket.has_slot:
+            self.queue.hold(ticket, "m", Prefill(tokens, cached or {}, shared), self.verifiers, self.now)
         return self
 
     def start(self):
         started = {}
-        for request, verifier in self.queue.take_startable(self.verifiers, self.now):
-            verifier.sessions.add(request.key)
-            verifier.begin_prefill(request.key, request.prefill.tokens_on(verifier.address), self.now)
+        for request, verifier in self.queue.take_startable("m", self.verifiers, lambda _: self.verifiers, self.now):
+            verifier.sessions.add(self.keys[request])
+            verifier.begin_prefill(self.keys[request], request.prefill.tokens_on(verifier.address), self.now)
             self.prefilling.append(request)
-            started[request.key] = verifier.address
+            started[self.keys[request]] = verifier.address
         return started
 
     def serve_next(self):
         self.start()
         request = self.prefilling.pop(0)
         self.now += request.expected_tokens / 1000
-        self.first.end_prefill(request.key, request.expected_tokens, self.now)
-        return request.key
+        self.first.end_prefill(self.keys[request], request.expected_tokens, self.now)
+        return self.keys[request]
 
     def refused(self):
-        return [request.key for request in self.queue.take_refused(self.now)]
+        self.queue.refuse_overdue(self.now)
+        refusals, self.refusals = self.refusals, []
+        return refusals
 
 
 def test_timely_requests_go_shortest_first_and_then_late_ones_oldest_first():
@@ -102,7 +113,7 @@ def test_slow_decoding_holds_new_requests_unless_the_target_is_out_of_reach(targ
     assert bool(pool.add("new").start()) is starts
     pool.now = ITL_EXPIRY_S
     pool.start()
-    assert not pool.queue.requests
+    assert not pool.queue.num_waiting
 
 
 def test_a_target_that_a_single_request_misses_is_out_of_reach():
@@ -114,7 +125,7 @@ def test_a_target_that_a_single_request_misses_is_out_of_reach():
 
 
 def test_late_requests_are_refused_beyond_the_limits_but_no_choice_of_a_running_request():
-    pool = Pool(queue_timeout_s=10, max_late=2).add("a").add("b").add("c").add("second choice", has_begun=True)
+    pool = Pool(queue_timeout_s=10, max_waiting=2).add("a").add("b").add("c").add("second choice", has_begun=True)
     assert pool.refused() == []
     pool.now = 2
     assert pool.refused() == ["a"]
@@ -124,13 +135,72 @@ def test_late_requests_are_refused_beyond_the_limits_but_no_choice_of_a_running_
 
 
 def test_a_tenant_fills_only_its_own_part_of_the_queue():
-    pool = Pool(max_late=6).add("light", tenant="light").add("never", tenant="strict", quota=Quota(max_waiting=0))
+    pool = (
+        Pool(max_waiting=6, max_slots=7)
+        .add("light", tenant="light")
+        .add("never", tenant="strict", quota=Quota(max_waiting=0))
+    )
     for number in range(5):
         pool.add(number, tenant="heavy")
     pool.now = 2
     assert pool.refused() == ["never", 0, 1, 2]
-    assert pool.queue.most_expendable(None, pool.now).key == 3
-    assert pool.queue.most_expendable("light", pool.now).key == "light"
+    assert pool.add("newcomer", tenant="other").refusals == [3]
+
+
+def test_a_tenant_at_its_own_limit_displaces_only_its_own_late_requests():
+    limited = {"tenant": "limited", "quota": Quota(max_sessions=1)}
+    pool = Pool().add("a").add("b").add("own", **limited)
+    assert pool.add("too early", **limited).refused() == []
+    pool.now = 2
+    assert pool.add("new", **limited).refused() == ["own"]
+
+
+def test_the_wait_for_a_slot_and_for_room_have_one_timeout():
+    pool = Pool(max_slots=1, queue_timeout_s=10).add("running")
+    pool.start()
+    pool.add("second").add("third")
+    pool.now = 1
+    pool.queue.release(pool.tickets["running"], Work(), pool.now)
+    pool.queue.hold(pool.tickets["second"], "m", Prefill(1, {}), pool.verifiers, pool.now)
+    pool.now = 9.9
+    assert pool.refused() == []
+    pool.now = 10
+    assert sorted(pool.refused()) == ["second", "third"]
+
+
+def test_a_routes_models_share_the_timeout():
+    pool = Pool(queue_timeout_s=30).add("routed", num_fallbacks=2)
+    ticket = pool.tickets["routed"]
+    refused_at = []
+    for pool.now in range(40):
+        if pool.refused():
+            refused_at.append(pool.now)
+            if ticket.num_fallbacks:
+                ticket.num_fallbacks -= 1
+                pool.queue.hold(ticket, "fallback", Prefill(1, {}), pool.verifiers, pool.now)
+    assert refused_at == [10, 20, 30]
+
+
+@pytest.mark.parametrize("max_slots", [1, 9], ids=["for a slot", "for room"])
+def test_a_waiting_choice_is_exempt_from_the_timeout_only_while_its_response_has_begun(max_slots):
+    pool = Pool(max_slots=max_slots, queue_timeout_s=10).add("first")
+    pool.start()
+    pool.add("second")
+    pool.now = 5
+    assert pool.refused() == []
+    pool.queue.set_begun(pool.tickets["second"], True)
+    pool.now = 20
+    assert pool.refused() == []
+    pool.queue.set_begun(pool.tickets["second"], False)
+    assert pool.refused() == ["second"]
+
+
+def test_responses_that_have_begun_go_first_only_within_their_tenants_share():
+    pool = Pool().add("new", 300, tenant="resuming")
+    for number in range(3):
+        pool.add(f"resume {number}", tenant="resuming", has_begun=True).add(f"other {number}", tenant="other")
+    order = [pool.serve_next().split()[0] for _ in range(7)]
+    assert order == ["resume", "other", "resume", "other", "resume", "other", "new"]
 
 
 def test_a_tenant_whose_prompts_are_all_late_still_gets_its_weighted_share():
