@@ -117,7 +117,7 @@ class SqliteFile:
             if file_signature(str(self._path))[:1] != previous[:1]:
                 self._on_new_file()
             self._disconnect()
-            database = self._database = sqlite3.connect(self._path, self._timeout_s)
+            database = self._database = sqlite3.connect(self._path, timeout=self._timeout_s)
             self._signature = file_signature(str(self._path))
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("PRAGMA synchronous = NORMAL")  # with WAL, a commit needs no fsync to be safe
