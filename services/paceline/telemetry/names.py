@@ -15,7 +15,7 @@ The level ``round`` adds the first of these, and ``step`` adds all::
     paceline.step ◀─────────────┘         verifier: one forward pass for all sessions; a separate trace, linked back
 """
 
-SCHEMA_URL = "https://opentelemetry.io/schemas/1.38.0"  # later versions of the conventions rename some attributes
+SCHEMA_URL = "https://opentelemetry.io/schemas/1.41.0"  # the first that has all the attributes below
 
 # Spans
 GENERATE = "paceline.generate"  # one choice on one model, from its arrival to its last token

@@ -139,7 +139,7 @@ def effective_sampling(sampling: SamplingParams) -> dict[str, AnyValue]:
     options: dict[str, AnyValue] = {
         names.REQUEST_TEMPERATURE: sampling.temperature,
         names.REQUEST_TOP_P: sampling.top_p,
-        names.REQUEST_TOP_K: sampling.top_k,
+        names.REQUEST_TOP_K: float(sampling.top_k),  # the conventions' type
     }
     return options | ({names.REQUEST_SEED: sampling.seed} if sampling.seed < INT64_LIMIT else {})
 
@@ -159,7 +159,8 @@ def _requested_sampling(sampling: SamplingRequest) -> dict[str, AnyValue]:
         names.REQUEST_MAX_TOKENS: sampling.max_tokens,
         names.REQUEST_SEED: sampling.seed,
     }
-    return {name: value for name, value in options.items() if value is not None and abs(value) < INT64_LIMIT}
+    given = {name: value for name, value in options.items() if value is not None and abs(value) < INT64_LIMIT}
+    return {name: float(value) if name == names.REQUEST_TOP_K else value for name, value in given.items()}
 
 
 def completion_attributes(outcome: Completed) -> dict[str, AnyValue]:

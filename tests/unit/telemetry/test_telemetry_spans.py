@@ -92,6 +92,7 @@ async def test_attributes_describe_the_request_and_its_output() -> None:
         await cluster.flush()
     attributes = dict(collector.one(names.GENERATE).attributes)
     assert attributes.pop("gen_ai.response.time_to_first_chunk") > 0
+    assert isinstance(attributes["gen_ai.request.top_k"], float)
     assert {name: value for name, value in attributes.items() if not name.startswith(names.SECONDS)} == {
         "gen_ai.response.id": "r-1",
         "gen_ai.usage.cache_read.input_tokens": 0,
