@@ -30,7 +30,6 @@ from tests.e2e.hosting import HostedCluster
 from tests.http_clients import plain_http_client
 from tests.waiting import until
 
-QUEUE_TIMEOUT_S = 5
 RECONNECT_S = 2.0  # after a recovery, for the backoff of the clients' gRPC channel
 
 
@@ -67,7 +66,6 @@ def overloaded_cluster(plain: ClusterSpec) -> Iterator[OverloadedCluster]:
         overload.write_private(folder / "keys.yaml", overload.keys())
         (folder / "routes.yaml").write_text(json.dumps(overload.ROUTES))
         router = overload.TARGETS | {
-            "queue_timeout_s": QUEUE_TIMEOUT_S,
             "api_keys_file": folder / "keys.yaml",
             "budget_state_folder": folder / "budgets",
             "routes_file": folder / "routes.yaml",

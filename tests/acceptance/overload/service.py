@@ -20,7 +20,7 @@ FALLBACK = "spare"
 ROUTE = "either"
 VERIFIER_SESSIONS = 2
 FIRST_TOKEN_TIMEOUT_S = 0.5
-TARGETS = {"target_ttft_ms": 2000, "target_itl_ms": 1000}
+TARGETS = {"target_ttft_ms": 2000, "target_itl_ms": 1000, "queue_timeout_s": 5}
 ROUTES = {
     "version": "overload",
     "routes": {ROUTE: {"model": PRIMARY, "fallbacks": [FALLBACK], "first_token_timeout_s": FIRST_TOKEN_TIMEOUT_S}},

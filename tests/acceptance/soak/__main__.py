@@ -4,15 +4,15 @@ Two routers, two verifiers and two draft workers run the fake engine with tenant
 of the prefix cache. 192 clients use the SDK and all four HTTP APIs, streamed and not; some ask for several choices, and
 some cancel. One member of each pair is only ever paused. The other begins as the last release, and is killed, paused,
 drained and upgraded. Independently, Sentinel fails Redis over. Caches and tables are small, so that they fill early.
-The permanent router has latency targets. Throughout, 24 more clients overload two small models behind it. They retry,
-resume and cancel, also while they are queued, ask for several choices, and use a route with a fallback.
+Throughout, 24 more clients overload a third router, which has latency targets and shares Redis and the audit log. They
+retry, resume and cancel, also while they are queued, ask for several choices, and use a route with a fallback.
 
 The bars:
 - text, finish reason and usage equal those of a plain decoding loop, and no SDK response is lost;
 - an HTTP request fails only explicitly, and only if its router is killed or stopped;
 - the audit log verifies, and the usage report matches each request;
 - budgets equal the report, except for responses that lost their router;
-- each call to the overloaded models is served with the right text or cleanly refused;
+- each call to the overloaded router is served with the right text or cleanly refused;
 - no queued request, slot, session, KV page or budget reservation is left at the end;
 - each kind of fault hits work in flight;
 - memory and descriptors of every permanent process grow by at most 5 % in the second half;

@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 from paceline_client import AsyncClient
 
-from tests.acceptance.soak.workload import CHAT, COMPLETIONS, MESSAGES, RESPONSES, SDK_CHAT, TARGET, Request, api_key
+from tests.acceptance.soak.workload import CHAT, COMPLETIONS, MESSAGES, RESPONSES, SDK_CHAT, Request, api_key
 
 Json = dict[str, Any]
 _FINISH_REASONS = {"completed": "stop", "incomplete": "length", "end_turn": "stop", "max_tokens": "length"}
@@ -35,7 +35,7 @@ class Reply:
 
 async def send_sdk(client: AsyncClient, request: Request, reply: Reply) -> None:
     names = ("request_id", "max_tokens", "temperature", "seed", "speculation")
-    options = {name: getattr(request, name) for name in names} | {"model": TARGET}
+    options = {name: getattr(request, name) for name in names}
     is_chat = request.api == SDK_CHAT
     if request.streamed:
         start, prompt = (client.chat_stream, request.messages) if is_chat else (client.stream, request.prompt)
@@ -74,7 +74,6 @@ async def send_http(http: aiohttp.ClientSession, address: str, request: Request,
 
 def _body(request: Request) -> Json:
     body: Json = {"stream": request.streamed, "temperature": request.temperature, "seed": request.seed}
-    body["model"] = TARGET
     body["speculation"] = asdict(request.speculation)
     if request.api == RESPONSES:
         return body | {"input": request.prompt, "max_output_tokens": request.max_tokens}

@@ -1,6 +1,7 @@
 """Two routers, two verifiers and two draft workers, which find each other through Redis with Sentinels.
 
-The permanent router also has latency targets, and two small verifiers of other models that a crowd overloads.
+A third router has latency targets, and two small verifiers of its own. On the other routers, the targets would refuse
+requests that the run must not lose.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ class Member:
 class Cluster:
     """Each role has a permanent member of this version, and a replaceable one that begins as the last release."""
 
+    overloaded_router: Member
+
     def __init__(self, folder: Path, redis: deployments.Sentinels, http: aiohttp.ClientSession) -> None:
         self.folder = folder
         self.redis = redis
@@ -75,7 +78,7 @@ class Cluster:
 
     @property
     def overloaded_service(self) -> overload.Service:
-        router = self.permanent["router"].ready
+        router = self.overloaded_router.ready
         return overload.Service(router.address, f"http://{router.http}", self.folder / "keys.yaml")
 
     @property
@@ -89,18 +92,33 @@ class Cluster:
         config = self._config(role, host, machine)
         environment = checkout_environment(self.folder / RELEASE if is_release else ROOT)
         if permanent:
-            config = _with_small_tables(role, config) | (self._overload_settings() if role == "router" else {})
+            config = _with_small_tables(role, config)
             environment = heap.probed_environment(environment, self.folder)
         member = Member(host, await self._start(role, host, config, environment), is_release)
         self.members.append(member)
         (self.permanent if permanent else self.replaceable)[role] = member
 
-    async def launch_small_verifier(self, model_id: str) -> None:
-        """It does not register, so only the permanent router knows it."""
+    async def launch_overloaded_service(self) -> None:
+        """Its processes do not register, so it shares no worker with the other routers."""
+        self.small_verifiers = await asyncio.gather(
+            *map(self._start_small_verifier, (overload.PRIMARY, overload.FALLBACK))
+        )
+        host, machine = self._new_host(), self.folder / "overloaded"
+        config = self._config("router", host, machine) | overload.TARGETS
+        config |= {
+            "registry": {},
+            "verifiers": [ready.address for ready in self.small_verifiers],
+            "routes_file": str(self.folder / "routes.yaml"),
+            "routes_state_folder": str(machine / "routes"),
+        }
+        environment = heap.probed_environment(checkout_environment(ROOT), self.folder)
+        self.overloaded_router = Member(host, await self._start("router", host, config, environment))
+
+    async def _start_small_verifier(self, model_id: str) -> ReadyLine:
         host = self._new_host()
         config = {"host": host, "admin_host": host, "admin_port": 0, "max_sessions": overload.VERIFIER_SESSIONS}
         config["engine"] = {"model": overload.MODEL, "model_id": model_id, "threads": 1}
-        self.small_verifiers.append(await self._start("verifier", host, config, checkout_environment(ROOT)))
+        return await self._start("verifier", host, config, checkout_environment(ROOT))
 
     def _new_host(self) -> str:
         """Like a pod, every process gets a new address."""
@@ -113,13 +131,6 @@ class Cluster:
         spec = ProcessSpec(role, ("-m", f"paceline.{role}", "--config", str(path)), environment=environment)
         child = self.children[host] = Child(spec, path.with_suffix(".log"), lambda *_: None)
         return await child.start()
-
-    def _overload_settings(self) -> dict[str, Any]:
-        return overload.TARGETS | {
-            "verifiers": [ready.address for ready in self.small_verifiers],
-            "routes_file": str(self.folder / "routes.yaml"),
-            "routes_state_folder": str(self.folder / "permanent" / "routes"),
-        }
 
     async def get(self, address: str, path: str) -> str:
         headers = {"authorization": f"Bearer {workload.api_key(workload.ADMIN)}"}
@@ -142,26 +153,23 @@ class Cluster:
 
     async def until_connected(self) -> None:
         expected = {member.ready.address for member in self.running if not member.ready.http}
-        small = {ready.address for ready in self.small_verifiers}
 
         async def connected() -> bool:
-            return all(
-                {worker["address"] for worker in stats.get("workers", ()) if worker["up"]}
-                == (expected | small if router is self.permanent["router"] else expected)
-                for router, stats in (await self.router_stats()).items()
-            )
+            routers = (await self.router_stats()).values()
+            return all({w["address"] for w in stats.get("workers", ()) if w["up"]} == expected for stats in routers)
 
         await until(connected, "every router to reach every worker")
 
     async def heap_snapshots(self, moment: str) -> heap.Snapshots:
         return {
             role: await heap.take_snapshot(member.pid, self.folder, f"{role}-{moment}")
-            for role, member in self.permanent.items()
+            for role, member in (self.permanent | {"overloaded": self.overloaded_router}).items()
         }
 
     async def stop_routers(self) -> None:
         """Stop them cleanly, which seals their audit files."""
-        await asyncio.gather(*(self.children[m.host].stop(DEADLINE_S) for m in self.running if m.ready.http))
+        routers = [self.overloaded_router, *(member for member in self.running if member.ready.http)]
+        await asyncio.gather(*(self.children[router.host].stop(DEADLINE_S) for router in routers))
 
     def _config(self, role: str, host: str, machine: Path) -> dict[str, Any]:
         """``machine`` stands for a local disk, so the two routers share their usage only through Redis."""
@@ -209,9 +217,7 @@ async def running_cluster(folder: Path, response_cap: int) -> AsyncIterator[Clus
     ):
         cluster = Cluster(folder, redis, http)
         try:
-            async with asyncio.TaskGroup() as tasks:
-                for model_id in (overload.PRIMARY, overload.FALLBACK):
-                    tasks.create_task(cluster.launch_small_verifier(model_id))
+            await cluster.launch_overloaded_service()
             for role in ROLES:
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(cluster.launch(role, is_release=False, permanent=True))
