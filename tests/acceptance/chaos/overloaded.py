@@ -30,6 +30,7 @@ from tests.e2e.hosting import HostedCluster
 from tests.http_clients import plain_http_client
 from tests.waiting import until
 
+SESSION_TTL_S = 30  # only this releases a session whose router was killed just after opening it
 RECONNECT_S = 2.0  # after a recovery, for the backoff of the clients' gRPC channel
 
 
@@ -74,8 +75,8 @@ def overloaded_cluster(plain: ClusterSpec) -> Iterator[OverloadedCluster]:
         spec = replace(plain, model=overload.MODEL, verifiers=plain.verifiers + 1).with_settings(
             *(f"router.{key}={value}" for key, value in router.items()),
             f"verifier.max_sessions={overload.VERIFIER_SESSIONS}",
-            "verifier.admin_port=0",
-            "draft.admin_port=0",
+            *(f"{worker}.admin_port=0" for worker in ("verifier", "draft")),
+            *(f"{worker}.session_ttl_s={SESSION_TTL_S}" for worker in ("verifier", "draft")),
         )
         hosted = OverloadedCluster(spec, folder / "keys.yaml")
         try:

@@ -33,7 +33,7 @@ _OVERSIZED = {"n": 128, "max_tokens": 16_000}  # more than TOKEN_BUDGET
 _BALANCE = re.compile(r"has (\d+) left of its budget of (\d+)")
 
 
-async def check_idle(service: Service, metrics_urls: Sequence[str]) -> bool:
+async def check_idle(service: Service, metrics_urls: Sequence[str], settle_s: float = SETTLE_S) -> bool:
     """``metrics_urls`` are the base URLs of the workers and of any other routers."""
 
     async def find() -> list[str]:
@@ -44,7 +44,7 @@ async def check_idle(service: Service, metrics_urls: Sequence[str]) -> bool:
             found += [f"{url}: {finding}" for finding in held_in_metrics(text)]
         return found
 
-    return check_none("queued request, slot, session or KV page left", await _once_settled(find))
+    return check_none("queued request, slot, session or KV page left", await _once_settled(find, settle_s))
 
 
 def held_in_status(stats: dict[str, Any]) -> Iterator[str]:
@@ -97,9 +97,9 @@ def _set_budget(service: Service, num_tokens: int) -> None:
         write_private(service.keys_file, keys)
 
 
-async def _once_settled(find: Callable[[], Awaitable[list[str]]]) -> list[str]:
+async def _once_settled(find: Callable[[], Awaitable[list[str]]], settle_s: float = SETTLE_S) -> list[str]:
     """Poll until there are no findings, or return the last ones."""
-    deadline = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + settle_s
     while (findings := await find()) and time.monotonic() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)
     return findings

@@ -34,13 +34,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TextIO
 
+from paceline.config.verifier import VerifierConfig
+
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import log_elapsed
 from bench.lib.report import benchmark_run
 from tests.acceptance.overload.calls import Call, connected_caller
 from tests.acceptance.overload.crowd import Crowd, check_calls
 from tests.acceptance.overload.drill import check_full_service
-from tests.acceptance.overload.leftovers import check_idle, check_reservations
+from tests.acceptance.overload.leftovers import SETTLE_S, check_idle, check_reservations
 from tests.acceptance.soak import coverage, growth, heap
 from tests.acceptance.soak.audit import check_audit, read_sessions
 from tests.acceptance.soak.cluster import Cluster, running_cluster
@@ -49,6 +51,8 @@ from tests.acceptance.soak.traffic import Traffic, check_responses
 from tests.acceptance.soak.usage import check_usage, read_budgets
 
 RESPONSES_PER_REPEAT = 25_000  # of every kind of fault
+# Only this releases a session whose router was killed just after opening it.
+SESSION_TTL_S = VerifierConfig.model_fields["session_ttl_s"].default
 CAPPED_SHARE = 0.01  # the capped tenant's budget, which is about half of what it asks for
 
 
@@ -77,14 +81,18 @@ async def run_half(
 async def check_overload(cluster: Cluster, calls: Sequence[Call]) -> bool:
     """No fault may interrupt a call, because the crowd's router and verifiers are never stopped."""
     service = cluster.overloaded_service
+    verifiers = [f"http://{ready.admin}" for ready in cluster.small_verifiers]
     met = check_calls(calls)
-    if not await check_idle(service, cluster.metrics_urls):
+    if not await check_idle(service, verifiers):
         return False  # the drill needs an idle service
     async with connected_caller(service) as caller:
         await caller.record_baseline()
         met &= await check_full_service(service, caller)
-    met &= await check_idle(service, cluster.metrics_urls)
-    return await check_reservations(service) and met
+    met &= await check_idle(service, verifiers)
+    met &= await check_reservations(service)
+    print("\nthe other routers and their workers:")
+    others = [f"http://{member.ready.http or member.ready.admin}" for member in cluster.running]
+    return await check_idle(service, others, SESSION_TTL_S + SETTLE_S) and met
 
 
 async def measure(arguments: Namespace, folder: Path, request_log: TextIO, sample_log: TextIO) -> bool:

@@ -81,11 +81,6 @@ class Cluster:
         router = self.overloaded_router.ready
         return overload.Service(router.address, f"http://{router.http}", self.folder / "keys.yaml")
 
-    @property
-    def metrics_urls(self) -> list[str]:
-        lines = [*(member.ready for member in self.running), *self.small_verifiers]
-        return [f"http://{ready.http or ready.admin}" for ready in lines]
-
     async def launch(self, role: str, *, is_release: bool, permanent: bool = False) -> None:
         host = self._new_host()
         machine = self.folder / ("permanent" if permanent else "replaceable")
