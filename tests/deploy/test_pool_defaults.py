@@ -166,3 +166,19 @@ def test_routers_take_their_latency_targets_from_the_autoscaler(owner, goals, co
     values = {"pool": {"scaling": {"owner": owner}}, "autoscaler": {"config": {"goals": goals}}}
     router = config_of(rendered(values | {"router": {"config": config}}), "router")
     assert (router.get("target_ttft_ms"), router.get("target_itl_ms")) == targets
+
+
+def test_routers_can_ask_the_autoscaler_for_its_last_decision():
+    objects = rendered({"pool": {"scaling": {"owner": "autoscaler"}}, "networkPolicy": {"enabled": True}})
+    service = named(objects, "Service")["autoscaler"]
+    assert config_of(objects, "router")["autoscaler_url"] == f"http://{service['metadata']['name']}:9001"
+    assert service["spec"]["selector"] == named(objects, "Deployment")["autoscaler"]["spec"]["selector"]["matchLabels"]
+    routers = {"podSelector": named(objects, "Deployment")["router"]["spec"]["selector"]}
+    rules = named(objects, "NetworkPolicy")["autoscaler"]["spec"]["ingress"]
+    assert {"from": [routers], "ports": [{"port": 9001}]} in rules
+
+
+@pytest.mark.parametrize("values", [{"image": {"tag": "0.5.0"}}, {"router": {"digest": f"sha256:{'0' * 64}"}}])
+def test_a_router_that_may_be_older_is_not_given_the_autoscalers_address(values):
+    objects = rendered({"pool": {"scaling": {"owner": "autoscaler"}}} | values)
+    assert "autoscaler_url" not in config_of(objects, "router")

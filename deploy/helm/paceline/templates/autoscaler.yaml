@@ -105,6 +105,13 @@ spec:
   clusterIP: None
   selector: {{- include "paceline.selector" (dict "root" $ "component" "router") | nindent 4 }}
 ---
+apiVersion: v1
+kind: Service  # resolves to all replicas, so that routers find the leader for `paceline status`
+{{ include "paceline.metadata" . }}
+spec:
+  clusterIP: None
+  selector: {{- include "paceline.selector" . | nindent 4 }}
+---
 {{ include "paceline.account" (set . "rules" (include "paceline.autoscaler.rules" . | fromYamlArray)) }}
 {{- end }}
 {{- end }}

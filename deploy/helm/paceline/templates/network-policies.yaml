@@ -27,6 +27,7 @@ learner: []
 {{- end }}
 autoscaler:
   - {from: {{ $scrapers }}, ports: [{port: 9001}]}
+  - {from: [{{ $routers }}], ports: [{port: 9001}]}
 router:
   - {from: {{ toJson $policy.clients }}, ports: [{port: 8000}, {port: 9000}]}
   - {from: {{ $scrapers }}, ports: [{port: 8000}]}

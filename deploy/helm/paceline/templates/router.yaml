@@ -29,6 +29,9 @@ learn_folder: {{ quote .config.folder }}
 budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
 {{- range include "paceline.pools" .root | fromJsonArray }}
 {{- if and (eq .component "verifier") (eq .values.scaling.owner "autoscaler") (not (include "paceline.hasOlderImages" $.root)) }}
+{{- if not (or $.values.digest (toString $.root.Values.image.tag | regexFind `^v?0\.5\.`)) }}{{/* older routers refuse the key */}}
+autoscaler_url: http://{{ include "paceline.name" $.root }}-autoscaler:9001
+{{- end }}
 {{- range $goal, $default := dict "ttft_ms" 2000 "itl_ms" 75 }}
 {{- if not (hasKey $.values.config (printf "target_%s" $goal)) }}
 target_{{ $goal }}: {{ dig "goals" $goal $default $.root.Values.autoscaler.config }}
