@@ -173,12 +173,13 @@ async def routed(folder, route, **settings):
 
 
 @pytest.mark.parametrize("n", [1, 3])
-@pytest.mark.parametrize("fault", ["silent", "overloaded"])
-async def test_a_fallback_is_refused_at_the_queue_timeout(tmp_path, fault, n):
+@pytest.mark.parametrize(("fault", "statuses"), [("silent", {429, 504}), ("overloaded", {429})])
+async def test_a_fallback_is_refused_at_the_queue_timeout(tmp_path, fault, statuses, n):
+    """A silent verifier gives its own error, unless it was too slow to open the session."""
     async with routed(tmp_path, {"first_token_timeout_s": 0.1}) as (served, big):
         setattr(big.script, fault, True)
         response = await bounded(kit.complete(served, n=n))
-        assert response.status_code in {429, 504}  # the first model's error
+        assert response.status_code in statuses
         totals = {(each.model, each.stage): each.requests for each in served.router.snapshot().overload_queues}
         assert totals["small", "offered"] > totals["small", "placed"] == 1
 

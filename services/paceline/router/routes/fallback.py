@@ -38,6 +38,10 @@ class _FirstTokenTimeout(DeadlineExceeded):
     """A model that has a fallback did not produce its first token in time."""
 
 
+class _NeverStarted(_FirstTokenTimeout):
+    """It was still waiting for a verifier."""
+
+
 def possible_attempts(request: Request, routing: Routing) -> Iterator[Request]:
     """Yield the request that each model would get if those before it were unavailable."""
     choice = routing.choice
@@ -85,7 +89,8 @@ async def generate_with_fallbacks(
                 elif reason not in route.fallback_on:
                     raise
                 assert reason is not None
-                first_error = first_error or error
+                if first_error is None or (isinstance(first_error, _NeverStarted) and isinstance(error, Overloaded)):
+                    first_error = error  # if all models are full, the client learns when to retry
                 choice = replace(choice, failed=(*choice.failed, FailedModel(model, reason)))
                 continue
             for event in first_events:
@@ -100,15 +105,17 @@ async def generate_with_fallbacks(
 async def _until_first_token(
     events: AsyncGenerator[StreamEvent, None], attempt: Attempt, route: Route
 ) -> list[StreamEvent]:
+    held: list[StreamEvent] = []
     try:
         async with asyncio.timeout(None) as timer:
             if (timeout_s := route.first_token_timeout_s) is not None:
                 attempt.on_submitted = lambda: timer.reschedule(asyncio.get_running_loop().time() + timeout_s)
-            held = [await anext(events)]
+            held.append(await anext(events))
             while isinstance(held[-1], Started):
                 held.append(await anext(events))
     except TimeoutError:
-        raise _FirstTokenTimeout(f"no token was generated within {route.first_token_timeout_s:g} s") from None
+        timeout = _FirstTokenTimeout if held else _NeverStarted
+        raise timeout(f"no token was generated within {route.first_token_timeout_s:g} s") from None
     return held
 
 
