@@ -44,6 +44,10 @@ class Ticket:
     timeout_at: float = math.inf
     charges: dict[str, float] = field(default_factory=dict)  # estimated tokens, by resource
 
+    def notify(self, on_decision: Callable[[PacelineError | None], None]) -> None:
+        """Name who gets the decision that ends its next wait."""
+        self.on_decision = on_decision
+
     def is_late(self, now: float) -> bool:
         return not self.has_begun and now > self.latest_start_at
 

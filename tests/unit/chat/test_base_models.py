@@ -84,7 +84,7 @@ async def test_the_start_up_examples_work():
         assert (await run(*shlex.split(generate)[2:])).stdout == " it is.\n"
         words = shlex.split(curl)
         assert (await served.http.post(words[3], json=json.loads(words[-1]))).json()["choices"][0]["text"] == " it is."
-        assert "plain decoding" in await measure_speedup(served.address, ["The"], chats=False)
+        assert "on sample prompts" in await measure_speedup(served.address, ["The"], chats=False)
 
 
 async def test_chat_drops_the_oldest_turns_that_do_not_fit():

@@ -42,7 +42,7 @@ class Holding:
         if not verifiers and not session.spec.lease_epoch:  # it fails at once, but a resume has a grace period
             self._start(session, now, "")
             return
-        ticket.on_decision = partial(self._refuse, session.session_id)
+        ticket.notify(partial(self._refuse, session.session_id))
         prefill = self._verifiers.expected_prefill(session)
         self._queue.hold(ticket, model, prefill, [verifier.load for verifier in verifiers], now)
         self.tickets[session.session_id] = ticket

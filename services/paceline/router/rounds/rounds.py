@@ -164,12 +164,11 @@ class Rounds:
         if (previous := self.sessions.get(spec.session_id)) is not None:
             spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
         self.cancel(spec.session_id, now)
-        session = Session(spec, model, now, self._state.router_us_per_session)
+        session = Session(spec, model, now, self._state.router_us_per_session, ticket if self._holding else None)
         self.counters.answers_started += 1
         if self._holding is None or ticket is None:
             self._start_session(session, now, "")
         else:
-            session.ticket = ticket
             self._holding.submit(session, ticket, now)
         return session
 

@@ -24,7 +24,7 @@ class Admission:
         Whenever the time is up, ``extension_s`` says how much longer to wait.
         """
         decision: asyncio.Future[PacelineError | None] = asyncio.get_running_loop().create_future()
-        ticket.on_decision = decision.set_result
+        ticket.notify(decision.set_result)
         self.queue.arrive(ticket, self._clock())
         if not decision.done():
             self._on_change()

@@ -51,7 +51,7 @@ class SimulatedRouter:
             self._fifo.append(ticket)
         else:
             self._queue.arrive(ticket, now)
-            ticket.on_decision = partial(self._refuse, ticket)
+            ticket.notify(partial(self._refuse, ticket))
             self._queue.hold(ticket, MODEL, prefill, self.verifiers, now)
         return ticket
 

@@ -85,7 +85,14 @@ class Session:
     Invariant: ``tokens`` is the prompt plus every committed token.
     """
 
-    def __init__(self, spec: SessionSpec, model: VerifierInfo, now: float, initial_router_us: float = 0.0) -> None:
+    def __init__(
+        self,
+        spec: SessionSpec,
+        model: VerifierInfo,
+        now: float,
+        initial_router_us: float = 0.0,
+        ticket: Ticket | None = None,
+    ) -> None:
         self.spec = spec
         self.session_id = spec.session_id
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
@@ -107,7 +114,7 @@ class Session:
         self.draining_lease: Lease | None = None  # retained until another verifier has opened the session
         self.rounds_on_verifier = 0  # committed under the current lease
         self.attempts = Attempts()
-        self.ticket: Ticket | None = None  # set if latency targets apply to it
+        self.ticket = ticket  # only if latency targets apply to it
         # The current round.
         self.round_id = 0
         self.trace = NO_TRACE
