@@ -1,5 +1,6 @@
 """What each kind of model name refers to. Downloads are in test_engine_hub.py."""
 
+import hashlib
 import json
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from paceline.advisor.emit.names import foreign
 from paceline.cli.operations import models
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.loader import ollama
 from paceline.engine.loader.gguf import files as gguf_files
 from paceline.engine.loader.hub.ids import HubId
 from paceline.engine.loader.names import parse
@@ -177,6 +179,59 @@ def test_an_unusable_ollama_model_is_explained(entry, message):
     pull("registry.ollama.ai/library/tide/1b", **entry)
     with pytest.raises(InvalidRequest, match=message):
         parse("tide:1b").source()
+
+
+def pull_list(runners, missing=()):
+    """Store tide:1b as newer releases do. Return the model's and the parameters' blob of each runner."""
+
+    def blob(content):
+        digest = hashlib.sha256(content.encode()).hexdigest()
+        write("store/blobs", {f"sha256-{digest}": content.encode()})
+        return f"sha256:{digest}"
+
+    def path(digest):
+        return Path("store/blobs", digest.replace(":", "-"))
+
+    entries, blobs = [], {}
+    for runner in runners:
+        digests = {kind: blob(f"GGUF {kind} of {runner}") for kind in ("model", "params")}
+        layers = [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": digests[kind]} for kind in digests]
+        entries.append({"runner": runner, "digest": blob(json.dumps({"layers": layers}))})
+        blobs[runner] = tuple(map(path, digests.values()))
+        if runner in missing:
+            path(entries[-1]["digest"]).unlink()
+    link = Path("store/manifests-v2/ollama.com/library/tide/1b")
+    link.parent.mkdir(parents=True)
+    link.symlink_to(path(blob(json.dumps({"manifests": entries}))).absolute())
+    return blobs
+
+
+@pytest.mark.parametrize(
+    ("runners", "missing", "chosen"),
+    [
+        (["mlx", "ggml", "llamacpp"], [], "llamacpp"),
+        (["mlx", "ggml"], [], "ggml"),
+        (["llamacpp", "ggml"], ["llamacpp"], "ggml"),
+    ],
+)
+def test_the_newer_store_wins_and_a_list_gives_its_gguf_model(runners, missing, chosen):
+    pull("registry.ollama.ai/library/tide/1b")
+    weights, parameters = pull_list(runners, missing)[chosen]
+    assert parse("tide:1b").source() == weights
+    assert parse(str(weights)).model_id == "tide:1b"
+    assert ollama.parameters_blob(ollama.manifest_of(weights, "tide:1b")).samefile(parameters)
+
+
+def test_a_list_without_a_gguf_model_is_explained():
+    pull_list(["mlx"])
+    with pytest.raises(InvalidRequest, match="one GGUF file"):
+        parse("tide:1b").source()
+
+
+def test_the_newer_store_also_has_plain_manifests():
+    pull("ollama.com/me/tide/1b")
+    Path("store/manifests").rename("store/manifests-v2")
+    assert parse("me/tide:1b").source() == Path(BLOB)
 
 
 def test_a_blob_is_named_by_its_manifest_or_else_its_header():

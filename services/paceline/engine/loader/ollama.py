@@ -1,6 +1,7 @@
 """Finds the models that Ollama has stored on this machine. Never contacts Ollama or its registry.
 
 A store has manifests/HOST/NAMESPACE/MODEL/TAG, a JSON file whose layers name files in blobs/.
+Newer releases use manifests-v2 instead, where a tag can be a list with one manifest for each of Ollama's runners.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import glob
 import os
 import re
 from pathlib import Path
+from typing import Any
 
 from paceline.engine.loader.checkpoint.model_files import read_json
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
@@ -18,7 +20,9 @@ BLOB_NAME = re.compile(r"sha256[-:]([0-9a-f]{64})")
 LIBRARY_NAME = re.compile(r"\w[\w.-]*:\w[\w.-]*", re.ASCII)
 
 _DEFAULT_STORES = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")  # the second is the Linux service's
-_DEFAULT_PREFIX = re.compile(r"^(?:registry\.ollama\.ai/)?(?:library/)?")
+_DEFAULT_PREFIX = re.compile(r"^(?:registry\.ollama\.ai/|ollama\.com/)?(?:library/)?")
+_MANIFEST_FOLDERS = ("manifests", "manifests-v2")  # the later one wins
+_GGUF_RUNNERS = ("llamacpp", "ggml")  # the first has llama.cpp's own layout
 _MEDIA_TYPE = "application/vnd.ollama.image."
 
 
@@ -28,7 +32,7 @@ def find(name: str) -> Path | None:
     for store in _stores():
         for stored_name, manifest in _manifests(store).items():
             if stored_name.lower() == wanted:
-                return _model_blob(store, stored_name, manifest)
+                return _model_blob(stored_name, manifest)
     return None
 
 
@@ -49,8 +53,7 @@ def manifest_of(file: Path, name: str) -> Path | None:
 def parameters_blob(manifest: Path) -> Path | None:
     """Return the JSON file with a model's parameters, if it has any."""
     digest = next(map(BLOB_NAME.fullmatch, _digests(manifest, "params")), None)
-    store = manifest.parents[4]
-    return store / "blobs" / f"sha256-{digest[1]}" if digest else None
+    return _blob(manifest, digest) if digest else None
 
 
 def not_found(name: str) -> InvalidRequest:
@@ -73,9 +76,11 @@ def _stores() -> list[Path]:
 
 def _manifests(store: Path) -> dict[str, Path]:
     """Return a store's manifests by their models' names."""
-    folder = store / "manifests"
-    paths = sorted(glob.glob("*/*/*/*", root_dir=folder))  # unlike Path.glob, never raises for another user's store
-    return {_DEFAULT_PREFIX.sub("", ":".join(path.rsplit("/", 1))): folder / path for path in paths}
+    found = {}
+    for folder in (store / name for name in _MANIFEST_FOLDERS):
+        for path in sorted(glob.glob("*/*/*/*", root_dir=folder)):  # Path.glob raises for another user's store
+            found[_DEFAULT_PREFIX.sub("", ":".join(path.rsplit("/", 1)))] = folder / path
+    return found
 
 
 def _manifests_of(blob: Path) -> dict[str, Path]:
@@ -83,18 +88,36 @@ def _manifests_of(blob: Path) -> dict[str, Path]:
     found = {}
     for name, manifest in _manifests(store).items():
         with contextlib.suppress(InvalidRequest):
-            if _model_blob(store, name, manifest).name == blob.name:
+            if _model_blob(name, manifest).name == blob.name:
                 found[name] = manifest
     return found
 
 
+def _blob(manifest: Path, digest: re.Match[str]) -> Path:
+    return manifest.parents[4] / "blobs" / f"sha256-{digest[1]}"
+
+
+def _objects(listed: object) -> list[dict[str, Any]]:
+    return [item for item in listed if isinstance(item, dict)] if isinstance(listed, list) else []
+
+
+def _layers(manifest: Path) -> list[dict[str, Any]]:
+    """A pull stores only the manifests of a list that its machine can run."""
+    content = read_json(manifest)
+    for runner in _GGUF_RUNNERS:
+        for entry in _objects(content.get("manifests")):
+            digest = BLOB_NAME.fullmatch(str(entry.get("digest")))
+            if entry.get("runner") == runner and digest and os.path.isfile(_blob(manifest, digest)):
+                return _objects(read_json(_blob(manifest, digest)).get("layers"))
+    return _objects(content.get("layers"))
+
+
 def _digests(manifest: Path, kind: str) -> list[str]:
-    listed = read_json(manifest).get("layers")
-    layers = [layer for layer in listed if isinstance(layer, dict)] if isinstance(listed, list) else []
+    layers = _layers(manifest)
     return [str(layer.get("digest")) for layer in layers if layer.get("mediaType") == _MEDIA_TYPE + kind]
 
 
-def _model_blob(store: Path, name: str, manifest: Path) -> Path:
+def _model_blob(name: str, manifest: Path) -> Path:
     if _digests(manifest, "adapter"):
         problem = f"{quoted(name)} has an adapter, which is not supported"
         raise Unsupported("model", problem=problem, hint="merge it into its base model")
@@ -103,7 +126,7 @@ def _model_blob(store: Path, name: str, manifest: Path) -> Path:
     if digest is None:
         hint = f"see {manifest}; cloud and MLX models have none"
         raise InvalidRequest("model", expected="an Ollama model with one GGUF file", got=name, hint=hint)
-    blob = store / "blobs" / f"sha256-{digest[1]}"
+    blob = _blob(manifest, digest)
     if not os.path.isfile(blob):
         hint = f"there is no file {blob}; run `ollama pull {name}`"
         raise InvalidRequest("model", expected="a complete Ollama model", got=name, hint=hint)
