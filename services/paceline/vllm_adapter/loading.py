@@ -29,7 +29,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
-from paceline.vllm_adapter.missing_settings import with_missing_settings
+from paceline.vllm_adapter.missing_settings import as_mapping, with_missing_settings
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 from paceline.vllm_adapter.resources import vllm_resources
@@ -169,7 +169,7 @@ def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights:
             "quantization": str(model_config.quantization),
             "kv_cache_dtype": vllm_config.cache_config.cache_dtype,
             "attention_backend": str(vllm_config.attention_config.backend),
-            "hf_overrides": str(model_config.hf_overrides),
+            "hf_overrides": str(as_mapping(model_config.hf_overrides)),
             "load_format": str(vllm_config.load_config.load_format),
             "eager": str(model_config.enforce_eager),
             "batch_invariant": str(bool(envs.VLLM_BATCH_INVARIANT)),

@@ -28,6 +28,11 @@ def with_missing_settings(folder: Path, hf_overrides: Mapping[str, Any]) -> Any:
     return {**missing, **hf_overrides} if hf_overrides else partial(_updated, missing)
 
 
+def as_mapping(hf_overrides: Any) -> Any:
+    """Return the settings in a result of ``with_missing_settings``. A function's text differs in every process."""
+    return hf_overrides.args[0] if isinstance(hf_overrides, partial) else hf_overrides
+
+
 def _updated(settings: Mapping[str, Any], config: Any) -> Any:
     config.update(dict(settings))
     return config
