@@ -40,7 +40,7 @@ def vllm_verifiers(objects: list[Object]) -> list[tuple[VerifierConfig, Object]]
 
 
 def num_ranks(config: VerifierConfig) -> int:
-    args = arguments.parse(config.engine.vllm.args)
+    args = arguments.parse(config.engine.vllm.args, Path())
     return args.tensor_parallel_size * args.prefill_context_parallel_size
 
 

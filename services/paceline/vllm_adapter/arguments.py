@@ -53,7 +53,7 @@ class _Parser(FlexibleArgumentParser):
         raise InvalidRequest(FIELD, problem=f"vLLM refused these arguments: {message}")
 
 
-def parse(arguments: Sequence[str]) -> EngineArgs:
+def parse(arguments: Sequence[str], folder: Path) -> EngineArgs:
     """Parse a user's arguments as ``vllm serve`` would. Raises InvalidRequest for invalid or reserved ones."""
     parser = EngineArgs.add_cli_args(_Parser(add_help=False))
     parsed = vars(parser.parse_args(list(arguments)))
@@ -63,14 +63,14 @@ def parse(arguments: Sequence[str]) -> EngineArgs:
             raise InvalidRequest(FIELD, problem=f"--{name.replace('_', '-')} cannot be set here", hint=hint)
     shorthands = {key: parsed.pop(name) for key, name in _SHORTHANDS.items()}
     parsed["speculative_config"] = head.checked_options(parsed["speculative_config"], shorthands)
+    parsed["model"] = str(folder)  # offline, the constructor looks its model up in the hub's cache
     return EngineArgs(**{field.name: parsed[field.name] for field in fields(EngineArgs) if field.name in parsed})
 
 
 def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] = ()) -> EngineArgs:
     """Combine the user's arguments with Paceline's. Where both can set a value, the user's argument wins."""
     engine = config.engine
-    args = parse(engine.vllm.args)
-    args.model = str(folder)
+    args = parse(engine.vllm.args, folder)
     args.skip_tokenizer_init = True
     args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]

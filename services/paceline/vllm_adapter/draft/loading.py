@@ -50,7 +50,7 @@ def load(config: DraftEngineConfig, model: LocalModel, *, is_first: bool = True)
 
 
 def _arguments(config: DraftEngineConfig, model: LocalModel) -> EngineArgs:
-    args = arguments.parse(config.vllm.args)
+    args = arguments.parse(config.vllm.args, model.folder)
     if (ranks := args.tensor_parallel_size * args.prefill_context_parallel_size) != 1:
         hint = "run more draft workers instead"
         raise InvalidRequest(arguments.FIELD, expected="one GPU for a draft model", got=ranks, hint=hint)
@@ -62,7 +62,6 @@ def _arguments(config: DraftEngineConfig, model: LocalModel) -> EngineArgs:
         require_device(config.device, "engine.device")
         if index := torch.device(config.device).index:
             args.device_ids = [index]
-    args.model = str(model.folder)
     args.skip_tokenizer_init = args.language_model_only = True
     args.distributed_executor_backend = "uni"  # the model runner must be in this process
     args.async_scheduling = True  # passes overlap
