@@ -30,29 +30,29 @@ def vllm_args(site, objects):
     return site.start(objects, "verifier-main")["engine"]["vllm"]["args"]
 
 
-def test_replicas_get_the_same_head_and_context_whatever_memory_is_free(site):
+def test_replicas_get_the_same_settings_whatever_memory_is_free(site):
     objects = rendered({"pool": {"model": EIGHT_B, "device": GPU}})
     site.has_downloaded(EIGHT_B, DSPARK)
     site.has_gpus(card(80))
     args = vllm_args(site, objects)
-    assert (vllm_launch.head_model(args), vllm_launch.context_length(args)) == (DSPARK, 40960)
+    assert (vllm_launch.head_model(args), vllm_launch.context_length(args)) == (DSPARK, None)
     site.has_gpus(card(80, used_mib=60_000))
     assert vllm_args(site, objects) == args
 
 
-def test_a_small_gpu_gets_a_shorter_context_and_no_head_that_does_not_fit(site):
+def test_a_small_gpu_measures_its_context_and_gets_no_head_that_does_not_fit(site):
     site.has_downloaded(EIGHT_B, DSPARK)
     site.has_gpus(card(24))
     args = vllm_args(site, rendered({"pool": {"model": EIGHT_B, "device": GPU}}))
     assert not vllm_launch.configures_head(args)
-    assert 8192 <= vllm_launch.context_length(args) < 40960
+    assert not vllm_launch.is_given(args, "--max-model-len")  # an estimate could keep vLLM from starting
 
 
-def test_a_pool_may_leave_the_context_length_to_vllm(site):
+def test_a_pool_may_keep_the_unrounded_context_length(site):
     site.has_downloaded(EIGHT_B, DSPARK)
     site.has_gpus(card(24))
     objects = rendered({"verifiers": {"main": vllm_pool("--max-model-len=auto", model=EIGHT_B)}})
-    assert vllm_launch.context_length(vllm_args(site, objects)) is None
+    assert "--max-model-len=auto" in vllm_args(site, objects)
 
 
 def test_mtp_means_the_models_own_head_and_no_password_is_written(site):

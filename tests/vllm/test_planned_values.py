@@ -34,5 +34,5 @@ def test_planned_values_parse_and_fit(site, model, method, record_property):
     for config in (written, planned_in_pod(*written.engine.vllm.args, length), planned_in_pod(f"-tp={gpus}")):
         args = arguments.build(config, Path(model))
         assert (args.tensor_parallel_size, args.speculative_config["method"]) == (gpus, method)
-        assert args.max_model_len >= 8192
+        assert args.max_model_len is None  # the verifier measures it
     record_property(model, " ".join(written.engine.vllm.args))

@@ -9,9 +9,9 @@ import sys
 import pytest
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, NUM_PARAMETERS
 from paceline.local.checkpoint import Checkpoint
-from paceline.local.gpu.inventory import Inventory, find_gpus
+from paceline.local.gpu.inventory import Gpu, Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit
-from paceline.local.gpu.model_size import model_size
+from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_tokens
 from paceline.local.spec import SHIPPED
 from paceline.local.vllm_launch import utilization, value_of
 from paceline.types.errors import InvalidRequest
@@ -119,6 +119,28 @@ def test_a_hidden_state_drafter_gets_a_share(machine):
 def test_replicas_agree_on_the_context_of_the_smallest_gpu(machine):
     machine.has(80, card(24, used_mib=2000)).plan("8B", "--verifiers 2 --draft-model none")
     assert int(value_of(machine.engine.vllm.args, "--max-model-len")) == machine.context < 32768
+
+
+def test_replicas_on_equal_gpus_measure_their_context(machine):
+    machine.has(24, 24).plan("8B", "--verifiers 2 --draft-model none")
+    assert machine.context < 40960
+    assert value_of(machine.engine.vllm.args, "--max-model-len") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "gigabytes", "args", "step_tokens"),
+    [
+        ("NVIDIA L4", 24, (), 2048),
+        ("NVIDIA A100-SXM4-80GB", 80, (), 2048),
+        ("NVIDIA H100 80GB HBM3", 80, (), 8192),
+        ("NVIDIA B200", 180, (), 16384),
+        ("NVIDIA B200", 180, ("--max-num-batched-tokens=1K",), 1024),
+    ],
+)
+def test_a_sliding_window_keeps_two_of_the_cards_steps(name, gigabytes, args, step_tokens):
+    gpu = Gpu("0", name, gigabytes * GIB, gigabytes * GIB)
+    size = ModelSize(0, 0, 1, 1024, 0, 0, 0, 1 << 20, step_tokens=vllm_step_tokens(args, gpu))
+    assert size.kv_bytes(1 << 20) == 1024 + 2 * step_tokens
 
 
 @pytest.mark.parametrize(
@@ -262,9 +284,9 @@ def test_nvidia_smi_is_not_run_in_vain(machine, tmp_path, monkeypatch):
         ({}, "--kv-cache-dtype fp8", 36 * 64),
         ({}, "-tp 16", 36 * 16),  # each rank has a whole KV head
         ({"sliding_window": 2048, "use_sliding_window": False}, "", 36 * 128),
-        ({"sliding_window": 2048}, "", 36 * 16),
-        ({"sliding_window": 2048, "model_type": "gemma3_text"}, "", 6 * 128 + 30 * 16),
-        ({"sliding_window": 2048, "layer_types": ["sliding_attention", "full_attention"] * 18}, "", 18 * (128 + 16)),
+        ({"sliding_window": 2048}, "", 36 * 24),  # the window and two steps
+        ({"sliding_window": 2048, "model_type": "gemma3_text"}, "", 6 * 128 + 30 * 24),
+        ({"sliding_window": 2048, "layer_types": ["sliding_attention", "full_attention"] * 18}, "", 18 * (128 + 24)),
         ({"layer_types": ["linear_attention", "mamba", "conv", "full_attention"] * 9}, "", 9 * 128),
         ({"full_attention_interval": 4}, "", 9 * 128),
         ({"kv_lora_rank": 512, "qk_rope_head_dim": 64}, "-tp 2", 36 * 36),

@@ -10,10 +10,12 @@ from dataclasses import dataclass, replace
 from paceline.engine.loader.checkpoint.cache_shape import FULL, RECURRENT, SLIDING, layer_config, layer_kinds
 from paceline.engine.loader.footprint import bytes_per_value
 from paceline.local.checkpoint import Checkpoint
-from paceline.local.vllm_launch import num_ranks, value_of
+from paceline.local.gpu.inventory import Gpu
+from paceline.local.vllm_launch import max_num_batched_tokens, num_ranks, value_of
 
 FOUR_BIT_BYTES = 0.53  # per weight, with scales
 STEP_TOKENS = 2048  # vLLM's default on all but the largest GPUs
+_STEPS_IN_FLIGHT = 2  # pages that leave a sliding window are freed only when their step has ended
 _FALLBACK_CONTEXT = 2048  # vLLM's, for a model that names none
 _STATE_VALUE_BYTES = 4
 
@@ -30,10 +32,12 @@ class ModelSize:
     vocab_size: int
     hidden_size: int
     default_context: int
+    step_tokens: int = STEP_TOKENS
 
     def kv_bytes(self, tokens: int) -> int:
         """Return the KV cache of one request."""
-        return tokens * self.full_per_token + min(tokens, self.window_tokens + STEP_TOKENS) * self.sliding_per_token
+        sliding_tokens = min(tokens, self.window_tokens + _STEPS_IN_FLIGHT * self.step_tokens)
+        return tokens * self.full_per_token + sliding_tokens * self.sliding_per_token
 
 
 def model_size(model: Checkpoint, dtype: str, args: Sequence[str]) -> ModelSize:
@@ -59,6 +63,16 @@ def model_size(model: Checkpoint, dtype: str, args: Sequence[str]) -> ModelSize:
         hidden_size=model.size("hidden_size", "n_embd"),
         default_context=original_context or model.max_context or _FALLBACK_CONTEXT,
     )
+
+
+def vllm_step_tokens(args: Sequence[str], gpu: Gpu) -> int:
+    """Return vLLM's --max-num-batched-tokens, whose default depends on the card."""
+    if given := max_num_batched_tokens(args):
+        return given
+    if gpu.total_bytes >= 160 << 30:
+        return 16384
+    is_fast = not any(name in gpu.name.lower() for name in ("a100", "gb10"))
+    return 8192 if is_fast and gpu.total_bytes >= 70 << 30 else STEP_TOKENS
 
 
 def quantised_bytes(model: Checkpoint, bytes_per_weight: float) -> int:

@@ -14,7 +14,7 @@ from paceline.local import vllm_launch
 from paceline.local.checkpoint import Checkpoint
 from paceline.local.gpu.inventory import Gpu
 from paceline.local.gpu.memory import DRAFT_PROCESS_BYTES, Demand, Division, DoesNotFit, DraftLoad, divide
-from paceline.local.gpu.model_size import ModelSize, model_size
+from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_tokens
 from paceline.local.gpu.placement import Placement, by_free_memory, place
 from paceline.local.memory import hidden_drafter_bytes
 from paceline.local.spec import ClusterSpec, Configurations
@@ -128,6 +128,7 @@ def _demand(spec: ClusterSpec, configs: Configurations, models: Checkpoints, pla
     target = model_size(models[engine.model], engine.dtype, args)
     if (head := vllm_launch.head_model(args)) in models and head != engine.model:
         target = _with_head(target, model_size(models[head], engine.dtype, args))
+    target = replace(target, step_tokens=vllm_step_tokens(args, placement.verifier_gpus[0]))
     num_draft_tokens = vllm_launch.num_draft_tokens(args) or engine.vllm.num_speculative_tokens
     return Demand(
         target=target,
@@ -181,10 +182,12 @@ def _draft_model_load(engine: DraftEngineConfig, model: Checkpoint, gpu: Gpu, co
 
 
 def _with_division(spec: ClusterSpec, demand: Demand, division: Division) -> ClusterSpec:
-    if demand.context is None and spec.verifiers == 1:  # vLLM measures what the plan only estimates
+    has_unequal_gpus = len({gpu.total_bytes for gpu in demand.gpus}) > 1
+    # vLLM measures what the plan only estimates. Without this argument, the verifier rounds it so that replicas agree.
+    if demand.context is None and spec.verifiers == 1:
         spec = spec.with_engine_args(f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}")
-    elif demand.context is None and division.context < demand.target.default_context:
-        spec = spec.with_engine_args(f"--max-model-len={division.context}")  # replicas must agree on it
+    elif demand.context is None and has_unequal_gpus and division.context < demand.target.default_context:
+        spec = spec.with_engine_args(f"--max-model-len={division.context}")  # rounding would not make them agree
     if demand.requests is None and division.requests < demand.max_requests:
         spec = spec.with_engine_args(f"--max-num-seqs={division.requests}")
     if demand.utilization is None and division.utilization is not None:

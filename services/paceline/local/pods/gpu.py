@@ -38,7 +38,7 @@ def verifier_settings(
     given = config.model_dump(mode="json", include=_PLANNED_SETTINGS, exclude_unset=True)
     spec = ClusterSpec(model=name, engine=VLLM, settings=tuple(as_settings("verifier", given)))
     require_vllm(Configurations(spec), inventory, progress)
-    # Free memory varies from one start to the next, and replicas must arrive at the same context length.
+    # Free memory varies from one start to the next, and replicas must arrive at the same drafter and batch size.
     gpus = [replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES)) for gpu in inventory.gpus]
     models = locate_models(spec, progress)
     try:
@@ -76,13 +76,12 @@ def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel
 
 
 def plan_replica(spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequence[Gpu]) -> GpuPlan:
-    """Plan one of several verifiers, so with a context length that is fixed instead of measured. Raises DoesNotFit."""
+    """Plan one of several verifiers, each of which measures its context length and rounds it. Raises DoesNotFit."""
     plan = plan_gpus(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
-    if plan.division is None or vllm_launch.is_given(Configurations(spec).verifier.engine.vllm.args, "--max-model-len"):
+    if vllm_launch.is_given(Configurations(spec).verifier.engine.vllm.args, "--max-model-len"):
         return plan
-    measured = f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}"
-    fixed = f"--max-model-len={plan.division.context}"
-    args = tuple(fixed if arg == measured else arg for arg in plan.spec.engine_args)
+    unrounded = f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}"
+    args = tuple(arg for arg in plan.spec.engine_args if arg != unrounded)
     return replace(plan, spec=replace(plan.spec, engine_args=args))
 
 
