@@ -136,6 +136,13 @@ def test_ray_accepts_the_rayservice_configuration() -> None:
     assert spec["rayClusterConfig"]["rayVersion"] == metadata.version("ray")
 
 
+def test_the_ray_head_has_its_own_memory_limit() -> None:
+    cluster = named(objects_of("rayservice"), "RayService")["router"]["spec"]["rayClusterConfig"]
+    groups = (cluster["headGroupSpec"], *cluster["workerGroupSpecs"])
+    limits = [group["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"] for group in groups]
+    assert limits == ["5Gi", "2Gi"]
+
+
 def test_every_referenced_metric_is_exported_by_its_component() -> None:
     objects = [obj for example in helm.EXAMPLES for obj in objects_of(example)]
     for kind in ("HorizontalPodAutoscaler", "ScaledObject", "PrometheusRule"):
@@ -378,6 +385,7 @@ PREREQUISITES |= {
     "router.auditAnchorsClaim": ("router.auditClaim", "log"),
     "router.auditAccessMode": ("router.auditClaim", "log"),
     "router.ray.redisAddress": ("router.mode", "rayservice"),
+    "router.ray.headResources": ("router.mode", "rayservice"),
     "router.ray.protectHead": ("router.mode", "rayservice"),
     "router.ray.redisSecret": ("router", {"mode": "rayservice", "ray": {"redisAddress": "redis:6379"}}),
 }
@@ -392,6 +400,7 @@ ALTERNATIVES: Object = {
     "device": "example.com/other", "prometheusUrl": "http://other", "otlpEndpoint": "http://other",
     "strategy": {"type": "Recreate"}, "resources": {"requests": {"cpu": "300m"}}, "replicas": 3, "max": 5,
     "affinity": {"nodeAffinity": {"name": "other"}}, "checkpoint": "/other",
+    "headResources": {"requests": {"cpu": "300m"}},
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -177,6 +177,8 @@ class Ray(Group):
     """Secret with that Redis's password under the key `password`."""
     protect_head: bool = True
     """Without `redisAddress`, refuse to evict the head. This blocks a drain of its node."""
+    head_resources: Native = resources("1", "5Gi")
+    """Container resources of the head, which runs Ray's control plane and dashboard."""
 
 
 class Router(Pods):

@@ -155,6 +155,8 @@ router:
     redisSecret: ""
     # Without `redisAddress`, refuse to evict the head. This blocks a drain of its node.
     protectHead: true
+    # Container resources of the head, which runs Ray's control plane and dashboard.
+    headResources: {"requests": {"cpu": "1", "memory": "5Gi"}, "limits": {"memory": "5Gi"}}
   # Container resources.
   resources: {"requests": {"cpu": "1", "memory": "2Gi"}, "limits": {"memory": "2Gi"}}
   # Maximum time an upgraded router waits for the verifiers' rollout, so that old routers outlive old verifiers.

@@ -38,7 +38,7 @@ effect, with which a release may be running.
 - paths: '{{ $pool }}\.drafter\.checkpoint'
   pattern: '({{ $model }})?'
   expected: a folder such as /models/eagle3
-- paths: '{{ $pods }}\.resources\.(requests|limits)\..+'
+- paths: '({{ $pods }}\.resources|router\.ray\.headResources)\.(requests|limits)\..+'
   pattern: ' *\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+|[numkMGTPE]|[KMGTPE]i)? *'
   expected: a quantity such as 2, 500m or 6Gi
 - paths: '{{ $pods }}\.strategy\.type'

@@ -9,13 +9,15 @@
 {{ divf (include "paceline.quantity" (. | default 0)) 1048576 | int }}
 {{- end }}
 
-{{/* Fails if a limit is below its request, which the API server would refuse. Takes a list of a field and its resources. */}}
+{{/* Fails if a limit is below its request, which the API server would refuse. Takes a list of a field and its resources.
+The field ends in Resources, or else is their parent. */}}
 {{- define "paceline.resources.check" -}}
 {{- $resources := last . | default dict -}}
+{{- $field := hasSuffix "Resources" (first .) | ternary (first .) (printf "%s.resources" (first .)) -}}
 {{- range $name, $limit := $resources.limits -}}
   {{- $request := get ($resources.requests | default dict) $name | default 0 -}}
   {{- if and $limit (lt (include "paceline.quantity" $limit | float64) (include "paceline.quantity" $request | float64)) -}}
-    {{- fail (printf "%s.resources.limits.%s: expected at least the request, %v; got %v; set both" (first $) $name $request $limit) -}}
+    {{- fail (printf "%s.limits.%s: expected at least the request, %v; got %v; set both" $field $name $request $limit) -}}
   {{- end -}}
 {{- end -}}
 {{- end }}

@@ -198,7 +198,10 @@ spec:
           containers:
             - name: head
               {{- include "paceline.container" . | nindent 14 }}
-              resources: {{ toJson .values.resources }}
+              {{- /* With --reuse-values, an older release's values lack the key. */}}
+              {{- $resources := .values.ray.headResources | default .values.resources }}
+              {{- include "paceline.resources.check" (list "router.ray.headResources" $resources) }}
+              resources: {{ toJson $resources }}
               env:
                 - {name: HOME, value: /tmp}
               volumeMounts:
