@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Generic, TypeVar
 
+_STALL_S = 0.25
+
 T = TypeVar("T")
 Write = Callable[[T], Awaitable[None]]
 
@@ -61,6 +63,9 @@ class _Stream(Generic[T]):
     async def _ping_when_due(self) -> None:
         while True:
             await asyncio.sleep(self._due_at - self._loop.time())
+            if self._loop.time() > self._due_at + _STALL_S:
+                # The process stood still. A ping sends the status, so a refusal that fell due meanwhile goes first.
+                await asyncio.sleep(_STALL_S)
             async with self.ping_lock:
                 if self._loop.time() < self._due_at:
                     continue

@@ -78,19 +78,24 @@ def check_calls(calls: Sequence[Call], faults: Sequence[FaultSpan] = ()) -> bool
     failures = defaultdict[str, list[Call]](list)
     for call in _with(Outcome.FAILED, calls):
         failures[re.sub(r"\w*\d\w*", "", call.detail)].append(call)  # without ids and numbers
-    examples = (f"{len(group)} like {group[0]}" for group in failures.values())
+    examples = (f"{len(group)} like {group[0]}, during {_met_by(group, faults)}" for group in failures.values())
     met = check_none("kind of failure, wrong text or unclear refusal", examples)
-    unexplained = (
-        call
-        for call in _with(Outcome.INTERRUPTED, calls)
-        if not any(call.started_at < fault.ended_at and call.ended_at > fault.started_at for fault in faults)
-    )
+    unexplained = (call for call in _with(Outcome.INTERRUPTED, calls) if not _met_by([call], faults))
     met &= check_none("call interrupted without a fault", unexplained)
     return stats.bars({f"{what}: {count}": count > 0 for what, count in _coverage(calls).items()}) and met
 
 
 def _with(outcome: Outcome, calls: Sequence[Call]) -> list[Call]:
     return [call for call in calls if call.outcome is outcome]
+
+
+def _met_by(calls: Sequence[Call], faults: Sequence[FaultSpan]) -> list[str]:
+    """Return the names of the faults that overlap one of the calls."""
+    return [
+        fault.name
+        for fault in faults
+        if any(call.started_at < fault.ended_at and call.ended_at > fault.started_at for call in calls)
+    ]
 
 
 def _coverage(calls: Sequence[Call]) -> dict[str, int]:

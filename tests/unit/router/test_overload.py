@@ -1,12 +1,14 @@
 """A router with a latency target whose only verifier is full, as its clients and the autoscaler see it."""
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.router.http.app import http_app
+from paceline.router.keep_alive import keeping_alive
 from paceline.router.metrics import RouterMetrics
 from paceline.router.tenants.auth import OPEN
 from paceline.scaling.autoscaler.scraping import ActivityTracker
@@ -75,3 +77,17 @@ async def test_a_new_request_takes_a_late_ones_slot_and_the_autoscaler_counts_bo
 def test_by_default_no_keep_alive_precedes_a_refusal(settings, seconds):
     in_replica = RouterConfig(**RouterConfig(**settings).model_dump())  # it receives every field
     assert in_replica.http_keep_alive_s == seconds
+
+
+async def test_after_a_stall_a_refusal_precedes_the_keep_alive():
+    pings = []
+
+    async def ping():
+        pings.append("ping")
+
+    async with keeping_alive(None, ping, 0.01):
+        time.sleep(0.3)  # noqa: ASYNC251  # as if the process were stopped
+        for _ in range(20):  # a refusal takes a few turns of the loop to end its stream
+            await asyncio.sleep(0)
+        assert not pings
+        await until(lambda: pings)

@@ -12,6 +12,7 @@ from paceline.placement.fair_queue import FairQueue
 from paceline.placement.load import VerifierLoad
 from paceline.placement.ticket import Ticket
 from paceline.router.rounds.counters import QueueTotals
+from paceline.router.rounds.leasing import Leasing
 from paceline.router.rounds.sessions.session import Session
 from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
@@ -20,17 +21,21 @@ from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 
 POLL_S = 0.05  # room also appears without a message, as during a long prefill
+OPEN_GRACE_S = 4.0  # past the queue timeout, for a verifier to open a session; HTTP's first keep-alive comes after 5 s
 
 Start = Callable[[Session, float, str], None]  # the last argument is a verifier's address, or empty for any
 
 
 class Holding:
-    def __init__(self, state: RoundsState, queue: FairQueue, verifiers: VerifierPlacement, start: Start) -> None:
+    def __init__(
+        self, state: RoundsState, queue: FairQueue, leases: Leasing, verifiers: VerifierPlacement, start: Start
+    ) -> None:
         self.tickets: dict[str, Ticket] = {}  # by session id
         self.sessions: dict[Ticket, Session] = {}
         self.totals: dict[tuple[str, str], QueueTotals] = {}
         self._state = state
         self._queue = queue
+        self._leases = leases
         self._verifiers = verifiers
         self._start = start
         self._served_at: dict[str, float] = {}  # when each model was last seen with a verifier
@@ -83,7 +88,17 @@ class Holding:
         loads = [verifier.load for verifier in verifiers if verifier.serving and verifier.has_capacity]
         for ticket, verifier in self._queue.take_startable(model, loads, partial(self._candidates, now), now):
             self._count(model, "placed", ticket)
-            self._start(self.remove(self.sessions[ticket].session_id), now, verifier.address)
+            session_id = self.sessions[ticket].session_id
+            self._start(self.remove(session_id), now, verifier.address)
+            is_unopened = partial(self._is_unopened, session_id, ticket)
+            self._state.schedule(ticket.timeout_at + OPEN_GRACE_S, partial(self._give_up, session_id), is_unopened)
+
+    def _is_unopened(self, session_id: str, ticket: Ticket) -> bool:
+        session = self._state.sessions.get(session_id)
+        return session is not None and session.ticket is ticket and not (session.started or ticket.has_begun)
+
+    def _give_up(self, session_id: str, now: float) -> None:
+        self._leases.fail(self._state.sessions[session_id], self._queue.targets.refusal())
 
     def _poll(self, now: float) -> None:
         workers = self._state.workers
@@ -94,7 +109,7 @@ class Holding:
             if now >= session.deadline.expiry(session.times.advanced_at):
                 self._queue.refuse(ticket, session.deadline.error(now))
             elif now >= (served_at := self._served_at[session.model.model_id]) + self._state.policy.grace_s:
-                session.attempts.mark_unplaced(served_at)
+                session.attempts.begin_grace(served_at)
                 self._start(self.remove(session.session_id), now, "")  # it fails, so that a route can fall back
         for model in self._served_at:
             self._start_on(model, workers.serving(model), now)

@@ -83,7 +83,7 @@ class Rounds:
         )
         self._holding: Holding | None = None
         if queue is not None and queue.has_targets:
-            self._holding = Holding(state, queue, self._verifiers, self._start_session)
+            self._holding = Holding(state, queue, self._leases, self._verifiers, self._start_session)
 
     def queue_totals(self) -> tuple[QueueTotals, ...]:
         return tuple(self._holding.totals.values()) if self._holding else ()

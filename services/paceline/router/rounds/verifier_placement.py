@@ -17,6 +17,7 @@ reopened.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from functools import partial
 
@@ -254,11 +255,17 @@ class VerifierPlacement:
         ticket = session.ticket
         running = session.started or (session.spec.lease_epoch > 0 if ticket is None else ticket.has_begun)
         error = session.attempts.error
-        grace_ends_at = session.attempts.mark_unplaced(now) + self._state.policy.grace_s
+        if not model_is_up and isinstance(error, Overloaded):  # that verifier has gone since
+            error = None
         may_queue = ticket is not None and not ticket.is_overdue(now)  # other routers may have filled its verifier
         waits_for_capacity = model_is_up and (running or (may_queue and isinstance(error, Overloaded)))
+        if waits_for_capacity:  # this time must not use up the grace period of a later outage
+            session.attempts.end_grace()
+        grace_ends_at = (
+            math.inf if waits_for_capacity else session.attempts.begin_grace(now) + self._state.policy.grace_s
+        )
         fail_fast = not (running or waits_for_capacity) and (error is None or isinstance(error, Overloaded))
-        if fail_fast or (not waits_for_capacity and now >= grace_ends_at):
+        if fail_fast or now >= grace_ends_at:
             if error is not None and is_draining_refusal(error):  # as after its announcement, which may come later
                 error = Unavailable(DRAINING)
             condition = "has free capacity" if model_is_up else "is up"

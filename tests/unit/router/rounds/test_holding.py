@@ -93,6 +93,22 @@ def test_a_resume_waits_one_grace_period_for_a_verifier(router, commands, expect
     assert expected in said(router, *commands)
 
 
+@pytest.mark.parametrize(("commands", "is_refused"), [([], True), (["opened held"], False)])
+def test_a_verifier_that_does_not_answer_cannot_keep_a_request_beyond_the_timeout(router, commands, is_refused):
+    assert "held: Over" not in said(router, "verdict first 4 end", "wait 3.5", *commands)
+    assert ("held: Overloaded" in said(router, "heartbeat v", "wait 3.6")) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"), [(["verifier v"], "open resumed on v"), (["wait 3"], "resumed: Unavailable")]
+)
+def test_waiting_for_capacity_does_not_use_up_the_grace_period(router, commands, expected):
+    said(router, "cancel held", "submit resumed epoch=2 proven=1", "verdict first 4 end", "refused resumed full")
+    said(router, "wait 2", "refused resumed full", "lost v")
+    assert "resumed:" not in said(router, "wait 0.5")
+    assert expected in said(router, *commands)
+
+
 def test_a_session_replaces_a_held_one_with_its_id(router):
     assert said(router, "wait 2", "submit held", "wait 2") == ""
     assert router.queue.num_waiting == 1

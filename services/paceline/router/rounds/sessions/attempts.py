@@ -35,11 +35,14 @@ class Attempts:
         self._num_retries[side] = earlier + 1
         return earlier
 
-    def mark_unplaced(self, now: float) -> float:
-        """Record that no verifier has room, and return since when that is so."""
+    def begin_grace(self, now: float) -> float:
+        """Record that no verifier can run it, and return since when that is so."""
         if self._unplaced_since is None:
             self._unplaced_since = now
         return self._unplaced_since
+
+    def end_grace(self) -> None:
+        self._unplaced_since = None
 
     def postpone_migration(self, until: float) -> None:
         self.next_migration_at = until
@@ -48,7 +51,7 @@ class Attempts:
         self._num_retries.pop(side, None)
         if side is Side.VERIFIER:
             self.error = None
-            self._unplaced_since = None
+            self.end_grace()
 
     def on_commit(self) -> None:
         self.num_reopens = 0
