@@ -107,8 +107,9 @@ class Caller:
         return call
 
     def _judge(self, call: Call) -> None:
-        if call.model == ROUTE and _FIRST_TOKEN_TIMEOUT in call.detail and not any(call.texts.values()):
-            call.outcome = Outcome.TIMED_OUT
+        if call.model == ROUTE and _FIRST_TOKEN_TIMEOUT in call.detail:
+            # After another choice's output, only a fault of both models can cause this.
+            call.outcome = Outcome.INTERRUPTED if any(call.texts.values()) else Outcome.TIMED_OUT
         if call.outcome is Outcome.REFUSED and any(call.texts.values()):
             call.outcome, call.detail = Outcome.FAILED, f"refused after some output: {call.detail}"
         expected = {choice: self.expected[choice] for choice in range(call.num_choices)}

@@ -184,6 +184,16 @@ async def test_a_fallback_is_refused_at_the_queue_timeout(tmp_path, fault, statu
         assert totals["small", "offered"] > totals["small", "placed"] == 1
 
 
+async def test_a_timeout_in_the_queue_gives_way_to_the_fallbacks_error(tmp_path):
+    async with kit.verifiers() as (big, small):
+        big.script.overloaded = True
+        route = kit.WITH_FALLBACK | {"first_token_timeout_s": 0.1}
+        async with kit.router(tmp_path, (big, small), route, target_ttft_ms=1000) as served:
+            await small.kill()
+            await until(lambda: "small" not in kit.models_up(served))
+            assert (await kit.complete(served)).status_code == 503
+
+
 @WAITS
 @pytest.mark.parametrize("is_served", [True, False])
 async def test_metrics_responses_and_traces_agree_on_the_queue_time(max_sessions, is_served):

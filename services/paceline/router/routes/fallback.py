@@ -89,8 +89,9 @@ async def generate_with_fallbacks(
                 elif reason not in route.fallback_on:
                     raise
                 assert reason is not None
-                if first_error is None or (isinstance(first_error, _NeverStarted) and isinstance(error, Overloaded)):
-                    first_error = error  # if all models are full, the client learns when to retry
+                lacks_capacity = isinstance(error, Overloaded | Unavailable)
+                if first_error is None or (isinstance(first_error, _NeverStarted) and lacks_capacity):
+                    first_error = error  # unlike a timeout, this tells the client to retry
                 choice = replace(choice, failed=(*choice.failed, FailedModel(model, reason)))
                 continue
             for event in first_events:
