@@ -34,7 +34,11 @@ QUEUED_S = 0.4  # the time after which an impatient client acts; a free verifier
 
 _RETRY_AFTER_KEY = "paceline-retry-after-ms"
 _FIRST_TOKEN_TIMEOUT = f"no token was generated within {FIRST_TOKEN_TIMEOUT_S:g} s"
-_INTERRUPTIONS = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)  # the latter: by a retry
+_INTERRUPTIONS = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.CANCELLED,  # gRPC's answer to a call that meets its server's shutdown; the SDK retries it
+    grpc.StatusCode.FAILED_PRECONDITION,  # by a retry
+)
 
 
 class Outcome(Enum):
