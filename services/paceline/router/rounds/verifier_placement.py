@@ -47,6 +47,11 @@ from paceline.types.workers import Side, VerifierInfo
 
 MAX_REOPENS = 8  # a session fails after this many reopens without a committed token
 MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this many verifiers
+BEGUN_RETRY_S = 0.2  # after a longer backoff, newer requests would take every place that other routers free
+
+
+def _has_begun(session: Session) -> bool:
+    return session.ticket is not None and (session.started or session.ticket.has_begun)
 
 
 class VerifierPlacement:
@@ -183,9 +188,15 @@ class VerifierPlacement:
             self.open_on(verifier, session, now)
 
     def place_waiting(self, now: float) -> None:
-        """Give free capacity to running sessions at once. Those that a verifier refused keep backing off."""
+        """Give free capacity to running sessions at once.
+
+        Of those that a verifier refused, only one whose response has begun is tried. The others keep backing off.
+        """
+        may_retry = True
         for session in list(self._state.unplaced.values()):
-            if not isinstance(session.attempts.error, Overloaded) and self.candidates(session, now):
+            was_refused = isinstance(session.attempts.error, Overloaded)
+            if (not was_refused or (may_retry and _has_begun(session))) and self.candidates(session, now):
+                may_retry &= not was_refused
                 self.place(session, now)
 
     def open_on(self, verifier: KnownVerifier, session: Session, now: float) -> None:
@@ -276,6 +287,8 @@ class VerifierPlacement:
         session.attempts.refused_by.clear()
         self._state.unplaced[session.session_id] = session
         retry_at = now + self._leases.backoff_s(session.attempts.count_retry(Side.VERIFIER))
+        if _has_begun(session):
+            retry_at = min(retry_at, now + BEGUN_RETRY_S)
         if not model_is_up:
             retry_at = min(retry_at, grace_ends_at)
         self._leases.schedule_placement(session, Side.VERIFIER, retry_at, self.place)

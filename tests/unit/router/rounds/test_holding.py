@@ -109,6 +109,18 @@ def test_waiting_for_capacity_does_not_use_up_the_grace_period(router, commands,
     assert expected in said(router, *commands)
 
 
+def test_a_begun_response_that_was_refused_gets_the_next_free_place(router):
+    said(router, "submit resumed epoch=2 proven=1", "verdict first 4 end", "refused resumed full")
+    assert "open resumed on v" in said(router, "step v")
+    assert router.queue.num_waiting == 1
+
+
+def test_a_begun_response_does_not_back_off_behind_newer_requests(router):
+    said(router, "cancel held", "submit resumed epoch=2 proven=1", "verdict first 4 end")
+    for _ in range(8):
+        assert "open resumed on v" in said(router, "refused resumed full", "wait 0.21")
+
+
 def test_a_session_replaces_a_held_one_with_its_id(router):
     assert said(router, "wait 2", "submit held", "wait 2") == ""
     assert router.queue.num_waiting == 1
