@@ -68,8 +68,8 @@ RUN uv pip list --system --format freeze | grep -E '^(vllm|torch|triton|flashinf
     && rm /tmp/pinned.txt
 ENV PACELINE_HOME=/models/paceline HF_HOME=/models/huggingface VLLM_CACHE_ROOT=/models/vllm
 # Compiled kernels stay on the volume. Under a read-only root, /tmp is a tmpfs from which no library can be loaded.
-ENV TRITON_CACHE_DIR=/models/compiled/triton TORCHINDUCTOR_CACHE_DIR=/models/compiled/inductor \
-    FLASHINFER_WORKSPACE_BASE=/models/compiled/flashinfer
+ENV TRITON_CACHE_DIR=/models/compiled/triton TORCHINDUCTOR_CACHE_DIR=/models/compiled/inductor
+ENV FLASHINFER_WORKSPACE_BASE=/models/compiled/flashinfer
 USER 10001:10001
 EXPOSE 8000
 ENTRYPOINT ["paceline", "serve", "--host", "0.0.0.0"]
