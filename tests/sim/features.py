@@ -162,7 +162,8 @@ class FeatureStream:
             return
         feeds, engine = self.target.verifier.feeds, self.target.engine
         data = None
-        if self.target.verifier.tokens(rows.session_id) is not None:
+        state = feeds._states.get(rows.session_id)  # a retry reopens the id with another feed
+        if self.target.verifier.tokens(rows.session_id) is not None and state is not None and state.feed is rows.feed:
             located = engine.locate_features(rows.session_id, rows.feed.projector, rows.start, rows.end)
             [data] = engine.read_features([located])
         feeds.finish_backfill(rows, data)
