@@ -11,7 +11,6 @@ from paceline.audit.chain import list_log_files
 from paceline.audit.reading import find_responses
 from paceline.audit.verification import verify
 from paceline.config.router import RouterConfig
-from paceline.discovery.kube import connected
 from paceline.files import completions
 from paceline.router.routes.classifier import read_classifier
 from paceline.router.tenants.budgets.file_store import SqliteCounters
@@ -21,14 +20,13 @@ from paceline.training.capture.conversations import read_conversations
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget
 
+from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.record_http import key_paths, merge_keys
-from tests.kube_api import kube_api
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.cli.test_cli_eval_gate import Cluster
 from tests.unit.provenance.kit import run
 from tests.unit.router.routes.kit import complete, router, verifiers
-from tests.unit.scaling.test_autoscaler import FakeCluster
 from tests.waiting import PATIENCE_S
 
 RELEASE = Path(__file__).parent / "formats/58cdeba"
@@ -113,13 +111,7 @@ async def test_routes(source, workspace):
 
 
 async def test_autoscaler_state(tmp_path):
-    lease = read("autoscaler-lease.json")
-    (stored,) = map(json.loads, lease["metadata"]["annotations"].values())
-    async with kube_api(tmp_path) as api, connected() as kube:
-        api.put("leases", lease)
-        cluster = FakeCluster(api, kube)
-        cluster.now = stored["time"]
-        await cluster.scaler.run_once()
+    async with autoscaler_with(read("autoscaler-lease.json"), tmp_path) as (cluster, stored):
         saved = json.loads(cluster.scaler.saved_state())
         assert saved.pop("totals").items() >= stored.pop("totals").items()
         assert saved.items() >= stored.items()

@@ -10,19 +10,17 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.discovery.kube import connected
 from paceline.engine import numerics
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from transformers import AutoConfig
 
 from tests.acceptance.sdk.wheels import SDK, build_wheel
+from tests.compat.autoscaler_state import autoscaler_with
 from tests.compat.test_formats_cc9e22e import assert_keeps
 from tests.congruence.engine_tiny import tiny_model
 from tests.congruence.test_sliding_windows import answer, trimmed, untrimmed_output
-from tests.kube_api import kube_api
 from tests.unit.prefix_cache.test_cache_tiers import DictStore
-from tests.unit.scaling.test_autoscaler import FakeCluster
 
 RELEASE = Path(__file__).parent / "formats/7b9ca38"
 EXPECTED = json.loads((RELEASE / "expected.json").read_text())
@@ -49,12 +47,7 @@ async def test_a_request_continues_from_a_stored_window(family, length, cached, 
 
 async def test_the_autoscaler_continues_with_the_stored_load_and_start_times(tmp_path):
     lease = json.loads((RELEASE / "autoscaler-lease.json").read_text())
-    (stored,) = map(json.loads, lease["metadata"]["annotations"].values())
-    async with kube_api(tmp_path) as api, connected() as kube:
-        api.put("leases", lease)
-        cluster = FakeCluster(api, kube)
-        cluster.now = stored["time"]
-        await cluster.scaler.run_once()
+    async with autoscaler_with(lease, tmp_path) as (cluster, stored):
         assert_keeps(json.loads(cluster.scaler.saved_state()), stored)
         await cluster.run(30)
     _, decision = cluster.decisions[-1]

@@ -95,7 +95,7 @@ class Holding:
 
     def _is_unopened(self, session_id: str, ticket: Ticket) -> bool:
         session = self._state.sessions.get(session_id)
-        return session is not None and session.ticket is ticket and not (session.started or ticket.has_begun)
+        return session is not None and session.ticket is ticket and not session.has_begun
 
     def _give_up(self, session_id: str, now: float) -> None:
         self._leases.fail(self._state.sessions[session_id], self._queue.targets.refusal())

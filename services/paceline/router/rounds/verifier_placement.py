@@ -50,8 +50,8 @@ MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this
 BEGUN_RETRY_S = 0.2  # after a longer backoff, newer requests would take every place that other routers free
 
 
-def _has_begun(session: Session) -> bool:
-    return session.ticket is not None and (session.started or session.ticket.has_begun)
+def _precedes_the_queue(session: Session) -> bool:
+    return session.ticket is not None and session.has_begun
 
 
 class VerifierPlacement:
@@ -195,7 +195,7 @@ class VerifierPlacement:
         may_retry = True
         for session in list(self._state.unplaced.values()):
             was_refused = isinstance(session.attempts.error, Overloaded)
-            if (not was_refused or (may_retry and _has_begun(session))) and self.candidates(session, now):
+            if (not was_refused or (may_retry and _precedes_the_queue(session))) and self.candidates(session, now):
                 may_retry &= not was_refused
                 self.place(session, now)
 
@@ -264,7 +264,7 @@ class VerifierPlacement:
         model_id, options = session.model.model_id, session.required_options
         model_is_up = self._state.workers.serves(model_id, options)
         ticket = session.ticket
-        running = session.started or (session.spec.lease_epoch > 0 if ticket is None else ticket.has_begun)
+        running = session.has_begun
         error = session.attempts.error
         if not model_is_up and isinstance(error, Overloaded):  # that verifier has gone since
             error = None
@@ -287,7 +287,7 @@ class VerifierPlacement:
         session.attempts.refused_by.clear()
         self._state.unplaced[session.session_id] = session
         retry_at = now + self._leases.backoff_s(session.attempts.count_retry(Side.VERIFIER))
-        if _has_begun(session):
+        if _precedes_the_queue(session):
             retry_at = min(retry_at, now + BEGUN_RETRY_S)
         if not model_is_up:
             retry_at = min(retry_at, grace_ends_at)

@@ -137,6 +137,11 @@ class Session:
         return len(self.tokens) - len(self.spec.prompt)
 
     @property
+    def has_begun(self) -> bool:
+        """Whether refusing it would waste its response. A ticket knows more: the other choices, and the receipts."""
+        return self.started or (self.spec.lease_epoch > 0 if self.ticket is None else self.ticket.has_begun)
+
+    @property
     def deadline(self) -> Deadline:
         return Deadline(self.spec.deadline, self.spec.progress_timeout_s)
 
