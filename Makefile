@@ -8,6 +8,8 @@ STAMP := $(VENV)/.installed
 PIP_INSTALL := $(BIN)/python -m pip install --no-compile -c constraints.txt
 # The releases that `make vllm` tests, each in an environment of its own. The other targets use the first.
 VLLM := 0.35.0 0.36.0
+# What a release needs in an older version than .venv has.
+VLLM_PINS_0.35.0 := transformers==5.25.1
 VLLM_STAMPS := $(VLLM:%=.venv-vllm-%/.installed)
 VLLM_STAMP := $(firstword $(VLLM_STAMPS))
 vllm_python = PACELINE_TRY_VLLM=$(1) .venv-vllm-$(1)/bin/python
@@ -61,11 +63,13 @@ NEEDS_sdk := .tools/grpcurl .tools/node
 NEEDS_start := bench-extra
 NEEDS_traces := .tools/jaeger demo-model
 NEEDS_vllm_pace := $(VLLM_STAMP)
+NEEDS_vllm_runner := $(VLLM_STAMP)
 NEEDS_wheel := demo-model
 # Without its downloaded kernels, FlashInfer compiles them, for which it looks for ninja on PATH.
 RUNNER_gpu := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench
 RUNNER_interchange := PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench
 RUNNER_vllm_pace := $(VLLM_PYTHON) -m tests.vllm.on_cpu
+RUNNER_vllm_runner := $(RUNNER_vllm_pace)
 OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
 OPTIONS_vocabularies := $(FOLDER)
 
@@ -288,7 +292,7 @@ gpu-environment:
 $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
-	  vllm==$* -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
+	  vllm==$* $(VLLM_PINS_$*) -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
 	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
 	touch $@
 
@@ -338,6 +342,9 @@ interchange:
 
 vllm-bench:
 	$(MAKE) bench NAME=vllm_pace
+
+vllm-runner:
+	$(MAKE) bench NAME=vllm_runner
 
 vocabularies:
 	$(MAKE) bench NAME=vocabularies

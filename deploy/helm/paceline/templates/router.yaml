@@ -174,7 +174,7 @@ spec:
             graceful_shutdown_timeout_s: {{ add .values.drainSeconds 5 }}
             user_config: {{- toYaml .config | nindent 14 }}
   rayClusterConfig:
-    rayVersion: 2.60.0
+    rayVersion: 2.61.0
     authOptions: {mode: token}
     {{- with .values.ray.redisAddress }}
     gcsFaultToleranceOptions:
