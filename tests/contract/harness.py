@@ -8,8 +8,9 @@ from paceline.types.messages import Resync, SessionOpen
 from paceline.types.params import SamplingParams
 from paceline.verifier.assembly import build_grammar_compiler, build_verifier
 
+from tests.unit.verifier.round_engine_kit import run_step
 from tests.unit.verifier.verifier_kit import task
-from tests.vllm.kit import TINY, K, reference_tokens, save_tiny
+from tests.vllm.kit import TINY, K, grammar_state, reference_tokens, save_tiny
 
 CONTEXT = 192
 KV_TOKENS = 512
@@ -76,13 +77,13 @@ class Harness:
         sampling = replace(sampling, max_tokens=min(sampling.max_tokens, CONTEXT - len(prompt)))
         return reference_tokens(self.model, prompt, sampling, choice=choice, grammar=grammar)
 
-    def open(self, prompt, sampling, *, num_committed=0, expected=None, grammar=None, **fields):
+    def open(self, prompt, sampling, *, num_committed=0, expected=None, **fields):
         """``num_committed`` of the expected tokens were committed by another verifier."""
         expected = self.expected(prompt, sampling, fields.get("choice", 0)) if expected is None else expected
         committed = tuple(expected[:num_committed])
         name = f"s{len(self.sessions)}"
         opening = SessionOpen(name, 1, "r1", (*prompt, *committed), len(prompt), sampling, **fields)
-        grammar = grammar or (sampling.grammar and self.grammars.state(sampling.grammar, committed))
+        grammar = sampling.grammar and grammar_state(self.grammars, sampling.grammar, committed)
         self.verifier.open(opening, self.now, grammar)
         session = self.sessions[name] = Session(opening, expected[num_committed:])
         return session
@@ -96,15 +97,11 @@ class Harness:
 
     def step(self, meanwhile=lambda: None):
         """Run a step if there is one. ``meanwhile`` is called while it runs."""
-        plan = self.verifier.plan(self.now)
-        if plan is None:
-            return
-        result = self.engine.step(plan)
-        meanwhile()
-        for item in self.verifier.complete(plan, result, self.now).results:
+        results, report = run_step(self.verifier, self.engine, self.now, meanwhile)
+        for item in results:
             self._receive(item)
-        self.reports.append(self.verifier.report(plan, result.duration_s))
-        self.verifier.check_integrity()
+        if report is not None:
+            self.reports.append(report)
 
     def round(self, session, drafts=()):
         self.submit(session, drafts)

@@ -13,7 +13,7 @@ from paceline.types.params import Grammar, GrammarKind, VerificationMode
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 
 from tests.contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, params, random_prompt
-from tests.vllm.kit import K
+from tests.vllm.kit import FAILING_GRAMMAR, K
 
 SEEDED = {"temperature": 0.9, "seed": 2**63 + 7}
 DIGITS = Grammar(GrammarKind.REGEX, "[0-9]{4}-[a-f]{30}")
@@ -32,17 +32,6 @@ def assert_acceptance_as_predicted(session, *, may_skip_drafts=False):
         assert len(verdict.tokens) == len(correct) + 1
         position += len(verdict.tokens)
     assert session.tokens == session.expected
-
-
-class FailingGrammar:
-    def allowed(self, following):
-        raise RuntimeError("the matcher broke")
-
-    def num_valid_tokens(self, drafts):
-        return len(drafts)
-
-    def forced(self, following):
-        return ()
 
 
 class VerifierContract:
@@ -189,7 +178,9 @@ class VerifierContract:
         sent = session.task
         harness.step()
         assert harness.verifier.submit("r1", sent, harness.now).outcome == session.verdicts[-1]
-        assert harness.verifier.plan(harness.now) is None
+        num_steps = len(harness.reports)
+        harness.step()
+        assert len(harness.reports) == num_steps
 
     def test_prefixes_are_cached_within_a_tenant_and_salt_only(self, harness):
         prompt = random_prompt(34, 65)  # only the last token is left to compute
@@ -207,7 +198,7 @@ class VerifierContract:
         healthy, bad_drafts = (harness.open(random_prompt(35 + number), params(**SEEDED)) for number in range(2))
         impossible = params(grammar=Grammar(GrammarKind.REGEX, "[ab][ab]c[ab]"), bad_words=((ord("c"),),))
         dead_end = harness.open(random_prompt(37), impossible, expected=[])
-        broken = harness.open(random_prompt(38), params(), grammar=FailingGrammar())
+        broken = harness.open(random_prompt(38), params(grammar=FAILING_GRAMMAR), expected=[])
 
         def drafter(session):
             return [*session.true_drafts(1), VOCAB_SIZE, 2**32 - 1] if session is bad_drafts else session.true_drafts()

@@ -10,7 +10,7 @@ import transformers
 from paceline.config.verifier import CacheConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.round_engine import RoundBatch
+from paceline.engine.round_engine import BatchUpdate
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
 from paceline.types.messages import Verdict
@@ -20,6 +20,7 @@ from paceline.verifier.assembly import LoadedRoundEngine, build_target_tiers, bu
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 from paceline.vllm_adapter import loading
 
+from tests.unit.verifier.round_engine_kit import in_thread
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.unit.verifier.verifier_service_kit import batch
 from tests.vllm.kit import TINY, K, reference_tokens, save_tiny, verifier_config
@@ -44,7 +45,8 @@ class Target:
     def forget(self):
         """Leave the engine as another verifier's would be, except that its pages hold garbage."""
         core = self.engine.block_cache.core
-        self.engine.step(RoundBatch(0, (), list(self.engine._entries)))
+        self.engine.update(BatchUpdate(closed=list(self.engine._entries.by_id)))
+        self.engine.step()
         assert core.reset_prefix_cache(), "pages have leaked"
         core.model_executor.collective_rpc(fill_with_garbage)
 
@@ -103,26 +105,22 @@ class Client:
 async def new_verifier(target, *, progress=print, **cache):
     """A verifier that shares nothing with earlier ones but its stores."""
     target.forget()
-    engine = target.engine
     config = CacheConfig(**{"write": "through", "redis_budget_ms": 1e3 * PATIENCE_S, "folder_bytes": 1 << 27, **cache})
-    loaded = LoadedRoundEngine(engine, fake_tokenizer_files(), engine.block_cache)
-    tiers = build_target_tiers(config, loaded, progress)
-    verifier = build_verifier(verifier_config(target.folder), loaded, "inc-1")
-    service = VerifierService(
-        verifier, engine, pb.VerifierDescription(), {}, tiers=tiers, block_cache=engine.block_cache
-    )
-    server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
-    port = await server.start()
-    service.start()
-    try:
-        if config.redis:
-            await until(lambda: "discovery" not in tiers.states()[1].trouble, "Redis to be discovered")
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            yield Client(VerifierServiceStub(channel), service, tiers)
-        verifier.check_integrity()
-        assert not service.failed.is_set()
-    finally:
-        thread = service._step_loop._thread._executor
-        await service.stop()
-        await server.stop(0)
-        thread.shutdown()  # the next verifier must not use the engine before this one's last step has ended
+    with in_thread(target.engine, target.engine.block_cache) as engine:
+        loaded = LoadedRoundEngine(engine, fake_tokenizer_files())
+        tiers = build_target_tiers(config, loaded, progress)
+        verifier = build_verifier(verifier_config(target.folder), loaded, "inc-1")
+        service = VerifierService(verifier, engine, pb.VerifierDescription(), {}, tiers=tiers)
+        server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
+        port = await server.start()
+        service.start()
+        try:
+            if config.redis:
+                await until(lambda: "discovery" not in tiers.states()[1].trouble, "Redis to be discovered")
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                yield Client(VerifierServiceStub(channel), service, tiers)
+            verifier.check_integrity()
+            assert not service.failed.is_set()
+        finally:
+            await service.stop()
+            await server.stop(0)

@@ -4,13 +4,20 @@ import torch
 import transformers
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
+from paceline.engine.loader.resolver import resolve
+from paceline.engine.loader.tokenizer import served_files
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.sampler import Row, sample
+from paceline.types.params import Grammar, GrammarKind
+from paceline.verifier.assembly import LoadedRoundEngine, build_grammar_compiler
+from paceline.verifier.model_files import read_projectors
 
 from tests.congruence.engine_tiny import tiny_model
+from tests.unit.verifier.round_engine_kit import finished
 from tests.vllm.cpu_settings import CPU_ARGS
 
 K = 4
+FAILING_GRAMMAR = Grammar(GrammarKind.REGEX, "its matcher raises")
 TINY = {
     "vocab_size": VOCAB_SIZE,
     "hidden_size": 128,
@@ -39,6 +46,36 @@ def verifier_config(model, *args, max_padded_rows=None, **settings):
     """``args`` are vLLM's, and override the defaults for the CPU."""
     vllm = VllmConfig(args=(*CPU_ARGS, *args), num_speculative_tokens=K, max_padded_rows=max_padded_rows)
     return VerifierConfig(engine=TargetEngineConfig(name="vllm", model=str(model), vllm=vllm), **settings)
+
+
+class FailingGrammar:
+    def allowed(self, following):
+        raise RuntimeError("the matcher broke")
+
+    def num_valid_tokens(self, drafts):
+        return len(drafts)
+
+    def forced(self, following):
+        return ()
+
+
+def grammar_state(grammars, grammar, committed):
+    return FailingGrammar() if grammar == FAILING_GRAMMAR else grammars.state(grammar, committed)
+
+
+def load_here(config):
+    """Like ``assembly.load``, with the engine in this process. Grammars compile at once, so steps are repeatable."""
+    from paceline.vllm_adapter import loading  # the native engine's tests use this module too
+
+    def compile_grammar(request):
+        return finished(grammar_state(grammars, request.sampling.grammar, request.tokens[request.prompt_len :]))
+
+    model = resolve(config.engine.model)
+    engine = loading.start(config, model, read_projectors(config), compile_grammar=compile_grammar)
+    loading.probe(engine, lambda line: None)
+    loaded = LoadedRoundEngine(engine, served_files(model))
+    grammars = build_grammar_compiler(loaded)
+    return loaded
 
 
 @torch.inference_mode()

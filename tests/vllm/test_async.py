@@ -7,12 +7,11 @@ import pytest
 import torch
 from paceline.engine.round_engine import EngineFailed
 from paceline.engine.round_probe import runs_ahead_correctly
-from paceline.verifier.assembly import load
 
 from tests.contract.harness import Harness, params, random_prompt
 from tests.contract.suite import SEEDED
 from tests.vllm.async_suite import accepted_counts, run_on_credit
-from tests.vllm.kit import K, save_tiny, verifier_config
+from tests.vllm.kit import K, load_here, save_tiny, verifier_config
 from tests.vllm.test_models import DEEPSEEK, MAMBA2
 from tests.waiting import PATIENCE_S
 
@@ -21,7 +20,7 @@ from tests.waiting import PATIENCE_S
 def serve(folder, *args, model_config=None):
     model = save_tiny(folder, model_config)
     config = verifier_config(folder, *args)
-    loaded = load(config, lambda line: None)
+    loaded = load_here(config)
     with closing(loaded.engine):
         yield Harness(config, loaded, model)
 
@@ -42,7 +41,7 @@ def test_two_ranks_align_drafts_and_an_idle_engine_notices_a_dead_one(tmp_path):
         next(child for child in psutil.Process().children() if child not in others and "Worker" in child.name()).kill()
         assert harness.engine._rank_died.wait(PATIENCE_S)
         with pytest.raises(EngineFailed, match="has died"):
-            harness.engine.check()
+            harness.engine.step()
 
 
 def test_a_recurrent_state_follows_steps_in_flight(tmp_path):

@@ -6,10 +6,9 @@ import pytest
 import torch
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
-from paceline.engine.round_engine import Round, RoundBatch
+from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
 from paceline.types.features import Feed
 from paceline.types.messages import TokenSource
-from paceline.verifier.assembly import load
 from paceline.verifier.feeds import FeatureRange
 from torch.nn.functional import rms_norm
 
@@ -17,7 +16,7 @@ from tests.contract.harness import CONTEXT, KV_TOKENS, STEP_TOKENS, Harness, par
 from tests.contract.suite import SEEDED, VerifierContract, assert_acceptance_as_predicted
 from tests.unit.drafters.hidden_folder import demo_drafter, demo_eagle
 from tests.vllm.async_suite import AsyncScheduling
-from tests.vllm.kit import K, verifier_config
+from tests.vllm.kit import K, load_here, verifier_config
 
 pytestmark = pytest.mark.quick
 
@@ -43,7 +42,7 @@ def target(tmp_path_factory):
         max_padded_rows=2 * (K + 1),  # so that steps with and without fillers alternate
         projectors=tuple(map(str, projectors)),
     )
-    loaded = load(config, lambda line: None)
+    loaded = load_here(config)
     yield config, loaded, model
     loaded.engine.close()
 
@@ -69,10 +68,12 @@ class TestVllmEngine(VerifierContract, AsyncScheduling):
     def test_the_engine_itself_keeps_an_invalid_draft_from_the_model(self, harness):
         session = harness.open(random_prompt(41), params())
         tokens = list(session.opening.tokens)
-        for drafts in ((), (session.expected[1], VOCAB_SIZE, 3), (-1,)):
-            [result] = harness.engine.step(RoundBatch(0, [Round(-1, session.opening, tokens, drafts)])).results
-            tokens += result.tokens
-        harness.engine.step(RoundBatch(0, [], closed=[-1]))
+        harness.engine.update(BatchUpdate(added=[NewRequest(-1, tokens, len(tokens), session.opening.sampling)]))
+        for number, drafts in enumerate(((), (session.expected[1], VOCAB_SIZE, 3), (-1,)), 1):
+            harness.engine.update(BatchUpdate(grants=[Grant(-1, number, position=len(tokens), drafts=drafts)]))
+            [sampled] = harness.engine.step().tokens
+            tokens += sampled
+        harness.engine.update(BatchUpdate(closed=[-1]))
         assert tokens[len(session.opening.tokens) :] == session.expected[:4]
 
     def test_context_features_equal_transformers_hidden_states_also_after_a_cached_prefix(self, target, harness):

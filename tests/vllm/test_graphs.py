@@ -17,6 +17,7 @@ from paceline.vllm_adapter import arguments, loading
 from paceline.vllm_adapter.widths import captured_widths
 from vllm.v1.outputs import ModelRunnerOutput
 
+from tests.unit.verifier.round_engine_kit import run_step, send_update
 from tests.unit.verifier.verifier_kit import Words, opening, task
 from tests.vllm.cpu_settings import CPU_ARGS
 from tests.vllm.graphs import gets_full_graph, h100_dispatcher
@@ -89,10 +90,10 @@ def record(engine, num_requests, credit, draft_share):
                 verifier.receive_trees("r1", Trees.of([TreeUpdate(source.session_id, 1, round_id, tree)]), 0)
             else:
                 verifier.submit("r1", replace(sent, proposal=proposal, trimmable=True, credit=credit), 0)
-        plan = verifier.plan(0)
-        verifier.complete(plan, replace(engine.step(plan), duration_s=0.0), 0)
+        send_update(verifier, engine)
+        verifier.complete(replace(engine.step(), duration_s=0.0), 0)
     assert verifier.drop_router("r1") == num_requests
-    engine.step(verifier.plan(0))
+    run_step(verifier, engine)
     return executor.decodes
 
 

@@ -5,14 +5,13 @@ from collections import Counter
 import pytest
 from paceline.types.messages import GRAMMAR, HEAD
 from paceline.types.params import Grammar, GrammarKind
-from paceline.verifier.assembly import load
 from paceline.vllm_adapter.widths import captured_batch_sizes
 
 from tests.contract.harness import CONTEXT, MAX_STEPS, STEP_TOKENS, Harness, params, random_prompt
 from tests.vllm.async_suite import offer, send_tree
 from tests.vllm.graphs import gets_full_graph, head_dispatchers
 from tests.vllm.head_kit import save_dspark, save_eagle3, save_mtp
-from tests.vllm.kit import K, verifier_config
+from tests.vllm.kit import K, load_here, verifier_config
 
 pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # imported for vLLM's heads
 
@@ -40,7 +39,7 @@ def target(head):
         f"--max-num-batched-tokens={step_tokens}",
         max_padded_rows=2 * (K + 1),
     )
-    loaded = load(config, lambda line: None)
+    loaded = load_here(config)
     yield config, loaded, head.target
     loaded.engine.close()
 

@@ -3,7 +3,7 @@
 import json
 import random
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 
 import psutil
@@ -12,7 +12,7 @@ import transformers
 from paceline.engine import round_probe
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.loader.resolver import LocalModel
-from paceline.engine.round_engine import Round, RoundBatch
+from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SamplingParams
 from paceline.vllm_adapter import loading
@@ -86,12 +86,19 @@ class Session:
     tokens: list[int]
     script: list[str | None]
     request_id: int = field(default_factory=lambda: next(request_ids))
+    num_outputs: int = 0
+    spare: list[int] = field(default_factory=list)  # tokens after an accepted filler, which serve the next rounds
 
-    def next_round(self):
+    def new_request(self):
+        return NewRequest(
+            self.request_id, self.tokens, len(self.tokens), replace(self.opening.sampling, ignore_eos=True)
+        )
+
+    def next_grant(self):
         marks = self.script[0] if self.is_prefilled else ""
         correct = self.expected[len(self.tokens) :]
         drafts = [(token + (mark == "x")) % VOCAB_SIZE for token, mark in zip(correct, marks, strict=False)]
-        return Round(self.request_id, self.opening, tuple(self.tokens), drafts)
+        return Grant(self.request_id, self.num_outputs + 1, position=len(self.tokens), drafts=tuple(drafts))
 
     @property
     def is_prefilled(self):
@@ -101,14 +108,14 @@ class Session:
     def is_held(self):
         return self.is_prefilled and self.script[0] is HOLD
 
-    def commit(self, result):
-        assert result.error is None
-        if result.tokens:
-            marks = self.script.pop(0) if self.is_prefilled else ""
-            num_accepted = len(marks.partition("x")[0])
-            assert result.num_drafts == len(marks)
-            assert list(result.tokens) == self.expected[len(self.tokens) :][: num_accepted + 1]
-            self.tokens += result.tokens
+    def commit(self, tokens, width):
+        marks = self.script.pop(0) if self.is_prefilled else ""
+        num_tokens = len(marks.partition("x")[0]) + 1
+        assert width >= len(marks)
+        assert list(tokens[:num_tokens]) == self.expected[len(self.tokens) :][:num_tokens]
+        self.tokens += tokens[:num_tokens]
+        self.spare = list(tokens[num_tokens:])
+        assert not self.spare or tokens[num_tokens - 1] == FILLER
 
 
 def open_session(model, prompt, script, temperature, filler_bias=-100.0):
@@ -130,16 +137,27 @@ def random_prompt(length):
 
 def run(engine, sessions):
     """Follow the sessions' scripts. One session joins per step, so that prefills share steps with verifications."""
+    by_id = {session.request_id: session for session in sessions}
+    engine.update(BatchUpdate(added=[session.new_request() for session in sessions]))
     for step_id in range(64):
-        started = [session for session in sessions[: step_id + 1] if session.script]
-        running = [session for session in started if not session.is_held]
-        for session in started:
+        grants = []
+        for session in [session for session in sessions[: step_id + 1] if session.script]:
             if session.is_held:
                 session.script.pop(0)
-        for result in engine.step(RoundBatch(step_id, [session.next_round() for session in running])).results:
-            running[result.round_index].commit(result)
+            elif session.spare:
+                session.commit(session.spare, 0)
+            else:
+                grants.append(session.next_grant())
+        engine.update(BatchUpdate(grants=grants))
+        result = engine.step()
+        assert not result.failures
+        for request_id, tokens, width in zip(result.request_ids, result.tokens, result.widths, strict=True):
+            if tokens:
+                by_id[request_id].num_outputs += 1
+                by_id[request_id].commit(tokens, width)
         if not any(session.script for session in sessions):
-            engine.step(RoundBatch(step_id, (), [session.request_id for session in sessions]))
+            engine.update(BatchUpdate(closed=list(by_id)))
+            engine.step()
             return
     pytest.fail("the engine stopped scheduling a request")
 
@@ -248,8 +266,7 @@ class TestHybrids:
         cases = ((prompt_len, script), (3, (HOLD, "")), (K + 1, ("",)))
         run(engine, [open_session(model, random_prompt(length), script, 0.9) for length, script in cases])
 
-    def test_the_state_after_an_accepted_filler_is_not_reused(self, hybrid):
-        """vLLM has then sampled a token that the verifier does not commit, so the request is added again."""
+    def test_the_state_after_an_accepted_filler_serves_the_next_rounds(self, hybrid):
         engine, model = hybrid
         engine.widths.max_padded_rows = 64
         session = open_session(model, random_prompt(BLOCK_SIZE - 2), [""] * 7, 1.0, filler_bias=6.5)

@@ -9,10 +9,8 @@ import pytest
 import torch
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE
 from paceline.engine.loader.resolver import resolve
-from paceline.engine.round_engine import Round, RoundBatch
-from paceline.sampling.logits_processors import make_logits_processor
+from paceline.engine.round_engine import BatchUpdate, Grant, NewRequest
 from paceline.sampling.sampler import NO_TOKEN, Row, sample
-from paceline.types.messages import SessionOpen
 from paceline.types.params import SamplingParams
 from paceline.vllm_adapter import loading
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
@@ -22,6 +20,8 @@ from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, 
 
 from tests.host_syncs import host_syncs
 from tests.operators import OperatorLog
+from tests.unit.verifier.round_engine_kit import finished
+from tests.unit.verifier.test_verifier_grammars import REGEX
 from tests.vllm.kit import K, reference_tokens, save_tiny, verifier_config
 
 V = 5003
@@ -160,32 +160,25 @@ def test_an_engine_gives_the_reference_tokens_and_accepts_them_as_drafts(tmp_pat
         grammar, reference_grammar = (length and MultiplesOfThree(length) for _ in range(2))
         limited = replace(params, max_tokens=4) if length == 3 else params
         expected = reference_tokens(model, prompt, limited, choice=index, grammar=reference_grammar)
-        processor = make_logits_processor(
-            params, prompt, prompt_len=len(prompt), vocab_size=VOCAB_SIZE, eos=(IM_END,), grammar=grammar
-        )
-        opening = SessionOpen("", 0, "", tuple(prompt), len(prompt), params, choice=index)
-        sessions.append(SimpleNamespace(id=index, opening=opening, processor=processor, expected=expected, output=[]))
+        sampling = replace(params, grammar=REGEX, ignore_eos=False) if length else params
+        request = NewRequest(index, prompt, len(prompt), sampling, choice=index)
+        sessions.append(SimpleNamespace(request=request, grammar=grammar, expected=expected, output=[]))
     assert [session.expected[-1] == NO_TOKEN for session in sessions] == [False] * 6 + [True] * 2
 
-    engine = loading.start(verifier_config(tmp_path), resolve(str(tmp_path)))
+    def compile_grammar(request):
+        return finished(sessions[request.request_id].grammar)
+
+    engine = loading.start(verifier_config(tmp_path), resolve(str(tmp_path)), compile_grammar=compile_grammar)
     try:
-        for step in range(3):  # the prefill, then two rounds in which all K drafts must be accepted
-            active = [session for session in sessions if NO_TOKEN not in session.output]
-            rounds = [
-                Round(
-                    session.id,
-                    session.opening,
-                    [*session.opening.tokens, *session.output],
-                    [max(token, 0) for token in session.expected[len(session.output) :][:K]],
-                    session.processor,
-                )
-                for session in active
-            ]
-            for result in engine.step(RoundBatch(step, rounds)).results:
-                session = active[result.round_index]
-                session.output += result.tokens
-                if session.processor is not None:
-                    session.processor.commit(result.tokens)
+        engine.update(BatchUpdate(added=[session.request for session in sessions]))
+        for step in range(1, 4):  # the prefill, then two rounds in which all K drafts must be accepted
+            for index, session in enumerate(sessions):
+                drafts = tuple(max(token, 0) for token in session.expected[len(session.output) :][:K])
+                position = session.request.prompt_len + len(session.output)
+                engine.update(BatchUpdate(grants=[Grant(index, step, position=position, drafts=drafts)]))
+            result = engine.step()
+            for index, tokens in zip(result.request_ids, result.tokens, strict=True):
+                sessions[index].output += tokens
     finally:
         engine.close()
     assert [session.output for session in sessions] == [session.expected for session in sessions]

@@ -70,6 +70,11 @@ class VllmConfig(StrictConfig):
     max_padded_rows: int | None = Field(None, ge=0)
     """Pad a step's drafts to one length, which full CUDA graphs need, only if `num_speculative_tokens` drafts for each
     request make at most this many rows. By default, every step that a full graph can take is padded."""
+    head: Literal["required", "optional", "off"] = "required"
+    """What to do with a head that `args` name. With `optional`, a verifier starts again without it if vLLM fails, or
+    if it leaves less than 4,096 tokens of context. Pods set that for a head that they chose."""
+    context_limit: int | None = Field(None, ge=1)
+    """An upper limit on the context length. Unlike --max-model-len, it lets a verifier start with less."""
 
 
 # The native engine's settings that vLLM cannot honour, with their replacements.

@@ -1,22 +1,27 @@
 """The interface of engines that schedule their own steps and own their KV cache, such as vLLM.
 
-``interface.Engine`` is told which rows to compute and returns a sample for each. A round engine is given all pending
-rounds. It decides which of them run, chunks prefills, preempts and rolls back by itself, and returns only the accepted
-drafts and one more token. A request is opened by its first round and lives until a batch closes it.
+``interface.Engine`` is told which rows to compute and returns a sample for each. A round engine keeps a batch of
+requests and decodes them for as long as it may. It chooses drafts, chunks prefills, preempts and rolls back by itself.
+
+    verifier ──BatchUpdate──▶ engine     requests to add or close, how far each may run, drafts
+    verifier ◀──BatchResult── engine     one step's outputs, as columns
+
+An *output* is what one step samples for a request: the accepted drafts and one more token. These are the target's own
+tokens whatever the drafts were, so it does no harm if an update arrives too late for a step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from paceline.engine.interface import EngineInfo, Scores
-from paceline.sampling.logits_processors import LogitsProcessor
-from paceline.speculation.draft_buffer import Chain, DraftBuffer
+from paceline.speculation.draft_buffer import TreeRow
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.padding import select_widths
-from paceline.types.messages import SessionOpen
+from paceline.types.draft_tree import MAX_PATH_TOKENS
+from paceline.types.messages import NO_PROPOSER, Proposer
+from paceline.types.params import SamplingParams
 
 NO_SCORES = Scores()
 
@@ -25,34 +30,47 @@ class EngineFailed(Exception):
     """The engine is no longer usable, and the process should be replaced."""
 
 
-class Round(NamedTuple):
-    """A pending round. It is repeated in every batch until it has produced tokens or an error.
+class NewRequest(NamedTuple):
+    request_id: int  # never reused
+    tokens: Sequence[int]  # the prompt and the committed output
+    prompt_len: int
+    sampling: SamplingParams
+    choice: int = 0
+    tenant: str = ""
+    cache_scope: str = ""
+    max_draft_tokens: int = MAX_PATH_TOKENS
 
-    It carries the session's whole state, so an engine may forget a request between rounds and recompute it.
-    """
 
-    request_id: int  # unique to one lease of a session
-    opening: SessionOpen
-    tokens: Sequence[int]  # the prompt and the committed output; unchanged while the step runs
-    drafts: Sequence[int]
-    logits_processor: LogitsProcessor | None = None  # reflects ``tokens``
-    confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
-    continues: bool = False  # another round is expected to follow at once, so the engine may begin it
-    buffer: DraftBuffer | None = None  # has the drafts for that round; newer trees arrive while the step runs
+class Grant(NamedTuple):
+    """Lets a request run. It replaces the request's previous grant."""
+
+    request_id: int
+    max_outputs: int  # counted from the request's first
     max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts and no masks
-    on_credit: bool = False  # no task began it, so a chain that the engine took from the buffer may replace ``drafts``
+    position: int = 0  # the length of the text that ``drafts`` continue
+    drafts: tuple[int, ...] = ()  # they take precedence over the request's tree
+    confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
 
 
-# Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.
-SelectDrafts = Callable[[Sequence[DraftOffer], Sequence[int]], Sequence[int]]
+class BatchUpdate(NamedTuple):
+    """Its parts apply in this order. Unknown request ids are ignored."""
+
+    closed: Sequence[int] = ()
+    added: Sequence[NewRequest] = ()
+    grants: Sequence[Grant] = ()
+    trees: Sequence[tuple[int, Sequence[TreeRow]]] = ()  # with their request ids
+    cost_curve: Sequence[tuple[int, float]] = ()  # (rows, seconds per step), if it has changed
 
 
-@dataclass(frozen=True, slots=True)
-class RoundBatch:
-    step_id: int
-    rounds: Sequence[Round]
-    closed: Sequence[int] = ()  # request ids to forget before the step; unknown ones are ignored
-    select: SelectDrafts = select_widths  # called by the engine, which alone knows what each step contains
+class ChosenDrafts(NamedTuple):
+    """Drafts that the engine took from a request's tree, or else from its grammar."""
+
+    tokens: tuple[int, ...]
+    confidences: bytes = b""  # a packed fraction for each
+    tree_id: int = 0
+    row_index: int = 0  # in that tree
+    proposer: Proposer = NO_PROPOSER
+    from_grammar: bool = False
 
 
 class StepFeatures(NamedTuple):
@@ -62,28 +80,29 @@ class StepFeatures(NamedTuple):
     rows: Mapping[str, memoryview]  # bytes by projector fingerprint
 
 
-class RoundResult(NamedTuple):
-    """What a step did for one round."""
+class OutputDetails(NamedTuple):
+    """The parts of an output that a plain decode lacks."""
 
-    round_index: int  # in the batch
-    num_rows: int = 0  # tokens computed, including drafts but not fillers
-    num_drafts: int = 0  # leading drafts that were verified
-    # The accepted drafts and the target's next sample, which is NO_TOKEN if every token is masked. Empty while the
-    # prefill continues.
-    tokens: Sequence[int] = ()
+    num_rows: int = 1  # without drafts and fillers
     num_cached_tokens: int | None = None  # prefix cache hits, if this step admitted the request
     scores: Scores = NO_SCORES
-    error: Exception | None = None  # the engine has forgotten the request
     features: StepFeatures | None = None  # if the engine has projectors
-    from_head: bool = False  # the drafts were those of the engine's own speculator
-    chain: Chain | None = None  # the drafts, if the engine took them from the buffer
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BatchResult:
-    results: Sequence[RoundResult]  # rounds that did not run are absent
-    duration_s: float
-    num_blocked: int = 0  # rounds that did not run for lack of KV space or request slots
+    """One step. The first four fields are columns, with a row for each request that ran."""
+
+    request_ids: list[int] = field(default_factory=list)
+    # Empty while a prefill continues, which is not an output. Only NO_TOKEN if every token is masked.
+    tokens: list[tuple[int, ...]] = field(default_factory=list)
+    widths: list[int] = field(default_factory=list)  # rows of drafts and fillers
+    head_drafts: list[int] = field(default_factory=list)  # how many of those came from the engine's own speculator
+    chosen_drafts: dict[int, ChosenDrafts] = field(default_factory=dict)  # this and the next two by request id
+    details: dict[int, OutputDetails] = field(default_factory=dict)
+    failures: dict[int, str] = field(default_factory=dict)  # these requests run no more
+    duration_s: float = 0.0
+    num_blocked: int = 0  # requests that did not run for lack of KV space or request slots
     num_used_kv_tokens: int = 0
     num_preemptions: int = 0  # since the engine started
     num_recomputed_tokens: int = 0  # likewise, because of preemption
@@ -91,8 +110,12 @@ class BatchResult:
     tree_lead_s: float = 0.0  # how long before the end of this step the next one took its trees
 
 
+# Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.
+SelectDrafts = Callable[[Sequence[DraftOffer], Sequence[int]], Sequence[int]]
+
+
 class RoundEngine(Protocol):
-    """``step`` blocks, and runs on the thread that loaded the engine."""
+    """It must be used on the thread that loaded it."""
 
     @property
     def info(self) -> EngineInfo: ...
@@ -100,11 +123,19 @@ class RoundEngine(Protocol):
     @property
     def max_draft_tokens(self) -> int: ...
 
-    def step(self, batch: RoundBatch) -> BatchResult:
-        """Return one step's results. The next may be running by then. Raises EngineFailed."""
+    @property
+    def is_idle(self) -> bool:
+        """Whether a step would do nothing before the next update."""
 
-    def check(self) -> None:
-        """Raise EngineFailed if the engine cannot continue. It may be called from any thread."""
+    def update(self, update: BatchUpdate) -> None: ...
+
+    def step(self, wait: Callable[[float], None] = ..., select: SelectDrafts | None = None) -> BatchResult:
+        """Return one step's results. The next step may be running by then. Raises EngineFailed.
+
+        Args:
+            wait: Passes that many seconds, before a launch that newer trees would improve. It may call ``update``.
+            select: Replaces the choice of widths by the cost curve.
+        """
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         """Return measured (rows, seconds per step) pairs, by ascending rows."""

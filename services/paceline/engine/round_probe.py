@@ -9,13 +9,23 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import count
 
-from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundEngine, RoundResult
-from paceline.speculation.draft_buffer import DraftBuffer
+from paceline.engine.round_engine import (
+    BatchResult,
+    BatchUpdate,
+    EngineFailed,
+    Grant,
+    NewRequest,
+    OutputDetails,
+    RoundEngine,
+    SelectDrafts,
+)
+from paceline.speculation.draft_buffer import TreeRow
 from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.types.draft_tree import DraftTree, Paths
-from paceline.types.messages import Proposal, SessionOpen
+from paceline.types.draft_tree import Paths
+from paceline.types.messages import NO_PROPOSER, Proposal, TokenLogprobs
 from paceline.types.params import MAX_LOGPROBS, SamplingParams
 
 PROMPT_TOKENS = 12
@@ -34,32 +44,65 @@ _request_ids = count(-1, -1)  # a verifier's ids are not negative
 
 
 class _Session:
-    def __init__(self, params: SamplingParams, prompt: Sequence[int], output: Sequence[int] = ()) -> None:
+    """``samples`` has the logprobs of the tokens that the engine has added."""
+
+    def __init__(
+        self, engine: RoundEngine, params: SamplingParams, prompt: Sequence[int], output: Sequence[int] = ()
+    ) -> None:
         self.request_id = next(_request_ids)
         self.tokens = [*prompt, *output]
-        # Each has its own tenant, so that none reuses another's KV cache.
-        self.opening = SessionOpen("", 0, "", tuple(self.tokens), len(prompt), params, tenant=f"\0{self.request_id}")
+        self.samples: list[TokenLogprobs] = []
+        self.num_outputs = 0
+        self.max_len = len(prompt) + params.max_tokens
+        scope = f"\0{self.request_id}"  # so that none reuses another's KV cache
+        params = replace(params, ignore_eos=True)
+        request = NewRequest(self.request_id, self.tokens, len(prompt), params, cache_scope=scope)
+        engine.update(BatchUpdate(added=[request]))
+
+    def grant(self, drafts: Sequence[int] = (), num_outputs: int = 1) -> Grant:
+        return Grant(self.request_id, self.num_outputs + num_outputs, position=len(self.tokens), drafts=tuple(drafts))
 
 
-def _step(engine: RoundEngine, sessions: Sequence[_Session], drafts: Sequence[int] = ()) -> BatchResult:
-    step = engine.step(RoundBatch(0, [Round(item.request_id, item.opening, item.tokens, drafts) for item in sessions]))
-    for result in step.results:
-        if result.error is not None:
-            raise EngineFailed(f"a request of the start-up probe failed with {result.error!r}") from result.error
-        sessions[result.round_index].tokens += result.tokens
+def _step(engine: RoundEngine, sessions: Sequence[_Session], select: SelectDrafts | None = None) -> BatchResult:
+    step = engine.step(select=select)
+    for failure in step.failures.values():
+        raise EngineFailed(f"a request of the start-up probe failed with {failure}")
+    by_id = {session.request_id: session for session in sessions}
+    for request_id, tokens in zip(step.request_ids, step.tokens, strict=True):
+        session = by_id[request_id]
+        num_kept = session.max_len - len(session.tokens)  # accepted fillers may exceed it
+        session.tokens += tokens[:num_kept]
+        session.samples += step.details.get(request_id, OutputDetails()).scores.samples[:num_kept]
+        session.num_outputs += bool(tokens)
     return step
 
 
-def _run_round(engine: RoundEngine, session: _Session, drafts: Sequence[int] = ()) -> RoundResult:
+def _run_round(engine: RoundEngine, session: _Session, drafts: Sequence[int] = ()) -> None:
+    if len(session.tokens) == session.max_len:
+        return
+    grant = session.grant(drafts)
+    engine.update(BatchUpdate(grants=[grant]))
     for _ in range(MAX_PREFILL_STEPS):
-        for result in _step(engine, [session], drafts).results:
-            if result.tokens:
-                return result
+        _step(engine, [session])
+        if session.num_outputs == grant.max_outputs:
+            return
     raise EngineFailed(f"a request of the start-up probe did not run within {MAX_PREFILL_STEPS} steps")
 
 
+def _decode(
+    engine: RoundEngine, params: SamplingParams, prompt: Sequence[int], rounds: Sequence[Sequence[int]]
+) -> _Session:
+    """Run a request for one round with each of these drafts."""
+    session = _Session(engine, params, prompt)
+    for drafts in rounds:
+        _run_round(engine, session, drafts)
+    _close(engine, [session])
+    return session
+
+
 def _close(engine: RoundEngine, sessions: Sequence[_Session]) -> None:
-    engine.step(RoundBatch(0, (), [session.request_id for session in sessions]))
+    engine.update(BatchUpdate(closed=[session.request_id for session in sessions]))
+    engine.step()
 
 
 def _prompt(engine: RoundEngine, seed: int) -> list[int]:
@@ -75,21 +118,16 @@ def probe(engine: RoundEngine) -> bool:
     for seed in range(NUM_SEEDS):
         params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 2, logprobs=MAX_LOGPROBS)
         prompt = _prompt(engine, seed)
-        plain = _Session(params, prompt)
-        expected = [_run_round(engine, plain).scores.samples[0] for _ in range(num_drafts + 2)]
+        plain = _decode(engine, params, prompt, [()] * params.max_tokens)
         output = plain.tokens[len(prompt) :]
-        _close(engine, [plain])
-        drafted = _Session(params, prompt)
-        _run_round(engine, drafted)
-        verified = _run_round(engine, drafted, output[1:-1])
-        _close(engine, [drafted])
+        drafted = _decode(engine, params, prompt, [(), output[1:-1]])
         if drafted.tokens == plain.tokens:
-            resumed = _Session(params, prompt, output[:-1])
-            prefilled = _run_round(engine, resumed)
+            resumed = _Session(engine, params, prompt, output[:-1])
+            _run_round(engine, resumed)
             _close(engine, [resumed])
-            return list(verified.scores.samples) == expected[1:] and prefilled.scores.samples[0] == expected[-1]
+            return drafted.samples[1:] == plain.samples[1:] and resumed.samples == plain.samples[-1:]
     raise EngineFailed(
-        f"the engine accepted {len(verified.tokens) - 1} of {num_drafts} correct drafts in the start-up probe, "
+        f"the engine accepted {len(drafted.samples) - 2} of {num_drafts} correct drafts in the start-up probe, "
         "so speculation would only slow it down"
     )
 
@@ -110,16 +148,13 @@ def check_state_after_drafts(engine: RoundEngine) -> None:
 def _keeps_state(engine: RoundEngine, num_drafts: int, seed: int) -> bool:
     """The two runs have different shapes, so the verified rows show how much of an error is rounding."""
     params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 3, logprobs=MAX_LOGPROBS)
-    plain = _Session(params, _prompt(engine, seed))
-    expected = [_run_round(engine, plain).scores.samples[0] for _ in range(num_drafts + 3)]
-    _close(engine, [plain])
-    drafted = _Session(params, _prompt(engine, seed))
-    rounds = [_run_round(engine, drafted, drafts) for drafts in ((), plain.tokens[PROMPT_TOKENS + 1 : -2], ())]
-    _close(engine, [drafted])
+    prompt = _prompt(engine, seed)
+    plain = _decode(engine, params, prompt, [()] * params.max_tokens)
+    drafted = _decode(engine, params, prompt, [(), plain.tokens[PROMPT_TOKENS + 1 : -2], ()])
     if drafted.tokens != plain.tokens:
         return False
-    samples = [sample for result in rounds for sample in result.scores.samples]
-    *rounding, error = (abs(ours.logprob - theirs.logprob) for ours, theirs in zip(samples, expected, strict=True))
+    pairs = zip(drafted.samples, plain.samples, strict=True)
+    *rounding, error = (abs(ours.logprob - theirs.logprob) for ours, theirs in pairs)
     return error <= max(MAX_LOGPROB_ERROR, MAX_ROUNDING_RATIO * max(rounding))
 
 
@@ -137,27 +172,22 @@ def runs_ahead_correctly(engine: RoundEngine) -> bool:
 def _logprobs_after_rejections(engine: RoundEngine, continues: bool) -> list[float]:
     """Two requests verify different numbers of wrong drafts."""
     params = SamplingParams(NOISY_TEMPERATURE, max_tokens=engine.info.context_length - PROMPT_TOKENS, logprobs=0)
-    sessions = [_Session(params, _prompt(engine, seed)) for seed in range(2)]
-    logprobs: tuple[list[float], ...] = [], []
+    sessions = [_Session(engine, params, _prompt(engine, seed)) for seed in range(2)]
+    counts = (engine.max_draft_tokens, 1)
     for _ in range(AHEAD_STEPS):
-        rounds = [
-            Round(item.request_id, item.opening, item.tokens, drafts, continues=continues, buffer=_zeros(item, drafts))
-            for item, drafts in zip(sessions, ((0,) * engine.max_draft_tokens, (0,)), strict=True)
-        ]
-        for result in engine.step(RoundBatch(0, rounds, select=_longest_then_one)).results:
-            sessions[result.round_index].tokens += result.tokens
-            logprobs[result.round_index].extend(sample.logprob for sample in result.scores.samples)
+        grants = [item.grant((0,) * count, 1 + continues) for item, count in zip(sessions, counts, strict=True)]
+        trees = [(item.request_id, [_zeros(item, count)]) for item, count in zip(sessions, counts, strict=True)]
+        engine.update(BatchUpdate(grants=grants, trees=trees))
+        _step(engine, sessions, _longest_then_one)
     _close(engine, sessions)
-    return [value for values in logprobs for value in values[:AHEAD_STEPS]]
+    return [sample.logprob for session in sessions for sample in session.samples[:AHEAD_STEPS]]
 
 
-def _zeros(session: _Session, drafts: Sequence[int]) -> DraftBuffer:
+def _zeros(session: _Session, num_drafts: int) -> TreeRow:
     """Return a path with as many drafts again for the next round."""
-    length = 2 * len(drafts) + 1
-    path = Paths.of(Proposal((0,) * length, confidence=(1.0,) * length), len(drafts))
-    buffer = DraftBuffer(max_drafts=len(drafts), vocab_size=1)
-    buffer.replace(1, DraftTree(len(session.tokens), (path,)))
-    return buffer
+    length = 2 * num_drafts + 1
+    path = Paths.of(Proposal((0,) * length, confidence=(1.0,) * length))
+    return TreeRow(1, len(session.tokens), NO_PROPOSER, num_drafts, path.tokens, path.confidences)
 
 
 def _longest_then_one(offers: Sequence[DraftOffer], widths: Sequence[int]) -> list[int]:
@@ -174,10 +204,12 @@ def measure_costs(engine: RoundEngine, budget_s: float = TIMING_BUDGET_S) -> tup
     for num_requests, num_drafts in ((1, 0), (1, num_rows - 1), *((size, num_rows - 1) for size in TIMED_BATCH_SIZES)):
         if max_len > engine.info.context_length or (num_requests > 1 and time.monotonic() > deadline_s):
             break
-        sessions = [_Session(params, _prompt(engine, index)) for index in range(num_requests)]
-        fits = sum(bool(result.tokens) for result in _step(engine, sessions).results) == num_requests
+        sessions = [_Session(engine, params, _prompt(engine, index)) for index in range(num_requests)]
+        engine.update(BatchUpdate(grants=[session.grant() for session in sessions]))
+        fits = sum(map(bool, _step(engine, sessions).tokens)) == num_requests
         for _ in range(TIMED_STEPS if fits else 0):
-            step = _step(engine, sessions, sessions[0].tokens[:1] * num_drafts)
+            engine.update(BatchUpdate(grants=[item.grant(item.tokens[:1] * num_drafts) for item in sessions]))
+            step = _step(engine, sessions)
             if rows := step.num_decode_rows:
                 costs[rows] = min(step.duration_s, costs.get(rows, step.duration_s))
         _close(engine, sessions)

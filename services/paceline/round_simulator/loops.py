@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.engine.interface import StepPlan
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.messages import DraftResult, DraftTask, StepReport, VerifyResult, VerifyTask
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
-from paceline.verifier.verifier import StepOutput, Verifier
+from paceline.verifier.verifier import StepOutput
 
 ResultT = TypeVar("ResultT")
 SendVerdicts = Callable[[str, list[VerifyResult], StepReport], None]  # to a router id
@@ -27,7 +28,7 @@ class Timers(Protocol):
 
 class VerifierLoop:
     def __init__(
-        self, events: Timers, core: Verifier[Any, Any], run: Callable[[StepPlan], None], send: SendVerdicts
+        self, events: Timers, core: NativeVerifier, run: Callable[[StepPlan], None], send: SendVerdicts
     ) -> None:
         self.core, self._events, self._run, self._send = core, events, run, send
         self._stepping = False

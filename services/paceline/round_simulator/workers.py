@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from paceline.config.draft import DraftConfig
 from paceline.config.verifier import VerifierConfig
@@ -15,7 +15,7 @@ from paceline.engine.interface import Engine
 from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2, draft_pb2, verifier_pb2
 from paceline.verifier import assembly as verifying
-from paceline.verifier.verifier import Verifier
+from paceline.verifier.native.verifier import NativeVerifier
 
 GPU_STEP_TOKENS = 2048  # a verifier's token budget with vLLM
 CPU_STEP_TOKENS: int = VerifierConfig.model_fields["step_tokens"].default
@@ -23,7 +23,7 @@ MAX_SESSIONS = 512
 
 
 class SimulatedVerifier(NamedTuple):
-    core: Verifier[Any, Any]
+    core: NativeVerifier
     engine: Engine
     description: verifier_pb2.VerifierDescription
 
@@ -37,6 +37,7 @@ def simulated_verifier(engine: Engine, step_tokens: int) -> SimulatedVerifier:
     loaded = LoadedEngine(engine, fake_tokenizer_files())
     config = VerifierConfig(step_tokens=step_tokens, max_sessions=MAX_SESSIONS)
     verifier = verifying.build_verifier(config, loaded, "verifier")
+    assert isinstance(verifier, NativeVerifier), verifier
     return SimulatedVerifier(verifier, engine, verifying.describe(verifier, loaded))
 
 

@@ -64,18 +64,18 @@ def rows_by_lease(trees: Trees) -> dict[tuple[str, int], list[TreeRow]]:
 class DraftBuffer:
     """``chain`` may run in an engine's thread while the tree is replaced in another, so it reads the tree once."""
 
-    __slots__ = ("_exhausted", "_max_drafts", "_rows", "_vocab_size", "head")
+    __slots__ = ("_exhausted", "_vocab_size", "head", "max_drafts", "rows")
 
     def __init__(self, *, max_drafts: int, vocab_size: int) -> None:
         self.head: HeadAcceptance | None = None  # set while a head drafts the rounds that have no chain
-        self._max_drafts = min(max_drafts, MAX_PATH_TOKENS)
+        self.max_drafts = min(max_drafts, MAX_PATH_TOKENS)
         self._vocab_size = vocab_size
-        self._rows: Sequence[TreeRow] = (NO_CHAIN.row,)
-        self._exhausted: Sequence[TreeRow] = self._rows  # the text has left all of their paths
+        self.rows: Sequence[TreeRow] = (NO_CHAIN.row,)
+        self._exhausted: Sequence[TreeRow] = self.rows  # the text has left all of their paths
 
     def replace_rows(self, rows: Sequence[TreeRow]) -> None:
-        if rows[0].tree_id >= self._rows[0].tree_id:
-            self._rows = rows
+        if rows[0].tree_id >= self.rows[0].tree_id:
+            self.rows = rows
 
     def replace(self, tree_id: int, tree: DraftTree) -> None:
         [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
@@ -83,7 +83,7 @@ class DraftBuffer:
 
     def is_growing(self, text_len: int) -> bool:
         """Whether a draft model is extending the tree, so that a newer one arrives in every step."""
-        row = self._rows[0]
+        row = self.rows[0]
         return row.draft_step_us > 0 and 0 <= text_len - row.position < MAX_PATH_TOKENS
 
     def loses_to_head(self, confidences: bytes) -> bool:
@@ -95,7 +95,7 @@ class DraftBuffer:
 
         The chain has the highest expected gain by the rule of ``Prices.best_prefix``, among those that beat any head.
         """
-        rows = self._rows
+        rows = self.rows
         if rows is self._exhausted:
             return NO_CHAIN
         position = rows[0].position
@@ -110,7 +110,7 @@ class DraftBuffer:
             if start == end:
                 continue
             is_exhausted = False
-            confidences = row.confidences[start:end][: min(row.max_draft_tokens, self._max_drafts, limit)]
+            confidences = row.confidences[start:end][: min(row.max_draft_tokens, self.max_drafts, limit)]
             costs = _unpack_costs(row.row_costs)
             length = 0
             survival = 1.0

@@ -1,8 +1,8 @@
 """The verifier runs the target model: it batches rounds into steps and owns every session's committed tokens.
 
 Start with ``verifier`` (the sans-I/O core) and ``sessions`` (fencing). ``native`` schedules Paceline's own engines, and
-``delegating`` hands rounds to vLLM. ``service`` and ``step_loop`` serve either over gRPC, ``feeds`` and
-``feature_sender`` stream context features to draft workers, and ``capture`` records hidden states for training.
+``delegating`` hands rounds to vLLM. ``service`` serves either over gRPC, ``feeds`` and ``feature_sender`` stream
+context features to draft workers, and ``capture`` records hidden states for training.
 """
 
 from paceline.runtime.threads.compute import limit_openmp_spinning

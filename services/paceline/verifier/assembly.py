@@ -4,26 +4,19 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 from paceline.config.verifier import CacheConfig, VerifierConfig
-from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.hidden.untrained import write_initial_projector
-from paceline.engine.assembly import EngineSpec, LoadedEngine, announced_files, load_engine
+from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
-from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
-from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.identity import is_same_model
-from paceline.engine.loader.overrides import Overrides
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
-from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.prefix_cache.disk_store import DiskStore
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.redis_store import RedisBlockStore, RedisIndex
@@ -38,22 +31,23 @@ from paceline.text import codec as text
 from paceline.text.readiness import check_prompts
 from paceline.types import wire
 from paceline.types.capabilities import VLLM
-from paceline.types.errors import Described, InvalidRequest, Unavailable, Unsupported, quoted
+from paceline.types.errors import Described, InvalidRequest, Unavailable, Unsupported
 from paceline.types.messages import MAX_CREDIT, PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
+from paceline.verifier.delegating.process.client import RemoteEngine, start_engine
 from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.model_files import read_overrides, read_projectors
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
-from paceline.vllm_adapter import environment, release
+from paceline.vllm_adapter import release
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedRoundEngine:
-    engine: RoundEngine
+    engine: RemoteEngine
     tokenizer_files: dict[str, bytes]
-    block_cache: BlockCache | None = None  # if the configuration gives the engine any cache tiers
 
 
 LoadedTarget = LoadedEngine | LoadedRoundEngine
@@ -74,20 +68,20 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
 
 
 def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
-    projectors = [_load_projector(folder) for folder in config.projectors]
+    projectors = read_projectors(config)
     if len({projector.fingerprint for projector in projectors}) < len(projectors):
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
     for folder, projector in zip(config.projectors, projectors, strict=True):
         progress(f"projector {projector.fingerprint}: layers {', '.join(map(str, projector.layers))}, from {folder}")
     loaded: LoadedTarget
     if config.engine.name == VLLM:
-        loaded = _load_vllm(config, progress, projectors)
+        loaded = _load_vllm(config, progress)
     else:
         settings = config.engine.model_dump(exclude={"name", "vllm"})
         spec = EngineSpec(
             **settings,
             host_reserved_bytes=config.host_cache_bytes,
-            overrides=_overrides(config),
+            overrides=read_overrides(config),
             requires_context=True,
             step_tokens=config.window_step_tokens,
         )
@@ -103,11 +97,6 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     return loaded
 
 
-def _overrides(config: VerifierConfig) -> Overrides:
-    template = config.chat_template and load_template(config.chat_template, "chat_template")
-    return Overrides(template, config.sampling_source, config.sampling.model_dump(exclude_none=True))
-
-
 def _parse_tokenizer_early(model: resolver.LocalModel) -> None:
     """Leave results for ``reusing_tokenizers``, instead of only waiting while ``paceline serve`` hashes a GGUF file."""
     if model.gguf is None:
@@ -117,24 +106,21 @@ def _parse_tokenizer_early(model: resolver.LocalModel) -> None:
     make_grammars(files, eos=end_token_ids(model), vocab_size=vocabulary.size).prepare()
 
 
-def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[Projector]) -> LoadedRoundEngine:
+def _load_vllm(config: VerifierConfig, progress: Progress) -> LoadedRoundEngine:
     release.require_supported(release.installed_release())  # before the download
     if config.capture.folder:
         hint = "only the native engine captures traffic; `paceline learn` works with both"
         raise Unsupported("capture.folder", got=config.capture.folder, hint=hint)
-    overrides = _overrides(config)
-    model = replace(resolver.expanded(resolver.resolve(config.engine.model, progress), progress), overrides=overrides)
-    if model.layers is not None:
-        raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")
-    progress(f"loading {model.model_id} from {model.folder} with vLLM")
-    environment.set_defaults()
-    from paceline.vllm_adapter import loading  # noqa: PLC0415  # vLLM is optional
-
     try:
-        engine = loading.load(config, model, progress, projectors)
-    except EngineFailed as error:
-        raise Unavailable(f"vLLM cannot serve {model.model_id}: {error}") from error
-    return LoadedRoundEngine(engine, announced_files(model, progress), engine.block_cache)
+        engine = start_engine(config, progress)
+    except Unavailable as error:
+        if config.engine.vllm.head != "optional":
+            raise
+        progress(f"{WARNING}{error}; starting again without the head")
+        vllm = config.engine.vllm.model_copy(update={"head": "off"})
+        without_head = config.model_copy(update={"engine": config.engine.model_copy(update={"vllm": vllm})})
+        engine = start_engine(without_head, progress)
+    return LoadedRoundEngine(engine, engine.description.tokenizer_files)
 
 
 def _check_projector_target(folder: str, projector: Projector, info: EngineInfo, model: str) -> None:
@@ -146,15 +132,7 @@ def _check_projector_target(folder: str, projector: Projector, info: EngineInfo,
         raise InvalidRequest("projectors", expected=expected, got=got)
 
 
-def _load_projector(folder: str) -> Projector:
-    try:
-        return read_projector(Path(os.path.expanduser(folder)))
-    except (InvalidRequest, Unsupported) as error:
-        problem = f"{quoted(folder)} is not the folder of a hidden-state drafter ({error})"
-        raise InvalidRequest("projectors", problem=problem) from error
-
-
-def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: str) -> Verifier[Any, Any]:
+def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: str) -> Verifier:
     """Build the verifier for a loaded engine. Raise InvalidRequest if the model's tokenizer is invalid."""
     codec = text.TextCodec(loaded.tokenizer_files)
     limits = VerifierLimits(
@@ -210,11 +188,11 @@ def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Prog
     """Build the cache tiers of a loaded engine. If it cannot use them, their status says why."""
     if not isinstance(loaded, LoadedRoundEngine):
         return build_cache_tiers(config)
-    if loaded.block_cache is None:
+    if loaded.engine.block_cache is None:
         return None
     tiers = build_cache_tiers(config)
-    if tiers is not None and loaded.block_cache.unsupported:
-        tiers.unusable = loaded.block_cache.unsupported
+    if tiers is not None and loaded.engine.block_cache.unsupported:
+        tiers.unusable = loaded.engine.block_cache.unsupported
         progress(f"serving without cache tiers: {tiers.unusable}")
     return tiers
 
@@ -224,7 +202,7 @@ def build_grammar_compiler(loaded: LoadedTarget) -> Grammars:
     return make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size).prepare()
 
 
-def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierDescription:
+def describe(verifier: Verifier, loaded: LoadedTarget) -> pb.VerifierDescription:
     info = verifier.info
     limits = verifier.limits
     return pb.VerifierDescription(

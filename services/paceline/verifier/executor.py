@@ -1,24 +1,23 @@
-"""The I/O between a verifier and its engine: steps, context features and cache tiers."""
+"""The I/O between a verifier and its engine: context features and cache tiers."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from collections.abc import Callable, Mapping, Sequence
 
 from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.worker.service import Runner
-from paceline.types.messages import SessionOpen
+from paceline.types.messages import SessionOpen, StepReport, VerifyResult
 from paceline.verifier.feature_sender import FeatureSender
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
 from paceline.verifier.kv_connector import KvConnectorBase
-from paceline.verifier.verifier import StepOutput
 
-PlanT = TypeVar("PlanT")
-OutcomeT = TypeVar("OutcomeT")
+STEP_TIMEOUT_S = 120.0
+
+Deliver = Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None]  # a step's results by router id
 
 
-class Executor(ABC, Generic[PlanT, OutcomeT]):
+class Executor(ABC):
     """Used on the event loop. Each kind of engine has a subclass."""
 
     def __init__(self, feeds: FeatureFeeds, kv_connector: KvConnectorBase | None, connect: Connect) -> None:
@@ -47,18 +46,6 @@ class Executor(ABC, Generic[PlanT, OutcomeT]):
         """Write the latest prompts to the cache tiers that outlive the process, in bounded time."""
         if self._kv_connector is not None:
             await self._kv_connector.save_recent_prompts()
-
-    @abstractmethod
-    def prepare(self, plan: PlanT) -> Callable[[], OutcomeT]:
-        """Return the function that runs a step in the engine's thread."""
-
-    def follow_up(self) -> Callable[[OutcomeT], tuple[PlanT, Callable[[], OutcomeT]] | None] | None:
-        """Return a function with which the engine's thread prepares the next step from the running one's outcome."""
-        return None
-
-    @abstractmethod
-    def complete(self, plan: PlanT, outcome: OutcomeT, now: float) -> tuple[StepOutput, float]:
-        """Commit a step. Return its output and its duration in seconds."""
 
     @abstractmethod
     async def _backfill(self, span: FeatureRange) -> bytes | None:

@@ -118,17 +118,17 @@ class KvConnectorBase(ABC):
         self,
         tenant: str,
         keys: Sequence[ChainedKey],
-        count_resident: Callable[[], int],
+        num_local: int,
+        count_resident: Callable[[], Awaitable[int]],
         load: Callable[[int, PrefixMatch], Awaitable[None]],
     ) -> None:
-        """Find the blocks that the engine lacks and that are worth loading. ``load`` also gets the first's index."""
+        """Find the blocks after the engine's ``num_local`` that are worth loading. ``load`` also gets that number."""
         task = asyncio.current_task()
         assert task is not None
-        num_local = count_resident()
         other_load = self._loads_by_block.get(keys[num_local].key) if num_local < len(keys) else None
         if other_load is not None:
             await asyncio.wait([other_load], timeout=self._prefill_s(len(keys) - num_local))
-            num_local = count_resident()
+            num_local = await count_resident()
         self._tiers.record_engine_hit(keys[:num_local], tenant)
         missing = keys[num_local:]
         if not missing:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import cache, partial
 from importlib import metadata
-from typing import Any
 
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.redis_client.availability import unavailable_by_use
@@ -16,7 +15,7 @@ from paceline.verifier.verifier import Verifier
 
 
 class VerifierMetrics:
-    def __init__(self, verifier: Verifier[Any, Any], tiers: TieredCache | None) -> None:
+    def __init__(self, verifier: Verifier, tiers: TieredCache | None) -> None:
         self._verifier = verifier
         self._tiers = tiers
         registry = self._registry = MetricRegistry()

@@ -6,13 +6,10 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Any, cast
 
 import grpc
 
 from paceline.engine.interface import Engine
-from paceline.engine.kv_cache.block_cache import BlockCache
-from paceline.engine.round_engine import RoundEngine
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.calls import Context
 from paceline.runtime.rpc.trust import OPEN, Connect
@@ -27,14 +24,15 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 from paceline.verifier.delegating.executor import DelegatingExecutor
-from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
+from paceline.verifier.delegating.process.client import RemoteEngine
+from paceline.verifier.delegating.result_loop import ResultLoop
 from paceline.verifier.delegating.verifier import DelegatingVerifier
-from paceline.verifier.executor import Executor
+from paceline.verifier.executor import STEP_TIMEOUT_S, Executor
 from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
 from paceline.verifier.native.executor import NativeExecutor
+from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import wants_prompt_logprobs
-from paceline.verifier.step_loop import STEP_TIMEOUT_S, StepLoop
 from paceline.verifier.streams import MAX_RESULT_BYTES, CacheTierReporter, Heartbeats, VerdictStreams
 from paceline.verifier.verifier import Verifier
 
@@ -64,15 +62,14 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiles grammars. Without one, requests with a grammar are refused.
         connect: Opens channels to draft workers that need context features.
         tiers: The prefix cache tiers outside the engine.
-        block_cache: The prefix cache of a ``RoundEngine``, which uses the tiers only with it.
         observe: Called after every step.
         clock: Returns monotonic seconds.
     """
 
     def __init__(
         self,
-        verifier: Verifier[Any, Any],
-        engine: Engine | RoundEngine,
+        verifier: Verifier,
+        engine: Engine | RemoteEngine,
         description: pb.VerifierDescription,
         files: Mapping[str, bytes],
         *,
@@ -80,7 +77,6 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiler | None = None,
         connect: Connect = OPEN.channel,
         tiers: TieredCache | None = None,
-        block_cache: BlockCache | None = None,
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -88,24 +84,33 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     ) -> None:
         thread = thread or ComputeThread("engine")
         streams = VerdictStreams()
-        executor = _make_executor(
-            verifier, engine, thread, connect=connect, tiers=tiers, block_cache=block_cache, wake=self._wake
-        )
+        executor: Executor
+        self._step_loop: StepLoop | ResultLoop
+        if isinstance(verifier, DelegatingVerifier):
+            assert isinstance(engine, RemoteEngine), engine
+            executor = DelegatingExecutor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
+            self._step_loop = ResultLoop(
+                executor, engine, deliver=streams.deliver, observe=observe, clock=clock, timeout_s=step_timeout_s
+            )
+        else:
+            assert isinstance(verifier, NativeVerifier), verifier
+            assert not isinstance(engine, RemoteEngine), engine
+            executor = NativeExecutor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
+            self._step_loop = StepLoop(
+                verifier,
+                executor,
+                thread,
+                deliver=streams.deliver,
+                observe=observe,
+                clock=clock,
+                step_timeout_s=step_timeout_s,
+            )
         self._verifier = verifier
         self._tokenizer_files = files
         self._tiers = tiers
         self._results = streams
         self._executor = executor
         self._grammars = AsyncGrammarCompiler(compiler)
-        self._step_loop = StepLoop(
-            verifier,
-            executor,
-            thread,
-            deliver=streams.deliver,
-            observe=observe,
-            clock=clock,
-            step_timeout_s=step_timeout_s,
-        )
         cache_runners = () if tiers is None else (CacheTierReporter(streams, tiers),)
         super().__init__(
             "the verifier",
@@ -200,27 +205,6 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     def _on_router_gone(self, router_id: str, dropped: int) -> None:
         log.info("router %s disconnected; released %d sessions", router_id, dropped)
         self._changed()
-
-
-def _make_executor(
-    verifier: Verifier[Any, Any],
-    engine: Engine | RoundEngine,
-    thread: ComputeThread,
-    *,
-    connect: Connect,
-    tiers: TieredCache | None,
-    block_cache: BlockCache | None,
-    wake: Callable[[], None],
-) -> Executor[Any, Any]:
-    if isinstance(verifier, DelegatingVerifier):
-        kv_connector = None
-        if tiers is not None and block_cache is not None and not block_cache.unsupported:
-            kv_connector = DelegatingKvConnector(
-                verifier, engine.info, block_cache, thread, tiers, cost_curve=engine.cost_curve(), wake=wake
-            )
-        return DelegatingExecutor(verifier, cast("RoundEngine", engine), connect=connect, kv_connector=kv_connector)
-    assert isinstance(verifier, NativeVerifier), verifier
-    return NativeExecutor(verifier, cast("Engine", engine), thread, connect=connect, tiers=tiers, wake=wake)
 
 
 def add_to(service: VerifierService) -> Callable[[grpc.aio.Server], None]:

@@ -57,7 +57,6 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         compiler=compiler,
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
-        block_cache=None if isinstance(loaded, LoadedEngine) else loaded.block_cache,
         observe=spans if metrics is None else combine_observers(spans, metrics.record_step),
     )
     server = create_worker_server(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))

@@ -120,6 +120,11 @@ class PendingRound:
         self.drafts = chain.drafts
         self.chain = chain
 
+    def use_forced_drafts(self, drafts: tuple[int, ...]) -> None:
+        """Record that the engine took the drafts from the grammar."""
+        self.drafts = drafts
+        self.drafter = GRAMMAR
+
     def use_head_drafts(self, accepted: Sequence[int], num_drafts: int) -> None:
         """Record that the step verified the head's drafts. The rejected ones never leave the device."""
         self.drafts = (*accepted, *(UNKNOWN_DRAFT,) * (num_drafts - len(accepted)))

@@ -125,7 +125,7 @@ def _encode_columns(results: Sequence[VerifyResult], message: pb.VerifyBatchResu
 class Heartbeats:
     """Periodically sends each router its pending rounds, whether they advance, and the KV cache usage."""
 
-    def __init__(self, streams: VerdictStreams, verifier: Verifier[Any, Any]) -> None:
+    def __init__(self, streams: VerdictStreams, verifier: Verifier) -> None:
         self._streams = streams
         self._verifier = verifier
 

@@ -1,6 +1,6 @@
 """The verifier's core and its seam to engines: sessions are opened, verified in rounds and closed.
 
-    open ─▶ session ─▶ submit(round) ─▶ plan ─▶ (the engine runs the step) ─▶ complete ─▶ verdicts
+    open ─▶ session ─▶ submit(round) ─▶ (the engine runs a step) ─▶ complete ─▶ verdicts
                  ▲          │ repeat, resync: returned at once     │
                  └──────────┴── release, drop_router, expire ◀─────┘ fail: the step's sessions must be reopened
 
@@ -11,7 +11,7 @@ and owns the KV cache: ``native.verifier`` does both itself, and ``delegating.ve
 as vLLM. None of them has I/O, a clock or threads.
 
 An error in one session, here or in the engine, ends only that session: it is dropped, and its round gets a resync with
-the reason FAILED. All other methods may be called while a step runs, between ``plan`` and ``complete`` or ``fail``.
+the reason FAILED. All methods of this class may be called while a step runs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from paceline.engine.interface import EngineInfo
 from paceline.runtime.threads.failure_isolation import as_error
@@ -29,7 +28,7 @@ from paceline.speculation.learned_cost import LearnedCostCurve
 from paceline.speculation.tree_timing import DraftRoundTrip
 from paceline.text.output_processor import Detokenizer
 from paceline.types.draft_tree import Trees
-from paceline.types.facts import StepPart
+from paceline.types.facts import StepPart, StepRun
 from paceline.types.messages import (
     Fence,
     Resync,
@@ -49,9 +48,6 @@ from paceline.verifier.sessions import (
     VerifierLimits,
     VerifierSession,
 )
-
-PlanT = TypeVar("PlanT")
-ResultT = TypeVar("ResultT")
 
 
 class StepOutput:
@@ -75,8 +71,13 @@ class StepOutput:
         if pending.is_traced:
             self.parts.append(session.trace_part(pending, num_rows, None))
 
+    def as_run(self, report: StepReport, model_id: str, start_ns: int, end_ns: int, error: str = "") -> StepRun:
+        """Describe the step for traces and metrics."""
+        parts = tuple(self.parts)
+        return StepRun(step=report, model_id=model_id, start_ns=start_ns, end_ns=end_ns, parts=parts, error=error)
 
-class Verifier(ABC, Generic[PlanT, ResultT]):
+
+class Verifier(ABC):
     """All sessions of one target model.
 
     Args:
@@ -180,36 +181,13 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
             if session is None or session.router_id != router_id or session.ledger.lease_epoch != lease_epoch:
                 continue
             session.buffer.replace_rows(rows)
-            pending = session.round
-            if pending is None or pending.started_s is not None or self._may_commit(session):
-                continue
-            if failure := self._choose_drafts(session, pending):
+            if failure := self._on_tree(session):
                 failures.append(failure)
         return failures
 
     def record_cache_load(self, session_id: str, duration_s: float) -> None:
         if (session := self._table.get(session_id)) is not None:
             session.record_cache_load(duration_s)
-
-    def decode_wait_s(self, now: float) -> float:
-        """Return how long the next step should wait for rounds that are still in flight from routers."""
-        return 0.0
-
-    @abstractmethod
-    def plan(self, now: float) -> PlanT | None:
-        """Return the next step, if there is work. The previous step must have been completed or failed."""
-
-    @abstractmethod
-    def complete(self, plan: PlanT, result: ResultT, now: float) -> StepOutput:
-        """Commit a step's samples, except for sessions that were released or replaced while it ran."""
-
-    @abstractmethod
-    def fail(self, plan: PlanT, now: float) -> StepOutput:
-        """Drop the sessions of a step in which the engine failed, because their KV cache contents are unknown."""
-
-    @abstractmethod
-    def report(self, plan: PlanT, duration_s: float) -> StepReport:
-        """Describe the step that was last completed or failed. The next one may already be running."""
 
     def check_integrity(self) -> None:
         self._table.check_integrity()
@@ -230,6 +208,13 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
     @abstractmethod
     def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
         """Release the resources of a dropped session. If it ``failed``, its KV cache entries may be corrupt."""
+
+    def _on_tree(self, session: VerifierSession) -> VerifyResult | None:
+        """Give a round that has not begun the drafts of its session's new tree. Return its result if that fails."""
+        pending = session.round
+        if pending is None or pending.started_s is not None or self._may_commit(session):
+            return None
+        return self._choose_drafts(session, pending)
 
     def _start_round(
         self, session: VerifierSession, router_id: str, task: VerifyTask, now: float

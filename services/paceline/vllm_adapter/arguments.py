@@ -71,6 +71,8 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
     """Combine the user's arguments with Paceline's. Where both can set a value, the user's argument wins."""
     engine = config.engine
     args = parse(engine.vllm.args, folder)
+    if engine.vllm.head == "off":
+        args.speculative_config = None
     args.skip_tokenizer_init = True
     args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]

@@ -17,6 +17,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
 from paceline.engine.kv_cache.sizes import block_pages
+from paceline.prefix_cache.blocks import make_layout_digest
 from paceline.vllm_adapter.kv_connector import Transfer
 from paceline.vllm_adapter.requests import cache_salt
 
@@ -39,7 +40,7 @@ class VllmBlockCache:
         self.block_bytes: int = self.pages_per_block * page_bytes
         # Up to this size, the ranks read one copy of a message from shared memory. Above it, each is sent its own.
         self.max_message_bytes: int = (envs.VLLM_MQ_MAX_CHUNK_BYTES_MB << 20) - MESSAGE_OVERHEAD_BYTES
-        self.facts: tuple[object, ...] = ("vllm", self.page_tokens, self.pages_per_block, *connector.layouts)
+        self.layout_digest = make_layout_digest("vllm", self.page_tokens, self.pages_per_block, *connector.layouts)
 
     def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> VllmPrefix:
         request = Request(  # never scheduled: it only hashes the pages as a session's request does

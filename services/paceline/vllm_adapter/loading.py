@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 
 import torch
 from vllm import envs
@@ -16,14 +18,19 @@ from vllm.v1.executor import Executor
 
 from paceline.config.verifier import VerifierConfig
 from paceline.engine import numerics, round_probe
+from paceline.engine.grammar import make_grammars
 from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.resolver import LocalModel, Progress
-from paceline.engine.loader.tokenizer import end_token_ids
+from paceline.engine.loader.tokenizer import end_token_ids, served_files
+from paceline.engine.round_engine import NewRequest
+from paceline.engine.round_requests import CompileGrammar
 from paceline.runtime.programs.process import NOTE
+from paceline.runtime.threads.shares import FairExecutor
+from paceline.sampling.logits_processors import GrammarState
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
@@ -36,6 +43,7 @@ from paceline.vllm_adapter.resources import vllm_resources
 from paceline.vllm_adapter.step_inputs import SUPPRESSED_KEY
 from paceline.vllm_adapter.widths import Widths
 
+MIN_HEAD_CONTEXT = 4096  # an optional head must leave this much
 CAPABILITIES = Capabilities(
     VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False, drafts_in_prefill=False
 )
@@ -51,30 +59,39 @@ def load(
             progress(f"the head {engine.info.head.model_id} drafts up to {engine.max_draft_tokens} tokens per round")
             if arguments.wants_tiers(config.cache):
                 progress("serving without cache tiers: a head's pages depend on the next token, which their keys omit")
-        progress("probing vLLM with known drafts")
-        batch_invariant = _probe_every_shape(engine)
-        if _is_recurrent(engine.core.vllm_config):
-            round_probe.check_state_after_drafts(engine)
-        if engine.needs_exact_lengths or not round_probe.runs_ahead_correctly(engine):
-            engine.needs_exact_lengths = True
-            progress("with this attention backend, no step is launched while drafts are being verified")
-        engine.measured_costs = round_probe.measure_costs(engine)
+        probe(engine, progress)
     except BaseException:
         engine.close()
         raise
+    return engine
+
+
+def probe(engine: VllmEngine, progress: Progress) -> None:
+    """Check the engine, and record its costs and what it may claim. Raises EngineFailed."""
+    progress("probing vLLM with known drafts")
+    batch_invariant = _probe_every_shape(engine)
+    if _is_recurrent(engine.core.vllm_config):
+        round_probe.check_state_after_drafts(engine)
+    if engine.needs_exact_lengths or not round_probe.runs_ahead_correctly(engine):
+        engine.needs_exact_lengths = True
+        progress("with this attention backend, no step is launched while drafts are being verified")
+    engine.measured_costs = round_probe.measure_costs(engine)
     # Outside its batch-invariant mode, vLLM may agree on the probe's shapes and still differ on others.
     identical_text = batch_invariant and bool(envs.VLLM_BATCH_INVARIANT)
     engine.info = replace(engine.info, capabilities=replace(CAPABILITIES, identical_text=identical_text))
     rows = f"one row {'equals' if batch_invariant else 'differs from'} {engine.max_draft_tokens + 1} rows"
     claim = "identical with and without drafts" if identical_text else "lossless up to rounding"
     progress(f"correct drafts are accepted; {rows}; the text is {claim}")
-    return engine
 
 
 def start(
-    config: VerifierConfig, model: LocalModel, projectors: Sequence[Projector] = (), progress: Progress | None = None
+    config: VerifierConfig,
+    model: LocalModel,
+    projectors: Sequence[Projector] = (),
+    progress: Progress | None = None,
+    compile_grammar: CompileGrammar | None = None,
 ) -> VllmEngine:
-    """Start vLLM without probing it."""
+    """Start vLLM without probing it. By default, grammars are compiled in other threads."""
     register()
     args = arguments.build(config, model.folder, projectors)
     args.hf_overrides = with_missing_settings(model.folder, args.hf_overrides)
@@ -106,10 +123,16 @@ def start(
     max_padded_rows = config.engine.vllm.max_padded_rows
     widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
     info = describe(vllm_config, model, model_id, weights)
-    if info.context_length < full_context:
-        info = _with_shortened_context(info, full_context, progress, round_down=has_default_context)
+    try:
+        info = _with_context(
+            replace(info, head=head_info), config, full_context, progress, round_down=has_default_context
+        )
+    except InvalidRequest:
+        core.shutdown()
+        raise
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
-    engine = VllmEngine(core, replace(info, features=features, head=head_info), widths, rank_died)
+    compile_grammar = compile_grammar or _grammar_compiler(model, info, config.max_sessions)
+    engine = VllmEngine(core, replace(info, features=features), widths, compile_grammar, rank_died)
     if model_config.use_mla:
         engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
     if vllm_config.kv_transfer_config is not None:
@@ -117,10 +140,29 @@ def start(
     return engine
 
 
-def _with_shortened_context(info: EngineInfo, full: int, progress: Progress | None, *, round_down: bool) -> EngineInfo:
+def _grammar_compiler(model: LocalModel, info: EngineInfo, max_sessions: int) -> CompileGrammar:
+    """Masks are needed within a step, so the engine has matchers of its own. The verifier has checked each grammar."""
+    grammars = make_grammars(served_files(model), eos=info.eos_token_ids, vocab_size=info.vocab_size).prepare()
+    threads = FairExecutor("grammar", max_jobs=2 * max_sessions)  # a closed request's job may still be running
+
+    def compile_grammar(request: NewRequest) -> Future[GrammarState]:
+        assert request.sampling.grammar is not None, request.request_id
+        committed = request.tokens[request.prompt_len :]
+        return threads.submit(request.tenant, partial(grammars.state, request.sampling.grammar, committed))
+
+    return compile_grammar
+
+
+def _with_context(
+    info: EngineInfo, config: VerifierConfig, full: int, progress: Progress | None, *, round_down: bool
+) -> EngineInfo:
     """Rounding lets replicas agree on a length, although their free memory differs slightly."""
-    length = 1 << (info.context_length.bit_length() - 1) if round_down else info.context_length
-    if progress is not None:
+    fitting = info.context_length
+    if info.head and config.engine.vllm.head == "optional" and fitting < min(full, MIN_HEAD_CONTEXT):
+        raise InvalidRequest("engine", problem=f"the head leaves room for only {fitting} tokens of context")
+    length = 1 << (fitting.bit_length() - 1) if round_down and fitting < full else fitting
+    length = min(length, config.engine.vllm.context_limit or length)
+    if length < full and progress is not None:
         progress(f"{NOTE}memory limits the context to {length} of {full} tokens")
     return replace(info, context_length=length)
 
@@ -162,7 +204,7 @@ def describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights:
         suppressed=suppressed_tokens(model).within(vocab_size),
         engine={
             "engine": f"vllm {installed_release()}",
-            "torch": torch.__version__,
+            "torch": str(torch.__version__),
             "device_name": processor().name if current_platform.is_cpu() else current_platform.get_device_name(),
             "tensor_parallel": str(vllm_config.parallel_config.tensor_parallel_size),
             "expert_parallel": str(vllm_config.parallel_config.enable_expert_parallel),

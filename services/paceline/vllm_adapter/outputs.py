@@ -1,70 +1,135 @@
-"""What vLLM has computed for a request, until its rounds have taken it. This module does not import vLLM.
-
-A step may have been launched before its round's drafts were known, or may have accepted filler tokens. Its tokens are
-the target's own in any case, so a round's drafts are judged by comparing them. Any tokens left serve the next round.
-"""
+"""Reads a step's output from vLLM, and adds it to the requests' texts."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
 
-from paceline.engine.interface import Scores
-from paceline.engine.round_engine import NO_SCORES, Round, RoundResult, StepFeatures
-from paceline.speculation.draft_buffer import Chain
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.request import Request
+
+from paceline.engine.interface import EngineInfo
+from paceline.engine.round_engine import (
+    NO_SCORES,
+    BatchResult,
+    OutputDetails,
+    StepFeatures,
+)
+from paceline.sampling.sampler import NO_TOKEN
+from paceline.vllm_adapter.batch import RUNNING, Batch, Entry
+from paceline.vllm_adapter.drafts import DraftPlan
+from paceline.vllm_adapter.requests import read_scores
+from paceline.vllm_adapter.step_inputs import RowMask
+from paceline.vllm_adapter.widths import Widths
 
 
-@dataclass(slots=True)
-class RequestOutput:
-    """One step's output. A prefill chunk has no tokens."""
+class Launch(NamedTuple):
+    """A step in flight. Its mappings are by vLLM's request id."""
 
-    tokens: Sequence[int]
-    num_rows: int  # without drafts and fillers
-    width: int  # rows of drafts and fillers
-    num_head_drafts: int = 0  # if these rows began with drafts of vLLM's own speculator
-    num_cached_tokens: int | None = None
-    scores: Scores = NO_SCORES
-    features: StepFeatures | None = None
-    chain: Chain | None = None  # what the device chose, if the step was launched before its round
+    schedule: SchedulerOutput
+    forward: Future[ModelRunnerOutput]
+    output: Future[ModelRunnerOutput]
+    drafts: DraftPlan
+    masks: dict[str, list[RowMask]]
+    prefill_starts: dict[str, int]
+    started_s: float
+    host_s: float
 
-    def take(self, index: int, item: Round, row_bytes: Mapping[str, int]) -> RoundResult:
-        """Remove and return the part that answers a round."""
-        tokens, scores, features = self.tokens, self.scores, self.features
-        chain = self.chain if item.on_credit else None
-        num_head_drafts = self.num_head_drafts and min(self.num_head_drafts, item.max_head_drafts)
-        if num_head_drafts:
-            num_drafts, count = num_head_drafts, min(len(tokens), num_head_drafts + 1)
-        elif self.width:
-            num_drafts, count = _judge((chain or item).drafts[: self.width], tokens)
-        else:
-            num_drafts, count = 0, 1
-        result = RoundResult(
-            index,
-            self.num_rows + num_drafts,
-            num_drafts,
-            tokens[:count],
-            self.num_cached_tokens,
-            scores if count >= len(tokens) else Scores(scores.prompt, scores.samples[:count]),
-            None,
-            features,
-            num_head_drafts > 0,
-            chain,
-        )
-        self.tokens = tokens[count:]
-        if self.tokens:
-            self.width, self.num_head_drafts = len(self.tokens) - 1, 0
-            self.chain = None
-            self.scores = Scores(samples=scores.samples[count:])
-            if features is not None:
-                rows = {name: data[count * row_bytes[name] :] for name, data in features.rows.items()}
-                self.features = StepFeatures(features.start + count, rows)
+
+class OutputReader:
+    def __init__(self, batch: Batch, info: EngineInfo, widths: Widths) -> None:
+        self.num_recomputed_tokens = 0  # because of preemption
+        self._batch = batch
+        self._info = info
+        self._widths = widths
+
+    def read(self, launch: Launch, output: ModelRunnerOutput) -> BatchResult:
+        """Call this before the scheduler sees the output."""
+        result = BatchResult()
+        schedule = launch.schedule
+        admitted = {data.req_id: data.num_computed_tokens for data in schedule.scheduled_new_reqs}
+        misordered = self._misordered(launch)
+        end_row = 0
+        for index, name in enumerate(output.req_ids):
+            first_row = end_row
+            end_row += schedule.num_scheduled_tokens[name]
+            entry = self._batch.by_name.get(name)
+            if entry is None:
+                continue
+            request = entry.request
+            if (request.status is not RUNNING or request.num_stale_output_tokens) and _drops_output(request):
+                continue
+            tokens = sampled = tuple(output.sampled_token_ids[index])
+            if name in launch.masks:
+                tokens = _masked_tokens(tokens, launch.masks[name])
+            if name in misordered:
+                tokens = ()  # as if its prefill continued
+            elif name in launch.prefill_starts or entry.has_logprobs or self._info.features:
+                has_scores = tokens and entry.has_logprobs
+                result.details[entry.request_id] = OutputDetails(
+                    end_row - first_row - len(schedule.scheduled_spec_decode_tokens.get(name, ())),
+                    self._count_cached(entry, admitted.get(name)),
+                    read_scores(output, index, request, len(tokens)) if has_scores else NO_SCORES,
+                    self._features(output, launch.prefill_starts.get(name, len(entry.tokens) - 1), first_row, end_row),
+                )
+            if tokens != sampled:
+                self._batch.forget(entry)  # before its pages can enter the prefix cache
+            self._add(result, launch, name, entry, tokens)
         return result
 
+    def _add(self, result: BatchResult, launch: Launch, name: str, entry: Entry, tokens: tuple[int, ...]) -> None:
+        width = len(launch.schedule.scheduled_spec_decode_tokens.get(name, ()))
+        num_head_drafts = 0
+        if width and (draft := launch.drafts.placed.get(name)) is not None:
+            chosen, num_head_drafts = launch.drafts.verified(name, entry, draft)
+            num_head_drafts = min(width, num_head_drafts)
+            if chosen is not None:
+                result.chosen_drafts[entry.request_id] = chosen
+            elif num_head_drafts and entry.buffer.head is not None:
+                entry.buffer.head.observe(min(len(tokens) - 1, num_head_drafts))
+        result.request_ids.append(entry.request_id)
+        result.tokens.append(tokens)
+        result.widths.append(width)
+        result.head_drafts.append(num_head_drafts)
+        if tokens:
+            self._batch.entries.commit(entry, tokens)
 
-def _judge(drafts: Sequence[int], tokens: Sequence[int]) -> tuple[int, int]:
-    """Return how many drafts count as verified, and how many tokens the round commits."""
-    for position, (draft, token) in enumerate(zip(drafts, tokens, strict=False)):
-        if draft != token:
-            return len(drafts), position + 1
-    num_accepted = max(0, min(len(drafts), len(tokens) - 1))
-    return num_accepted, num_accepted + 1
+    def _count_cached(self, entry: Entry, num_cached_tokens: int | None) -> int | None:
+        if num_cached_tokens is not None:
+            self.num_recomputed_tokens += max(0, entry.num_preempted_tokens - num_cached_tokens)
+            entry.num_preempted_tokens = 0
+        return num_cached_tokens
+
+    def _features(self, output: ModelRunnerOutput, start: int, first_row: int, end_row: int) -> StepFeatures | None:
+        if not self._info.features:
+            return None
+        return StepFeatures(
+            start, {key: rows[first_row:end_row].data.cast("B") for key, rows in output.features.items()}
+        )
+
+    def _misordered(self, launch: Launch) -> set[str]:
+        """Return the decodes that ran behind a prefill after losing their filler; see ``loading._min_width``."""
+        if not self._widths.min_width:
+            return set()
+        scheduled = launch.schedule.num_scheduled_tokens
+        without_drafts: set[str] = scheduled.keys() - launch.schedule.scheduled_spec_decode_tokens.keys()
+        if all(scheduled[name] != self._widths.max_width + 1 for name in without_drafts):
+            return set()
+        return without_drafts - launch.prefill_starts.keys()
+
+
+def _drops_output(request: Request) -> bool:
+    return bool(request.is_finished() or (request.num_stale_output_tokens and request.drop_stale_output))
+
+
+def _masked_tokens(tokens: tuple[int, ...], masks: Sequence[RowMask]) -> tuple[int, ...]:
+    """Drop what follows an accepted filler, which had no mask. A row samples a masked token only if all are masked.
+
+    Behind drafts, that may be a limit of the grammar's lookahead. So only a first row's dead end counts.
+    """
+    for index, (token, mask) in enumerate(zip(tokens, masks, strict=False)):
+        if not mask.allows(token):
+            return tokens[:index] or (NO_TOKEN,)
+    return tokens[: len(masks)]

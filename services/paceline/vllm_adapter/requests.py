@@ -1,4 +1,4 @@
-"""Translates a round into vLLM's request, and vLLM's outputs into Paceline's."""
+"""Translates a request into vLLM's, and vLLM's outputs into Paceline's."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 from vllm.v1.request import Request
 
 from paceline.engine.interface import EngineInfo, Scores
-from paceline.engine.round_engine import Round
+from paceline.engine.round_requests import RoundRequest
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.types.messages import TokenLogprobs
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
@@ -29,16 +29,16 @@ def cache_salt(cache_scope: str) -> str:
     return f"tenant:{cache_scope}"
 
 
-def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
-    """Build a request that continues the round's tokens. To vLLM, committed output looks like a preempted request's.
+def make_request(name: str, item: RoundRequest, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
+    """Build a request that continues the tokens so far. To vLLM, committed output looks like a preempted request's.
 
     vLLM applies logit bias and penalties, in the same order as the native engine. Stop conditions are the verifier's.
     """
-    opening = item.opening
-    params = opening.sampling
-    prompt_len = opening.prompt_len
-    has_masks = item.logits_processor is not None and item.logits_processor.has_masks
-    options = SamplerOptions(params.temperature, params.top_k, params.top_p, params.min_p, params.seed, opening.choice)
+    source = item.source
+    params = source.sampling
+    prompt_len = source.prompt_len
+    has_masks = item.masks is not None
+    options = SamplerOptions(params.temperature, params.top_k, params.top_p, params.min_p, params.seed, source.choice)
     prompt_logprobs = params.prompt_logprobs if len(item.tokens) == prompt_len else None
     sampling_params = SamplingParams(
         temperature=0.0,
@@ -55,14 +55,14 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
     )
     request = Request(
         request_id=name,
-        prompt_token_ids=list(item.tokens[:prompt_len]),
+        prompt_token_ids=item.tokens[:prompt_len],
         sampling_params=sampling_params,
         pooling_params=None,
-        cache_salt=cache_salt(opening.cache_scope),
+        cache_salt=cache_salt(source.cache_scope),
         block_hasher=block_hasher,
     )
     if len(item.tokens) > prompt_len:
-        request.append_output_token_ids(list(item.tokens[prompt_len:]))
+        request.append_output_token_ids(item.tokens[prompt_len:])
         request.prefill_stats = None  # for these, vLLM asserts that a prefix cache hit ends within the prompt
     return request
 

@@ -52,6 +52,14 @@ class StepDrafts(dict[str, list[int]]):
         super().__init__(fillers)
         self.placed = placed
 
+    def to_inject(self) -> list[str]:
+        """Return the requests whose rows are not simply the drafts that a head has left on the device."""
+        return [
+            name
+            for name, fillers in self.items()
+            if (draft := self.placed.get(name, NO_DRAFT)).paths or draft.num_head_drafts < len(fillers)
+        ]
+
 
 class RowMask(NamedTuple):
     """The tokens that one row of logits may not sample."""

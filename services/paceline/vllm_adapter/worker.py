@@ -72,8 +72,11 @@ class VerifierWorker(PlatformWorker):
         The table is uploaded from a new buffer, because the previous step's copy may still be pending.
         """
         states = self.model_runner.req_states
-        slots = [states.req_id_to_index[name] for name in drafts]
-        placed = [drafts.placed.get(name, NO_DRAFT) for name in drafts]
+        names = drafts.to_inject()
+        if not names:
+            return
+        slots = [states.req_id_to_index[name] for name in names]
+        placed = [drafts.placed.get(name, NO_DRAFT) for name in names]
         table = async_tensor_h2d(make_table(slots, placed), device=states.device)
         write_drafts(table, states.all_token_ids.gpu, states.total_len.gpu, states.draft_tokens, states.vocab_size)
 

@@ -1,60 +1,69 @@
 """The KV connector of a delegating verifier, on an engine whose cache is a dict. tests/vllm runs it on vLLM."""
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from weakref import WeakSet
 
 import pytest
-from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rpc.trust import OPEN
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types import wire
+from paceline.types.messages import ResyncReason
 from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
-from paceline.verifier.delegating.kv_connector import LOAD_BYTES, DelegatingKvConnector
+from paceline.verifier.delegating.kv_connector import LOAD_BYTES
+from paceline.verifier.delegating.result_loop import ResultLoop
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
-from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, opening, task
+from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
+from tests.unit.verifier.verifier_kit import Words, opening, task
 from tests.waiting import PATIENCE_S, bounded, until
 
 PROMPT = (1, 2, 3, 4, 5, 6, 7, 1, 2, 3, 4)  # five blocks and one token
 
 
 @dataclass
-class Engine:
+class Engine(ScriptedRoundEngine):
     """A round engine and its block cache. A block's bytes are the tokens up to its end."""
 
     blocks: dict = field(default_factory=dict)
     transfers: list = field(default_factory=list)  # blocks in each
+    loaded: list = field(default_factory=list)
+    prefixes: WeakSet = field(default_factory=WeakSet)
     max_writes: int = 100
     num_held: int = 0
-    broken: bool = False
-    info = ScriptedEngine().info
+    breaks: bool = False  # in the next step that runs a request
     unsupported = ""
     block_tokens = 2
     block_bytes = LOAD_BYTES // 2
-    facts = ()
+    layout_digest = bytes(32)
 
-    def step(self, batch):
-        for item in batch.rounds:
-            self.blocks |= {name: b"garbage" if self.broken else name for name in names(item.tokens)}
-        if self.broken:
-            raise EngineFailed("a worker died")
-        return BatchResult([RoundResult(index, 1, tokens=[1]) for index in range(len(batch.rounds))], 0.01)
+    def cost_curve(self):
+        return ((1, PATIENCE_S),)
+
+    def step(self, wait):
+        running = list(self.requests.runnable)
+        for request in running:
+            self.blocks |= {name: b"garbage" if self.breaks else name for name in names(request.tokens)}
+        self.broken = self.breaks and bool(running)
+        return super().step()
 
     def new_prefix(self, tenant, tokens):
-        return Prefix(self, list(tokens))
+        self.prefixes.add(prefix := Prefix(self, list(tokens)))
+        return prefix
 
 
 def names(tokens):
     return [bytes(tokens[:end]) for end in range(2, len(tokens) + 1, 2)]
 
 
-@dataclass
+@dataclass(eq=False)
 class Prefix:
     engine: Engine
     tokens: list
@@ -85,6 +94,7 @@ class Prefix:
 
     def finish_load(self):
         self.engine.num_held -= 1
+        self.engine.loaded += self.written
         self.engine.blocks |= zip(names(self.tokens)[self.start :], self.written, strict=False)
 
 
@@ -111,48 +121,60 @@ class Store:
 
 
 class Rig:
-    def __init__(self, store, engine, write):
+    def __init__(self, store, engine, remote, write):
         self.engine = engine
-        self.woken = asyncio.Event()
+        self.results = asyncio.Queue()
         self.thread = ComputeThread("engine")
         self.tiers = TieredCache(MemoryTier(1), {"store": store}, write=write)
         self.verifier = DelegatingVerifier(engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words)
-        costs = [(1, PATIENCE_S)]
-        self.connector = DelegatingKvConnector(
-            self.verifier, engine.info, engine, self.thread, self.tiers, cost_curve=costs, wake=self.woken.set
+        self.executor = DelegatingExecutor(
+            self.verifier, remote, self.thread, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
         )
-        self.executor = DelegatingExecutor(self.verifier, engine, connect=OPEN.channel, kv_connector=self.connector)
+        self.connector = self.executor.runners[-1]
+        self.loop = ResultLoop(
+            self.executor, remote, deliver=self._deliver, observe=None, clock=time.monotonic, timeout_s=PATIENCE_S
+        )
 
     def open(self, source):
-        self.woken.clear()
         self.verifier.open(source, 0.0)
         self.executor.on_open(source)
         self.verifier.submit("r1", task(source), 0.0)
         self.verifier.check_integrity()
+        self._wake()
 
-    async def step(self):
-        """Return the ids of the sessions that ran."""
-        plan = self.verifier.plan(0.0)
-        self.executor.complete(plan, await self.thread.run(self.executor.prepare(plan)), 0.0)
+    async def next_result(self):
+        result = await bounded(self.results.get())
         self.verifier.check_integrity()
-        return [item.opening.session_id for item in plan.rounds]
+        return result
 
     async def prefill(self, source):
         self.open(source)
-        await bounded(self.woken.wait())
-        await self.step()
+        result = await self.next_result()
+        assert result.fence.session_id == source.session_id
+        return result
+
+    def _wake(self):
+        self.loop.wake()
+
+    def _deliver(self, results, report):
+        for result in results["r1"]:
+            self.results.put_nowait(result)
 
 
 @asynccontextmanager
 async def running(store, engine=None, write=WritePolicy.THROUGH):
-    rig = Rig(store, engine or Engine(), write)
-    background = asyncio.create_task(rig.connector.run())
-    try:
-        yield rig
-    finally:
-        background.cancel()
-        rig.connector.close()
-        rig.thread.close()
+    engine = engine or Engine()
+    with in_thread(engine, engine) as remote:
+        rig = Rig(store, engine, remote, write)
+        tasks = [asyncio.create_task(runner.run()) for runner in (rig.connector, rig.loop)]
+        try:
+            yield rig
+        finally:
+            for background in tasks:
+                background.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            rig.connector.close()
+            rig.thread.close()
 
 
 @pytest.fixture
@@ -167,11 +189,8 @@ async def store():
 
 async def test_the_first_result_tells_the_router_how_long_the_load_took(store):
     async with running(store) as rig:
-        rig.open(opening("loading", PROMPT))
-        await bounded(rig.woken.wait())
-        plan = rig.verifier.plan(0.0)
-        output, _ = rig.executor.complete(plan, await rig.thread.run(rig.executor.prepare(plan)), 0.0)
-    (full_record,) = to_verdicts(output.results, VerdictColumns())
+        result = await rig.prefill(opening("loading", PROMPT))
+    (full_record,) = to_verdicts([result], VerdictColumns())
     assert wire.from_verify_result(wire.to_verify_result(full_record)).timing.cache_load_us > 0
 
 
@@ -179,16 +198,11 @@ async def test_only_the_loading_session_waits_for_a_slow_store_and_it_resumes_at
     store.responding.clear()
     async with running(store) as rig:
         rig.open(opening("loading", PROMPT))
-        assert (rig.verifier.plan(0.0), rig.verifier.num_waiting_rounds) == (None, 0)
-        rig.open(opening("other", (7, 7)))
-        await bounded(rig.woken.wait())
-        assert await rig.step() == ["other"]
-        rig.woken.clear()
+        assert rig.verifier.num_waiting_rounds == 0
+        await rig.prefill(opening("other", (7, 7)))
         store.responding.set()
-        await bounded(rig.woken.wait())
-        assert all(rig.engine.blocks[name] == name for name in names(PROMPT))
-        assert max(rig.engine.transfers) == 2
-        assert await rig.step() == ["loading"]
+        assert (await rig.next_result()).fence.session_id == "loading"
+        assert (rig.engine.loaded, max(rig.engine.transfers)) == (names(PROMPT), 2)
 
 
 async def test_a_salted_session_stores_blocks_of_its_own(store):
@@ -199,10 +213,8 @@ async def test_a_salted_session_stores_blocks_of_its_own(store):
 
 async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session(store):
     async with running(store, Engine(max_writes=1)) as rig:
-        rig.open(opening("s1", PROMPT))
-        await bounded(rig.woken.wait())
-        assert (list(rig.engine.blocks), rig.engine.num_held) == (names(PROMPT)[:2], 0)
-        assert await rig.step() == ["s1"]
+        await rig.prefill(opening("s1", PROMPT))
+        assert (rig.engine.loaded, rig.engine.num_held) == (names(PROMPT)[:2], 0)
 
 
 async def test_a_load_that_a_new_lease_replaces_frees_its_pages(store):
@@ -218,11 +230,8 @@ async def test_the_pages_of_a_failed_step_are_never_stored():
     store = Store()
     async with running(store, write=WritePolicy.SELECTIVE) as rig:
         await rig.prefill(opening("s1", PROMPT))
-        rig.engine.broken = True
-        rig.open(opening("s2", (7, 7)))
-        await bounded(rig.woken.wait())
-        with pytest.raises(EngineFailed):
-            await rig.step()
+        rig.engine.breaks = True
+        assert (await rig.prefill(opening("s2", (7, 7)))).outcome.reason is ResyncReason.UNKNOWN_SESSION
         await rig.executor.flush()
     assert (store.records, rig.engine.transfers) == ({}, [])
 
@@ -234,3 +243,16 @@ async def test_blocks_are_not_copied_again_for_a_store_that_has_them_or_refuses_
             await rig.connector.flush(PATIENCE_S)
             await rig.connector.flush(PATIENCE_S)
         assert rig.engine.transfers == transfers
+
+
+def test_the_engine_extends_a_prefix_across_both_sockets_and_forgets_it_with_the_verifier():
+    engine = Engine(blocks={name: name for name in names(PROMPT)})
+    with in_thread(engine, engine) as remote:
+        prefix = remote.block_cache.new_prefix("", PROMPT[:4])
+        assert prefix.count_resident() == 2
+        prefix.extend(PROMPT[4:8])
+        assert [bytes(part) for [part] in prefix.read([1, 3])] == names(PROMPT)[1:4:2]
+        assert prefix.count_resident() == 4
+        del prefix
+        assert remote.block_cache.new_prefix("", PROMPT[:2]).count_resident() == 1
+        assert [item.tokens for item in engine.prefixes] == [list(PROMPT[:2])]

@@ -1,89 +1,36 @@
 """The delegating verifier and the start-up probe, on a scripted round engine. tests/vllm runs them on vLLM."""
 
 import random
-from dataclasses import dataclass, field, replace
+import threading
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 from paceline.engine import round_probe
-from paceline.engine.interface import Scores
-from paceline.engine.round_engine import BatchResult, EngineFailed, RoundResult, StepFeatures
-from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.engine.round_engine import EngineFailed
 from paceline.types.features import FeatureWant, Feed
-from paceline.types.messages import ResyncReason, TokenLogprobs
+from paceline.types.messages import ResyncReason
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.common_pb2 import ReleaseRequest
 from paceline.verifier.delegating.features import FeatureCache
-from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.service import VerifierService
-from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
+from paceline.verifier.sessions import PREEMPT_IDLE_S
 
-from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, next_token, opening, plain, task
-from tests.waiting import bounded, until
+from tests.unit.verifier.round_engine_kit import (
+    ScriptedRoundEngine,
+    in_thread,
+    make_verifier,
+    run_step,
+    send_update,
+    step,
+)
+from tests.unit.verifier.test_verifier_credit import update
+from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
+from tests.unit.verifier.verifier_kit import opening, plain, task
+from tests.waiting import PATIENCE_S, bounded, until
 
 FEED = Feed("draft:1", "draft-1", 1, "projector")
-
-
-@dataclass
-class ScriptedRoundEngine:
-    """Holds at most ``slots`` requests. A position's features are its token, as one byte."""
-
-    slots: int = 8
-    max_draft_tokens: int = 4
-    ignores_drafts: bool = False
-    rounding: float = 0.0  # added to logprobs per row of the step
-    broken: bool = False
-    computed: dict = field(default_factory=dict)
-    info = ScriptedEngine(features={"projector": 1}).info
-
-    def check(self):
-        if self.broken:
-            raise EngineFailed("a worker died")
-
-    def step(self, batch):
-        self.check()
-        counts = batch.select([DraftOffer(len(item.drafts), item.confidence) for item in batch.rounds], ())
-        for request_id in batch.closed:
-            self.computed.pop(request_id, None)
-        results = [
-            self._verify(index, item._replace(drafts=item.drafts[: counts[index]]))
-            for index, item in enumerate(batch.rounds)
-            if item.request_id in self.computed or len(self.computed) < self.slots
-        ]
-        num_blocked, num_rows = len(batch.rounds) - len(results), sum(result.num_rows for result in results)
-        return BatchResult(results, 0.01, num_blocked, sum(self.computed.values()), num_decode_rows=num_rows)
-
-    def _verify(self, index, item):
-        session = item.opening
-        start = self.computed.get(item.request_id, 0)
-        drafts = list(item.drafts) if start else []
-        tokens = list(item.tokens)
-        for draft in (*drafts, None):
-            position = len(tokens) - session.prompt_len
-            tokens.append(next_token(tuple(tokens[-3:]), session.sampling, position, session.choice))
-            if tokens[-1] != draft or self.ignores_drafts:
-                break
-        self.computed[item.request_id] = len(tokens) - 1
-        rows = bytes([*item.tokens[start:], *drafts])
-        sampled = tokens[len(item.tokens) :]
-        logprobs = tuple(TokenLogprobs(-token - self.rounding * len(rows), 1) for token in sampled)
-        scores = Scores(samples=logprobs if session.sampling.logprobs else ())
-        features = StepFeatures(start, {"projector": memoryview(rows)})
-        return RoundResult(index, len(rows), len(drafts), sampled, scores=scores, features=features)
-
-
-def make_verifier(head=None, **options):
-    engine = ScriptedRoundEngine(**options)
-    info = replace(engine.info, head=head)
-    return DelegatingVerifier(info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words), engine
-
-
-def step(verifier, engine, now=0.0, meanwhile=lambda: None):
-    plan = verifier.plan(now)
-    result = engine.step(plan)
-    meanwhile()
-    outputs = verifier.complete(plan, result, now)
-    verifier.check_integrity()
-    return {item.fence.session_id: item.outcome for item in outputs.results}
 
 
 def start(verifier, name, now=0.0, **options):
@@ -93,13 +40,13 @@ def start(verifier, name, now=0.0, **options):
     return source
 
 
-def test_a_blocked_round_is_retried_after_a_pause_and_then_preempts_the_idle_session():
+def test_a_blocked_round_preempts_the_session_that_has_been_idle_for_a_while():
     verifier, engine = make_verifier(slots=1)
     idle = start(verifier, "idle")
     first = step(verifier, engine)["idle"].tokens
     late = start(verifier, "late", tokens=(4, 5))
     assert step(verifier, engine) == {}
-    assert verifier.plan(0.0) is None, "planning again at once would spin"
+    assert verifier.take_update(PREEMPT_IDLE_S / 2) is None
     assert verifier.num_waiting_rounds == 1
     assert step(verifier, engine, PREEMPT_IDLE_S)["late"].tokens == plain(late)[0][:1]
     verifier.release("late", 1)
@@ -124,11 +71,74 @@ def test_a_lease_replaced_during_its_step_gets_a_new_request_and_no_stale_tokens
     assert list(engine.computed.values()) == [2]
 
 
-def test_a_newer_round_cannot_replace_one_that_the_engine_may_be_sampling():
-    verifier, _ = make_verifier()
+def test_a_newer_round_takes_the_output_of_the_one_that_it_replaces():
+    verifier, engine = make_verifier()
     source = start(verifier, "s")
-    verifier.plan(0.0)
-    assert verifier.submit("r1", task(source, round_id=2), 0.0).outcome.reason is ResyncReason.PREFIX_MISMATCH
+    [result], _ = run_step(verifier, engine, meanwhile=lambda: verifier.submit("r1", task(source, round_id=2), 0.0))
+    assert (result.fence.round_id, result.outcome.tokens) == (2, plain(source)[0][:1])
+    assert step(verifier, engine) == {}
+
+
+def on_credit(verifier, credit, **options):
+    source = opening("s1", max_tokens=40)
+    source = replace(source, sampling=replace(source.sampling, **options))
+    verifier.open(source, 0.0, Anything() if "grammar" in options else None)
+    verifier.submit("r1", replace(task(source), credit=credit), 0.0)
+    return source
+
+
+def test_the_engine_uses_up_the_credit_without_a_further_message():
+    verifier, engine = make_verifier()
+    source = on_credit(verifier, 5)
+    send_update(verifier, engine)
+    results = [engine.step() for _ in range(5)]
+    assert engine.is_idle
+    verdicts = [verifier.complete(result, 0.0)[0].results[0].outcome for result in results]
+    assert [verdict.tokens[0] for verdict in verdicts] == list(plain(source)[0][:5])
+    assert verifier.take_update(0.0) is None
+
+
+def test_outputs_beyond_a_recall_serve_the_next_rounds_without_a_step():
+    verifier, engine = make_verifier()
+    source = on_credit(verifier, 8)
+    expected = plain(source)[0]
+    send_update(verifier, engine)
+    results = [engine.step() for _ in range(3)]
+    verifier.submit("r1", replace(update(1), fence=task(source).fence), 0.0)
+    assert [len(verifier.complete(result, 0.0)[0].results) for result in results] == [1, 0, 0]
+    verifier.submit("r1", replace(task(source, expected[:1], round_id=2), credit=3), 0.0)
+    assert [verifier.complete(None, 0.0)[0].results[0].outcome.tokens for _ in range(2)] == [
+        expected[1:2],
+        expected[2:3],
+    ]
+    assert not verifier.has_answerable_rounds
+    assert step(verifier, engine)["s1"].tokens == expected[3:4]
+    assert engine.is_idle
+
+
+def test_the_engine_stops_at_a_stop_token_before_it_is_told():
+    verifier, engine = make_verifier()
+    first = plain(opening("s1", max_tokens=40))[0][0]
+    on_credit(verifier, 8, stop_token_ids=(first,))
+    send_update(verifier, engine)
+    assert engine.step().tokens == [(first,)]
+    assert engine.is_idle
+
+
+@pytest.mark.parametrize("compiles", [True, False])
+def test_only_its_own_request_waits_for_a_grammar_or_fails_with_it(compiles):
+    verifier, engine = make_verifier(grammar=Future())
+    on_credit(verifier, 1, grammar=REGEX, ignore_eos=False)
+    start(verifier, "other")
+    assert step(verifier, engine).keys() == {"other"}
+    if compiles:
+        engine.grammar.set_result(Anything())
+        assert step(verifier, engine)["s1"].tokens
+    else:
+        engine.grammar.set_exception(ValueError("too complex"))
+        resync = step(verifier, engine)["s1"]
+        assert (resync.reason, verifier.sessions) == (ResyncReason.FAILED, 1)
+        assert "too complex" in str(resync.cause)
 
 
 def test_features_of_committed_positions_reach_the_draft_worker_without_rejected_drafts():
@@ -172,21 +182,44 @@ def test_the_feature_cache_returns_any_range_and_shares_full_pages_within_a_tena
     assert cache.read(first, 0, 70) == data
 
 
-async def test_the_service_closes_released_requests_and_fails_with_its_engine():
+@asynccontextmanager
+async def serving(verifier, engine, **options):
+    with in_thread(engine) as remote:
+        service = VerifierService(verifier, remote, pb.VerifierDescription(), {}, **options)
+        service.start()
+        try:
+            yield service
+        finally:
+            await service.stop()
+
+
+async def test_the_service_closes_released_requests_and_fails_with_its_idle_engine():
     verifier, engine = make_verifier()
-    service = VerifierService(verifier, engine, pb.VerifierDescription(), {})
     start(verifier, "s")
-    service.start()
-    try:
+    async with serving(verifier, engine) as service:
         await until(lambda: verifier.num_used_kv_tokens, "the first step")
         await service.Release(ReleaseRequest(session_id="s", lease_epoch=1), None)
-        await until(lambda: not engine.computed, "the request to be closed without another round")
+        await until(lambda: not verifier.num_used_kv_tokens, "the request to be closed without another round")
+        assert not service.failed.is_set()
         engine.broken = True
-        start(verifier, "next")
-        await service.Release(ReleaseRequest(session_id="unknown"), None)  # wakes the loop
         await bounded(service.failed.wait())
-    finally:
-        await service.stop()
+
+
+async def test_the_service_fails_if_a_step_never_ends():
+    class Hanging(ScriptedRoundEngine):
+        def step(self, wait):
+            assert released.wait(PATIENCE_S)
+            return super().step()
+
+    released = threading.Event()
+    verifier, _ = make_verifier()
+    start(verifier, "s")
+    runs = []
+    async with serving(verifier, Hanging(), step_timeout_s=0.01, observe=runs.append) as service:
+        await bounded(service.failed.wait())
+        released.set()
+    assert verifier.sessions == 0
+    assert "has finished no step" in runs[0].error
 
 
 def test_the_probe_fails_if_correct_drafts_are_not_accepted():
@@ -206,11 +239,11 @@ class StaleStateEngine(ScriptedRoundEngine):
 
     had_drafts = False
 
-    def step(self, batch):
-        has_drafts = any(item.drafts for item in batch.rounds)
+    def step(self, select=None):
+        has_drafts = any(request.grant.drafts for request in self.requests.runnable)
         self.rounding = float(self.had_drafts and not has_drafts)
         self.had_drafts = has_drafts
-        return super().step(batch)
+        return super().step()
 
 
 def test_the_probe_tells_a_stale_recurrent_state_from_rounding():

@@ -17,7 +17,7 @@ from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
-from tests.unit.verifier.test_delegating_verifier import ScriptedRoundEngine
+from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, finished, run_step
 from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, opening, plain, task
 
@@ -27,7 +27,7 @@ def offer(*confidence, **options):
 
 
 def verifier_of(delegating, **limits):
-    engine = ScriptedRoundEngine() if delegating else ScriptedEngine()
+    engine = ScriptedRoundEngine(grammar=finished(ForcesThreeTokens())) if delegating else ScriptedEngine()
     create = DelegatingVerifier if delegating else partial(NativeVerifier, engine)
     options = {"incarnation": "inc-1", "detokenizer": Words, "cost_curve": ((1, 1), (9, 3))}
     return create(engine.info, limits=VerifierLimits(**limits), **options), engine
@@ -98,8 +98,7 @@ def test_rows_go_to_forced_tokens_then_a_fixed_k_then_the_rest(delegating, step_
         verifier.submit("r1", task(source), 0.0)
 
     def step():
-        plan = verifier.plan(0.0)
-        results = verifier.complete(plan, engine.step(plan), 0.0).results
+        results, _ = run_step(verifier, engine)
         return [result.outcome for result in sorted(results, key=lambda result: result.fence.session_id)]
 
     drafts = Proposal((1, 2, 3, 4), confidence=(0.99, 0.99, 0.1, 0.9))

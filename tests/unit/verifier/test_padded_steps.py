@@ -1,14 +1,12 @@
 """The parts of the vLLM engine that need no vLLM: a step's width, and judging drafts after the step."""
 
 import pytest
-from paceline.engine.round_engine import Round, StepFeatures
+from paceline.engine.round_engine import OutputDetails, StepFeatures
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_scheduler import DraftOffer
 from paceline.speculation.padding import best_width
-from paceline.vllm_adapter.outputs import RequestOutput
+from paceline.verifier.delegating.outputs import RequestOutput, judge
 from paceline.vllm_adapter.widths import width_schedule
-
-from tests.unit.verifier.verifier_kit import opening
 
 CURVE = CostCurve([(1, 0.0065), (64, 0.0105), (320, 0.0135)])
 LIKELY, NONE = DraftOffer(7, (0.9,) * 7), DraftOffer(0)
@@ -37,8 +35,8 @@ def test_a_full_batch_keeps_its_drafts_and_a_plain_one_has_a_graph():
     [((), 0, (1,)), ((9, 2), 2, (1,)), ((1,), 1, (1, 2)), ((1, 2, 9), 3, (1, 2, 3)), ((1, 2, 3), 2, (1, 2, 3))],
 )
 def test_tokens_and_features_that_a_round_leaves_serve_the_next(drafts, verified, tokens):
-    output = RequestOutput((1, 2, 3), 1, 4, features=StepFeatures(10, {"p": memoryview(b"abcde")}))
-    result = output.take(0, Round(0, opening(), (), drafts), {"p": 1})
-    assert (result.num_drafts, result.tokens, result.tokens + output.tokens) == (verified, tokens, (1, 2, 3))
-    if output.tokens:
-        assert output.features == (10 + len(tokens), {"p": b"abcde"[len(tokens) :]})
+    output = RequestOutput((1, 2, 3), 4, details=OutputDetails(features=StepFeatures(10, {"p": memoryview(b"abcde")})))
+    assert judge(drafts, output.tokens) == (verified, len(tokens))
+    rest = output.after(len(tokens), {"p": 1})
+    assert tokens + rest.tokens == (1, 2, 3)
+    assert rest.details.features == (10 + len(tokens), {"p": b"abcde"[len(tokens) :]})

@@ -14,7 +14,7 @@ from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.types.params import SamplingParams
-from paceline.verifier.step_loop import StepLoop
+from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.verifier import StepOutput
 
 from tests.waiting import PATIENCE_S, until

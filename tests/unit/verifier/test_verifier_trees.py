@@ -1,20 +1,19 @@
 """A verifier takes each round's drafts from the session's latest tree, and its verdict names that tree."""
 
+from copy import copy
 from dataclasses import replace
 
 import pytest
-from paceline.engine.round_engine import BatchResult
-from paceline.speculation.draft_buffer import Chain, TreeRow
+from paceline.engine.round_engine import BatchResult, ChosenDrafts
 from paceline.types import wire
 from paceline.types.draft_tree import Trees, pack_fractions
 from paceline.types.messages import GRAMMAR, ResyncReason
 from paceline.types.params import VerificationMode
 from paceline.types.workers import HeadInfo
-from paceline.vllm_adapter.outputs import RequestOutput
 
-from tests.unit.verifier import test_delegating_verifier as delegating
+from tests.unit.verifier import round_engine_kit as delegating
 from tests.unit.verifier.test_verifier_credit import update
-from tests.unit.verifier.test_verifier_grammars import Anything
+from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
 from tests.unit.verifier.verifier_kit import EOS, VOCAB, make_verifier, opening, paths, plain, task, tree
 from tests.unit.verifier.verifier_service_kit import read, served
 
@@ -29,6 +28,9 @@ class Decoding:
 
     def __init__(self, make=make_verifier, *, grammar=None, credit=64, **sampling):
         self.verifier, self.engine = make()
+        if grammar is not None:
+            sampling |= {"grammar": REGEX, "ignore_eos": False}
+            self.engine.grammar = delegating.finished(copy(grammar))
         self.verifier.open(replace(SOURCE, sampling=replace(SOURCE.sampling, **sampling)), 0, grammar)
         self.verifier.submit("r1", replace(task(SOURCE), credit=credit), 0)
         self.following = None
@@ -247,38 +249,41 @@ def test_forced_tokens_are_not_attributed_to_the_tree(make):
 
 def test_a_grammar_that_fails_on_a_path_fails_its_session(make):
     session = Decoding(make, grammar=Broken())
-    [result] = session.send(paths(RIGHT))
+    [result] = session.send(paths(RIGHT)) or delegating.run_step(session.verifier, session.engine)[0]
     assert (result.fence.round_id, result.outcome.reason) == (2, ResyncReason.FAILED)
     assert session.verifier.sessions == 0
     session.verifier.check_integrity()
 
 
+def engines_request(verifier, engine):
+    delegating.send_update(verifier, engine)
+    [request] = engine.requests.runnable
+    return request
+
+
 @pytest.mark.parametrize("draft_step_us", [0, 1000])
-def test_a_round_engine_gets_the_buffer_for_the_next_round(draft_step_us):
+def test_a_round_engine_gets_the_whole_tree(draft_step_us):
     session = Decoding(delegating.make_verifier)
     session.send(paths(RIGHT, max_k=2), draft_step_us=draft_step_us)
-    [item] = session.verifier.plan(0).rounds
-    assert item.drafts == RIGHT[1:3]
-    assert item.buffer.chain(item.tokens, RIGHT[1:4]).drafts == RIGHT[4:]
-    assert item.buffer.is_growing(len(item.tokens)) == bool(draft_step_us)
+    request = engines_request(session.verifier, session.engine)
+    assert request.next_drafts().tokens == RIGHT[1:3]
+    assert request.buffer.chain(request.tokens, RIGHT[1:4]).drafts == RIGHT[4:]
+    assert request.buffer.is_growing(len(request.tokens)) == bool(draft_step_us)
 
 
 def test_a_verdict_names_the_tree_from_which_a_round_engine_took_its_drafts():
     session = Decoding(delegating.make_verifier)
     session.send(paths(WRONG), tree_id=2)
-    plan = session.verifier.plan(0)
-    chain = Chain(RIGHT[1:3], b"ab", TreeRow(tree_id=1), 0)
-    taken = RequestOutput(RIGHT[1:4], 1, 3, chain=chain).take(0, plan.rounds[0], {})
-    [result] = session.verifier.complete(plan, BatchResult([taken], 0.01), 0).results
+    step = BatchResult([0], [RIGHT[1:4]], [3], [0], {0: ChosenDrafts(RIGHT[1:3], b"ab", tree_id=1)})
+    [result] = session.verifier.complete(step, 0)[0].results
     assert (*summary(result.outcome), result.outcome.confidences) == (1, 2, RIGHT[1:4], b"ab")
 
 
 @pytest.mark.parametrize("forced", [(), OUTPUT[1:4]])
-def test_a_round_engine_gets_nothing_of_a_path_that_the_grammar_forbids(forced):
+def test_a_round_engine_takes_nothing_of_a_path_that_the_grammar_forbids(forced):
     session = Decoding(delegating.make_verifier, grammar=Strict(0, forced))
     session.send(paths((OUTPUT[0], EOS, EOS), max_k=1))
-    [item] = session.verifier.plan(0).rounds
-    assert item.drafts == forced
+    assert engines_request(session.verifier, session.engine).next_drafts().tokens == forced
 
 
 @pytest.mark.parametrize(
@@ -290,18 +295,11 @@ def test_a_chain_must_beat_what_the_head_has_gained(max_head_drafts, num_accepte
     verifier.open(SOURCE, 0)
     verifier.submit("r1", replace(task(SOURCE), credit=64, max_head_drafts=3), 0)
     delegating.step(verifier, engine)
-    length = 1
     for _ in range(5):
-        plan = verifier.plan(0)
-        output = RequestOutput(OUTPUT[length : length + num_accepted + 1], 1, 3, num_head_drafts=3)
-        [result] = verifier.complete(plan, BatchResult([output.take(0, plan.rounds[0], {})], 0.01), 0).results
-        length += num_accepted + 1
-    limit = replace(task(SOURCE), fence=result.fence, is_update=True, credit=64, max_head_drafts=max_head_drafts)
-    verifier.submit("r1", limit, 0)
-    drafts = paths(OUTPUT[length : length + 3], confidence=confidence)
-    verifier.receive_trees("r1", Trees.of([tree(SOURCE, drafts, after=length)]), 0)
-    [item] = verifier.plan(0).rounds
-    assert bool(item.drafts) == bool(item.buffer.chain(item.tokens).drafts) == is_used
+        engines_request(verifier, engine).buffer.head.observe(num_accepted)
+    verifier.submit("r1", replace(task(SOURCE), is_update=True, credit=64, max_head_drafts=max_head_drafts), 0)
+    verifier.receive_trees("r1", Trees.of([tree(SOURCE, paths(OUTPUT[1:4], confidence=confidence), after=1)]), 0)
+    assert bool(engines_request(verifier, engine).next_drafts().tokens) == is_used
 
 
 async def test_the_service_uses_a_tree_beside_a_malformed_one():

@@ -13,7 +13,7 @@ from typing import Protocol
 class CachedPrefix(Protocol):
     """The full blocks of one tenant's token sequence, by index.
 
-    ``extend`` and ``count_resident`` may be called while a step runs. The other methods run on the engine's thread.
+    ``extend`` and ``count_resident`` may be called while a step runs. The other methods run between two steps.
     """
 
     def extend(self, tokens: Sequence[int]) -> None:
@@ -39,6 +39,6 @@ class BlockCache(Protocol):
     unsupported: str  # why this engine's KV cache cannot be copied; if set, nothing else may be used
     block_tokens: int
     block_bytes: int
-    facts: tuple[object, ...]  # determine the byte layout of a block, and become part of its cache key
+    layout_digest: bytes  # identifies the byte layout of a block, and becomes part of its cache key
 
     def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> CachedPrefix: ...

@@ -79,13 +79,17 @@ def init_service(
     process.exit_on_sigterm_as_pid_1()
     ignore_unwritable_key_log()
     options: ServiceOptions = service_command(service, description, kind).run(arguments)
-    handler = logging.StreamHandler()
-    handler.addFilter(ErrorRateLimitFilter())
-    logging.basicConfig(level=level, handlers=[handler], format=log_format)
+    set_up_logging(level, log_format)
     log_deprecation_warnings()
     if options.parent_pid:
         process.follow_parent(options.parent_pid)
     return options
+
+
+def set_up_logging(level: int = logging.INFO, log_format: str = _LOG_FORMAT) -> None:
+    handler = logging.StreamHandler()
+    handler.addFilter(ErrorRateLimitFilter())
+    logging.basicConfig(level=level, handlers=[handler], format=log_format)
 
 
 def log_deprecation_warnings() -> None:

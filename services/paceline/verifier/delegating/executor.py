@@ -1,74 +1,57 @@
-"""Runs a delegating verifier's steps on its engine, and moves their context features and KV blocks."""
+"""Moves a delegating verifier's context features and KV blocks as its steps are committed."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 
-from paceline.engine.round_engine import BatchResult, RoundBatch, RoundEngine
+from paceline.engine.round_engine import BatchResult, BatchUpdate
+from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.trust import Connect
-from paceline.runtime.worker.service import Runner
+from paceline.runtime.threads.compute import ComputeThread
+from paceline.types.messages import StepReport
 from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
+from paceline.verifier.delegating.process.client import RemoteEngine
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.verifier import StepOutput
 
-CHECK_INTERVAL_S = 1.0
 
+class DelegatingExecutor(Executor):
+    """``thread`` waits for copies of KV blocks. ``wake`` is called when a session's prefix has been loaded."""
 
-class _EngineWatch:
-    """Ends an idle verifier whose engine has died, which would otherwise look healthy."""
-
-    def __init__(self, engine: RoundEngine) -> None:
-        self._engine = engine
-
-    async def run(self) -> None:
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            self._engine.check()
-
-    def close(self) -> None:
-        pass
-
-
-class DelegatingExecutor(Executor[RoundBatch, BatchResult]):
     _kv_connector: DelegatingKvConnector | None
 
     def __init__(
         self,
         verifier: DelegatingVerifier,
-        engine: RoundEngine,
+        engine: RemoteEngine,
+        thread: ComputeThread,
         *,
         connect: Connect,
-        kv_connector: DelegatingKvConnector | None = None,
+        tiers: TieredCache | None,
+        wake: Callable[[], None],
     ) -> None:
+        kv_connector = None
+        if tiers is not None and engine.block_cache is not None and not engine.block_cache.unsupported:
+            kv_connector = DelegatingKvConnector(
+                verifier, engine.info, engine.block_cache, thread, tiers, cost_curve=engine.cost_curve(), wake=wake
+            )
         super().__init__(verifier.feeds, kv_connector, connect)
-        self._verifier = verifier
-        self._engine = engine
+        self.verifier = verifier
 
-    @property
-    def runners(self) -> Sequence[Runner]:
-        return [*super().runners, _EngineWatch(self._engine)]
+    def take_update(self, now: float) -> BatchUpdate | None:
+        update = self.verifier.take_update(now)
+        if update is not None and self._kv_connector is not None:
+            self._kv_connector.on_update(update)
+        return update
 
-    def prepare(self, plan: RoundBatch) -> Callable[[], BatchResult]:
-        return partial(self._execute, plan)
-
-    def complete(self, plan: RoundBatch, outcome: BatchResult, now: float) -> tuple[StepOutput, float]:
-        output = self._verifier.complete(plan, outcome, now)
-        if self._kv_connector is not None:
-            self._kv_connector.on_step(plan, outcome)
+    def complete(self, result: BatchResult | None, now: float) -> tuple[StepOutput, StepReport]:
+        completed = self.verifier.complete(result, now)
+        if result is not None and self._kv_connector is not None:
+            self._kv_connector.on_step(result)
         self.wake()
-        return output, outcome.duration_s
-
-    def _execute(self, plan: RoundBatch) -> BatchResult:
-        try:
-            return self._engine.step(plan)
-        except BaseException:
-            if self._kv_connector is not None:
-                self._kv_connector.engine_failed = True
-            raise
+        return completed
 
     async def _backfill(self, span: FeatureRange) -> bytes | None:
-        return self._verifier.read_features(span)
+        return self.verifier.read_features(span)

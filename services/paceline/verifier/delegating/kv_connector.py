@@ -22,15 +22,15 @@ from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache, CachedPrefix
 from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 from paceline.engine.numerics import prefix_class
-from paceline.engine.round_engine import BatchResult, EngineFailed, RoundBatch
-from paceline.prefix_cache.blocks import make_key, make_layout_digest, seal
+from paceline.engine.round_engine import BatchResult, BatchUpdate, NewRequest
+from paceline.prefix_cache.blocks import make_key, seal
 from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache, WritePolicy
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unavailable
 from paceline.types.messages import SessionOpen
+from paceline.verifier.executor import STEP_TIMEOUT_S
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase, PausesSessions
-from paceline.verifier.step_loop import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
@@ -49,16 +49,14 @@ class _Chain:
     The keys use Paceline's hash: the engine's own may be seeded differently in each process.
     """
 
-    def __init__(
-        self, cache: BlockCache, layout: bytes, salt: bytes, opening: SessionOpen, tokens: Sequence[int]
-    ) -> None:
-        self.tenant = opening.tenant
-        self.tokens = tokens  # committed tokens, to which the session appends
+    def __init__(self, cache: BlockCache, salt: bytes, source: SessionOpen | NewRequest) -> None:
+        self.tenant = source.tenant
+        self.tokens = source.tokens  # committed tokens, to which the session appends
         self.keys: list[ChainedKey] = []
         self.num_saved = 0  # leading blocks that were saved or were prefix cache hits
         self._cache = cache
-        self._cache_scope = opening.cache_scope
-        self._layout = layout
+        self._cache_scope = source.cache_scope
+        self._layout = cache.layout_digest
         self._last_hash = salt
         self._prefix: CachedPrefix | None = None
 
@@ -81,7 +79,7 @@ class _Chain:
 
 
 class DelegatingKvConnector(KvConnectorBase):
-    """``thread`` is the engine's. ``cost_curve`` gives the engine's seconds per step, by ascending rows."""
+    """``thread`` waits for the engine's copies. ``cost_curve`` gives its seconds per step, by ascending rows."""
 
     def __init__(
         self,
@@ -95,11 +93,9 @@ class DelegatingKvConnector(KvConnectorBase):
         wake: Callable[[], None],
     ) -> None:
         super().__init__(sessions, tiers, block_bytes=cache.block_bytes, wake=wake)
-        self.engine_failed = False  # set on the engine's thread: pages of the failed step are cached but not computed
         self._numerics_class = prefix_class(info)
         self._cache = cache
         self._thread = thread
-        self._layout = make_layout_digest(*cache.facts)
         self._token_s = min((seconds / rows for rows, seconds in cost_curve), default=DEFAULT_PREFILL_TOKEN_S)
         self._blocks_per_load = max(1, LOAD_BYTES // cache.block_bytes)
         self._blocks_per_save = max(1, SAVE_BYTES // cache.block_bytes)
@@ -114,17 +110,25 @@ class DelegatingKvConnector(KvConnectorBase):
     async def run(self) -> None:
         await asyncio.gather(super().run(), self._run_saves())
 
-    def on_step(self, plan: RoundBatch, result: BatchResult) -> None:
-        """Track the engine's requests and queue their new blocks. Call it after the step's tokens are committed."""
-        for request_id in plan.closed:
+    def on_update(self, update: BatchUpdate) -> None:
+        """Track the engine's requests."""
+        for request_id in update.closed:
             self._chains.pop(request_id, None)
-        for item in result.results:
-            request_id, opening, tokens, *_ = plan.rounds[item.round_index]
+        for request in update.added:
+            self._chains[request.request_id] = self._new_chain(request)
+
+    def on_step(self, result: BatchResult) -> None:
+        """Queue the new blocks of a step's requests. Call it after their tokens are committed."""
+        if not self._saves_new_blocks:
+            return
+        for request_id in result.request_ids:
             chain = self._chains.get(request_id)
             if chain is None:
-                chain = self._chains[request_id] = self._new_chain(opening, tokens)
-                chain.num_saved = (item.num_cached_tokens or 0) // self._cache.block_tokens
-            if self._saves_new_blocks and chain.num_saved < chain.num_blocks:
+                continue
+            details = result.details.get(request_id)
+            if details is not None and details.num_cached_tokens and not chain.keys:
+                chain.num_saved = details.num_cached_tokens // self._cache.block_tokens
+            if chain.num_saved < chain.num_blocks:
                 self._queue_save(chain, None)
 
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
@@ -134,28 +138,32 @@ class DelegatingKvConnector(KvConnectorBase):
                     await self._save(chain, chain.num_blocks)
                 await self._tiers.wait_for_writes()
 
-    def _new_chain(self, opening: SessionOpen, tokens: Sequence[int]) -> _Chain:
-        salt = make_salt(self._numerics_class, opening.cache_scope, page=self._cache.block_tokens)
-        return _Chain(self._cache, self._layout, salt, opening, tokens)
+    def _new_chain(self, source: SessionOpen | NewRequest) -> _Chain:
+        salt = make_salt(self._numerics_class, source.cache_scope, page=self._cache.block_tokens)
+        return _Chain(self._cache, salt, source)
 
     def _prefill_s(self, num_blocks: int) -> float:
         return num_blocks * self._cache.block_tokens * self._token_s
 
     async def _save_prompt(self, opening: SessionOpen) -> None:
-        chain = self._new_chain(opening, opening.tokens)
+        chain = self._new_chain(opening)
         if chain.num_blocks:
             await self._save(chain, chain.num_blocks)
 
     async def _load_prefix(self, opening: SessionOpen) -> None:
-        chain = self._new_chain(opening, opening.tokens)
+        chain = self._new_chain(opening)
         if not chain.num_blocks:
             return
         prefix = chain.update()
-        num_reused = prefix.count_resident()
+
+        async def count_resident() -> int:
+            return await asyncio.to_thread(prefix.count_resident)
+
+        num_reused = await count_resident()
         if num_reused and self._tiers.write_policy is not WritePolicy.BACK:
             self._queue_save(chain, num_reused)
         load = partial(self._load_blocks, opening.tenant, prefix)
-        await self._load_missing(opening.tenant, chain.keys, prefix.count_resident, load)
+        await self._load_missing(opening.tenant, chain.keys, num_reused, count_resident, load)
 
     async def _load_blocks(self, tenant: str, prefix: CachedPrefix, num_local: int, found: PrefixMatch) -> None:
         try:
@@ -171,7 +179,7 @@ class DelegatingKvConnector(KvConnectorBase):
                         del payloads[: self._blocks_per_load]
             if payloads:
                 await self._transfer(partial(prefix.write, payloads))
-        finally:  # even if cancelled; the engine's thread runs it after any write
+        finally:  # even if cancelled; the thread runs it after any write
             with suppress(Unavailable):
                 await self._thread.run(prefix.finish_load, limit_s=STEP_TIMEOUT_S)
 
@@ -220,16 +228,11 @@ class DelegatingKvConnector(KvConnectorBase):
         return len(indices)
 
     async def _transfer(self, copy: Callable[[], T]) -> T:
-        def run() -> T:
-            if self.engine_failed:
-                raise EngineFailed("the contents of its KV cache are unknown")
-            return copy()
-
         async with self._transferring:
-            return await self._thread.run(run, limit_s=STEP_TIMEOUT_S)
+            return await self._thread.run(copy, limit_s=STEP_TIMEOUT_S)
 
 
 def _make_records(keys: Sequence[ChainedKey], blocks: Sequence[Sequence[memoryview]]) -> list[memoryview]:
-    """Checksum and join each block. Unlike ``bytes.join``, NumPy copies without the GIL, which steps need."""
+    """Checksum and join each block. Unlike ``bytes.join``, NumPy copies without the GIL, which the event loop needs."""
     records = (seal(key.key, parts) for key, parts in zip(keys, blocks, strict=True))
     return [np.concatenate([np.frombuffer(part, np.uint8) for part in parts]).data.toreadonly() for parts in records]

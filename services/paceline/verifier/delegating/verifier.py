@@ -1,27 +1,39 @@
-"""Hands all pending rounds to a ``RoundEngine`` and commits those that it ran. No I/O, clock or threads."""
+"""Lets a ``RoundEngine`` run as far as the rounds' credit reaches, and commits its outputs. No I/O, clock or threads.
+
+The engine does not wait for a commit. An output that finds no round, because credit was recalled meanwhile, waits here
+for the session's next one.
+"""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, field
 from itertools import count
 
-from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.engine.round_engine import NO_SCORES, BatchResult, Round, RoundBatch, RoundResult, StepFeatures
-from paceline.speculation.head import HeadAcceptance, shared_acceptance
-from paceline.speculation.padding import select_widths
+from paceline.engine.interface import EngineInfo, Scores, SliceResult
+from paceline.engine.round_engine import NO_SCORES, BatchResult, BatchUpdate, Grant, NewRequest, StepFeatures
+from paceline.speculation.draft_buffer import NO_CHAIN, Chain, TreeRow
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult
+from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
+from paceline.verifier.delegating.outputs import RequestOutput, judge, outputs_of
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import StepOutput, Verifier
 
-RETRY_STALLED_S = PREEMPT_IDLE_S / 2  # shorter than the step loop's sleep, so that each of its retries plans a step
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    """A session as the engine knows it."""
+
+    request_id: int
+    session: VerifierSession
+    outputs: deque[RequestOutput] = field(default_factory=deque)
+    num_taken: int = 0  # outputs that rounds have used up
 
 
-class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
+class DelegatingVerifier(Verifier):
     """The engine preempts among sessions that have a round, but cannot tell a slow client from a fast one.
 
     While rounds wait for KV space, this class therefore closes the requests of idle sessions. Their next round opens a
@@ -38,19 +50,21 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         cost_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
-        self._pending: dict[VerifierSession, None] = {}  # sessions with a round, in order of arrival
+        self._pending: set[VerifierSession] = set()  # sessions with a round
         self._loading_kv: set[str] = set()  # ids of sessions whose rounds are kept out of ``_pending``
-        self._request_ids: dict[VerifierSession, int] = {}  # sessions that the engine may know
+        self._requests: dict[VerifierSession, _Request] = {}
+        self._by_id: dict[int, _Request] = {}
         self._next_request_id = count()
-        self._closed: list[int] = []  # for the next batch
-        self._plan: RoundBatch | None = None  # the running step
-        self._batch: dict[VerifierSession, PendingRound] = {}  # its rounds, in the plan's order
+        self._answerable: dict[_Request, None] = {}  # they have both a round and an output
+        # For the next update:
+        self._closed: list[int] = []
+        self._new_credit: dict[VerifierSession, None] = {}
+        self._new_trees: dict[VerifierSession, None] = {}
+        self._new_curve = self._curve.report(0)
+        self._may_preempt = False  # once for each result that had blocked requests
         self._num_steps = 0
-        self._last_result = BatchResult((), 0.0)
-        self._num_unscheduled = 0  # rounds that the last step did not run
-        self._stalled_since_s: float | None = None  # the last step ran nothing, and no round has arrived since
+        self._last_result = BatchResult()
         self._num_idle_preemptions = 0
-        self._head_acceptance = shared_acceptance()
         self._feature_caches = {name: FeatureCache(size, info.kv_tokens) for name, size in info.features.items()}
         self._features: dict[VerifierSession, dict[str, SessionFeatures]] = {}  # by projector fingerprint
 
@@ -60,8 +74,12 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
 
     @property
     def num_waiting_rounds(self) -> int:
-        num_running = max(0, len(self._batch) - self._num_unscheduled)
-        return max(0, len(self._pending) - num_running)
+        return max(0, len(self._pending) - len(self._last_result.request_ids))
+
+    @property
+    def has_answerable_rounds(self) -> bool:
+        """Whether ``complete`` would end a round without another step."""
+        return bool(self._answerable)
 
     def begin_kv_load(self, session_id: str) -> None:
         """Keep a new session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
@@ -73,69 +91,43 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         if session is not None and session.round is not None:
             self._on_round(session)
 
-    def plan(self, now: float) -> RoundBatch | None:
-        assert self._plan is None, f"step {self._plan.step_id} is still running"
-        if self._last_result.num_blocked and self._pending:
+    def take_update(self, now: float) -> BatchUpdate | None:
+        """Return what the engine has not been told yet. A new request's tokens grow with later commits."""
+        if self._may_preempt and self._pending:
             self._preempt_longest_idle(now)
-        stalled = self._stalled_since_s is not None and now < self._stalled_since_s + RETRY_STALLED_S
-        if not self._closed and (stalled or not self._pending):
+        if not (self._closed or self._new_credit or self._new_trees):
             return None
-        self._batch = {session: session.round for session in self._pending if session.round is not None}
-        rounds = []
-        for session, pending in self._batch.items():
-            request_id = self._request_ids.get(session)
-            if request_id is None:
-                request_id = self._request_ids[session] = next(self._next_request_id)
-            rounds.append(self._make_engine_round(request_id, session, pending))
-        self._num_steps += 1
-        self._plan = RoundBatch(self._num_steps, rounds, self._closed, partial(select_widths, curve=self._curve))
+        changed = [session for session in self._new_credit if session in self._pending]
+        added = [self._add_request(session) for session in changed if session not in self._requests]
+        grants = [self._grant(self._requests[session]) for session in changed]
+        with_trees = filter(None, map(self._requests.get, self._new_trees))
+        trees = [(request.request_id, request.session.buffer.rows) for request in with_trees]
+        update = BatchUpdate(self._closed, added, grants, trees, self._new_curve)
         self._closed = []
-        return self._plan
+        self._new_credit = {}
+        self._new_trees = {}
+        self._new_curve = ()
+        return update
 
-    def complete(self, plan: RoundBatch, result: BatchResult, now: float) -> StepOutput:
+    def complete(self, result: BatchResult | None, now: float) -> tuple[StepOutput, StepReport]:
+        """Take a step's outputs, if there is a step, and advance each round that has an output."""
+        if result is None:
+            result = BatchResult()
+        else:
+            self._receive(result)
+        requests, self._answerable = self._answerable, {}
+        output = StepOutput(len(requests))
         self._step_ended_s = now
-        entries = self._end_step(plan, result)
-        stalled = not result.results and len(self._pending) <= len(entries)
-        self._stalled_since_s = now if stalled else None
-        self._observe_step(result)
-        output = StepOutput(len(result.results))
         started_s = now - result.duration_s
-        for item in result.results:
-            session, pending = entries[item.round_index]
-            if not session.is_open:
-                output.add(session, pending, item.num_rows)
-                continue
-            timing = pending.end_step(started_s, result.duration_s, now)
-            try:
-                outcome = self._advance(session, pending, item)
-            except BaseException as error:  # noqa: BLE001  # any error fails only this session
-                output.add(session, pending, item.num_rows, self._fail_session(session, error))
-                continue
-            if outcome is None:
-                session.touch(now)
-                output.add(session, pending, item.num_rows)
-            elif not self._end_round(session, outcome, timing, item.num_rows, output):
-                self._pending.pop(session, None)
-        return output
+        num_rows = 0
+        for request in requests:
+            num_rows += self._advance(request, output, started_s, result.duration_s, now)
+        return output, self._report(result, output.num_rounds, result.num_decode_rows or num_rows)
 
-    def fail(self, plan: RoundBatch, now: float) -> StepOutput:
-        entries = self._end_step(plan, replace(self._last_result, results=()))
-        return self._fail_step([(session, 0) for session, _ in entries])
-
-    def report(self, plan: RoundBatch, duration_s: float) -> StepReport:
-        result = self._last_result
-        return StepReport(
-            step_id=plan.step_id,
-            sessions=len(result.results),
-            tokens=result.num_decode_rows or sum(item.num_rows for item in result.results),
-            duration_us=to_us(duration_s),
-            waiting=result.num_blocked,
-            preemptions=result.num_preemptions + self._num_idle_preemptions,
-            recomputed_tokens=result.num_recomputed_tokens,
-            ended_us=to_us(self._step_ended_s),
-            draft_round_trip_us=self._draft_round_trip.allowance_us + to_us(result.tree_lead_s),
-            cost_curve=self._curve.report(plan.step_id),
-        )
+    def fail(self) -> tuple[StepOutput, StepReport]:
+        """Drop the sessions with a round, after the engine has failed."""
+        output = self._fail_step([(session, 0) for session in self._pending])
+        return output, self._report(BatchResult(), output.num_rounds, 0)
 
     def read_features(self, span: FeatureRange) -> bytes | None:
         """Return the features of an open session's computed positions, or None if they are missing."""
@@ -145,80 +137,158 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
 
     def check_integrity(self) -> None:
         super().check_integrity()
-        state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._request_ids)} requests"
+        state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._requests)} requests"
         ready = (session for session in self._table if session.session_id not in self._loading_kv)
-        assert self._pending.keys() == {session for session in ready if session.round is not None}, state
-        assert all(session.is_open for session in (*self._request_ids, *self._features)), state
+        assert self._pending == {session for session in ready if session.round is not None}, state
+        assert all(session.is_open for session in (*self._requests, *self._features)), state
+        assert set(self._requests.values()) == set(self._by_id.values()), state
+        answerable = {request for request in self._by_id.values() if request.outputs and request.session.round}
+        assert self._answerable.keys() == answerable, state
 
-    def _choose_drafts(self, session: VerifierSession, pending: PendingRound) -> VerifyResult | None:
-        buffer = session.buffer
-        if self.info.head is None or not pending.credit.max_head_drafts:
-            buffer.head = None
-        elif buffer.head is None:
-            buffer.head = HeadAcceptance(self._head_acceptance)
-        return super()._choose_drafts(session, pending)
-
-    def _make_engine_round(self, request_id: int, session: VerifierSession, pending: PendingRound) -> Round:
-        credit = pending.credit
-        round_id = pending.fence.round_id
-        max_head_drafts = 0
-        if self.info.head is not None:
-            max_head_drafts = min(credit.max_head_drafts, self.limits.max_draft_tokens, session.output.remaining - 1)
-        return Round(
-            request_id,
-            session.ledger.opening,
+    def _add_request(self, session: VerifierSession) -> NewRequest:
+        request = self._requests[session] = _Request(next(self._next_request_id), session)
+        self._by_id[request.request_id] = request
+        self._new_trees[session] = None
+        opening = session.ledger.opening
+        return NewRequest(
+            request.request_id,
             session.ledger.tokens,
-            pending.drafts,
-            session.logits_processor,
-            pending.confidence if pending.drafts else (),
-            round_id < credit.last_round and session.output.remaining > 1,
-            session.buffer,
-            max_head_drafts,
-            round_id > credit.first_round,
+            opening.prompt_len,
+            opening.sampling,
+            choice=opening.choice,
+            tenant=opening.tenant,
+            cache_scope=opening.cache_scope,
+            max_draft_tokens=session.buffer.max_drafts,
         )
 
-    def _observe_step(self, result: BatchResult) -> None:
-        if result.results:
-            self._curve.observe(result.num_decode_rows, result.duration_s)
+    def _grant(self, request: _Request) -> Grant:
+        session = request.session
+        pending = session.round
+        assert pending is not None, session.session_id
+        num_rounds = 1 + max(0, pending.credit.last_round - pending.fence.round_id)
+        return Grant(
+            request.request_id,
+            max_outputs=request.num_taken + num_rounds,
+            max_head_drafts=self._max_head_drafts(session, pending) if self.info.head else 0,
+            position=len(session.ledger.tokens),
+            drafts=pending.drafts,
+            confidence=tuple(pending.confidence),
+        )
+
+    def _max_head_drafts(self, session: VerifierSession, pending: PendingRound) -> int:
+        return min(pending.credit.max_head_drafts, self.limits.max_draft_tokens, session.output.remaining - 1)
+
+    def _choose_drafts(self, session: VerifierSession, pending: PendingRound) -> VerifyResult | None:
+        """Only a task's own drafts are chosen here. The engine takes those of trees and grammars."""
+        self._new_credit[session] = None
+        return super()._choose_drafts(session, pending) if pending.proposal.tokens else None
+
+    def _update(self, session: VerifierSession, task: VerifyTask) -> None:
+        super()._update(session, task)
+        self._new_credit[session] = None
+
+    def _on_tree(self, session: VerifierSession) -> VerifyResult | None:
+        self._new_trees[session] = None
+        return None
 
     def _on_round(self, session: VerifierSession) -> None:
-        if session.session_id not in self._loading_kv:
-            self._pending[session] = None
-            self._stalled_since_s = None
+        if session.session_id in self._loading_kv:
+            return
+        self._pending.add(session)
+        self._new_credit[session] = None
+        request = self._requests.get(session)
+        if request is not None and request.outputs:
+            self._answerable[request] = None
 
     def _may_commit(self, session: VerifierSession) -> bool:
-        return session in self._batch
+        """An output serves whichever round is pending when it arrives, so a newer round may always replace one."""
+        return False
 
     def _on_replace(self, session: VerifierSession) -> None:
         self._on_close(session, failed=False)
 
     def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
-        self._pending.pop(session, None)
+        self._pending.discard(session)
         self._features.pop(session, None)
         self._close_request(session)
 
-    def _advance(self, session: VerifierSession, pending: PendingRound, item: RoundResult) -> Verdict | Resync | None:
-        """Apply a step's result to one round. Return None if its prefill continues in a later step."""
-        if item.error is not None:
-            raise item.error
-        session.mark_running(item.num_cached_tokens)
-        if not item.tokens:
-            if item.features is not None:
-                self._keep_features(session, item.features, item.features.start + item.num_rows)
+    def _receive(self, result: BatchResult) -> None:
+        self._last_result = result
+        self._may_preempt = result.num_blocked > 0
+        self._curve.observe(result.num_decode_rows, result.duration_s)
+        for request_id, output in outputs_of(result):
+            request = self._by_id.get(request_id)
+            if request is not None:
+                request.outputs.append(output)
+                if request.session.round is not None:
+                    self._answerable[request] = None
+
+    def _advance(self, request: _Request, step: StepOutput, started_s: float, duration_s: float, now: float) -> int:
+        """Apply a request's oldest output to its round. Return the rows that it counts as, without fillers."""
+        session = request.session
+        pending = session.round
+        assert pending is not None, session.session_id
+        output = request.outputs.popleft()
+        timing = pending.end_step(started_s, duration_s, now)
+        num_rows = 1 if output.details is None else output.details.num_rows
+        try:
+            outcome = self._commit(request, pending, output)
+        except BaseException as error:  # noqa: BLE001  # any error fails only this session
+            step.add(session, pending, num_rows, self._fail_session(session, error))
+            return num_rows
+        if outcome is None:
+            session.touch(now)
+            step.add(session, pending, num_rows)
+        else:
+            num_rows += outcome.verify_len if isinstance(outcome, Verdict) else 0
+            if not self._end_round(session, outcome, timing, num_rows, step, next_chain=NO_CHAIN):
+                self._pending.discard(session)
+        if request.outputs and session.round is not None:
+            self._answerable[request] = None
+        return num_rows
+
+    def _commit(self, request: _Request, pending: PendingRound, output: RequestOutput) -> Verdict | Resync | None:
+        """Return None if the round's prefill continues in a later step."""
+        session = request.session
+        tokens, width, _, _, details, failure = output
+        if failure:
+            raise RuntimeError(f"the engine failed on this request with {failure}")
+        session.mark_running(None if details is None else details.num_cached_tokens)
+        features = None if details is None else details.features
+        if not tokens:
+            if details is not None and features is not None:
+                self._keep_features(session, features, features.start + details.num_rows)
             return None
-        if item.from_head:
-            pending.use_head_drafts(item.tokens[:-1], item.num_drafts)
-            if session.buffer.head is not None:
-                session.buffer.head.observe(len(item.tokens) - 1)
-        elif item.chain is not None:
-            pending.use_chain(item.chain)
-        details = NO_DETAILS if item.scores is NO_SCORES else SliceResult((), item.scores)
-        outcome = session.commit(pending, item.num_drafts, tuple(item.tokens), details, self.info.model_id)
-        if session.output.finish is not None:
+        num_drafts, num_tokens = self._judge(session, pending, output) if width else (0, 1)
+        if num_tokens < len(tokens):
+            request.outputs.appendleft(output.after(num_tokens, self.info.features))
+        else:
+            request.num_taken += 1
+        scores = NO_DETAILS
+        if details is not None and details.scores != NO_SCORES:
+            scores = SliceResult((), Scores(details.scores.prompt, details.scores.samples[:num_tokens]))
+        outcome = session.commit(pending, num_drafts, tokens[:num_tokens], scores, self.info.model_id)
+        if session.output.finish is not None or isinstance(outcome, Resync):
             self._close_request(session)
-        elif item.features is not None:
-            self._keep_features(session, item.features, len(session.ledger.tokens) - 1)
+        elif features is not None:
+            self._keep_features(session, features, len(session.ledger.tokens) - 1)
         return outcome
+
+    def _judge(self, session: VerifierSession, pending: PendingRound, output: RequestOutput) -> tuple[int, int]:
+        """Give a round the drafts that its step verified, unless its task had others. See ``judge`` for the result."""
+        tokens, chosen = output.tokens, output.chosen_drafts
+        if output.num_head_drafts and (limit := self._max_head_drafts(session, pending)):
+            num_drafts = min(output.num_head_drafts, limit)
+            num_accepted = min(len(tokens) - 1, num_drafts)
+            pending.use_head_drafts(tokens[:num_accepted], num_drafts)
+            return num_drafts, num_accepted + 1
+        if chosen is not None and not pending.drafts:
+            if chosen.from_grammar:
+                pending.use_forced_drafts(chosen.tokens)
+            elif not pending.proposal.tokens:
+                row = TreeRow(chosen.tree_id, proposer=chosen.proposer)
+                pending.use_chain(Chain(chosen.tokens, chosen.confidences, row, chosen.row_index))
+        return judge(pending.drafts[: output.width], tokens)
 
     def _keep_features(self, session: VerifierSession, step: StepFeatures, end: int) -> None:
         """Store a step's features before position ``end``, and queue them for the session's draft worker."""
@@ -233,23 +303,37 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         if span is not None and (data := self.read_features(span)) is not None:
             self.feeds.send_step_features(span, data)
 
-    def _end_step(self, plan: RoundBatch, result: BatchResult) -> list[tuple[VerifierSession, PendingRound]]:
-        assert plan is self._plan, f"step {plan.step_id} is not running"
-        entries = list(self._batch.items())
-        self._plan = None
-        self._batch = {}
-        self._last_result = result
-        self._num_unscheduled = len(entries) - len(result.results)
-        return entries
+    def _report(self, result: BatchResult, num_rounds: int, num_rows: int) -> StepReport:
+        if not num_rounds:  # the step only closed requests, or found no KV space
+            return StepReport(self._num_steps)
+        self._num_steps += 1
+        cost_curve = self._curve.report(self._num_steps)
+        self._new_curve = cost_curve or self._new_curve
+        totals = self._last_result
+        return StepReport(
+            step_id=self._num_steps,
+            sessions=num_rounds,
+            tokens=num_rows,
+            duration_us=to_us(result.duration_s),
+            waiting=totals.num_blocked,
+            preemptions=totals.num_preemptions + self._num_idle_preemptions,
+            recomputed_tokens=totals.num_recomputed_tokens,
+            ended_us=to_us(self._step_ended_s),
+            draft_round_trip_us=self._draft_round_trip.allowance_us + to_us(result.tree_lead_s),
+            cost_curve=cost_curve,
+        )
 
     def _preempt_longest_idle(self, now: float) -> None:
         cutoff_s = now - PREEMPT_IDLE_S
-        idle = [session for session in self._request_ids if session.round is None and session.last_active_s <= cutoff_s]
+        idle = [session for session in self._requests if session.round is None and session.last_active_s <= cutoff_s]
         if idle:
+            self._may_preempt = False
             self._num_idle_preemptions += 1
             self._close_request(min(idle, key=lambda session: session.last_active_s))
 
     def _close_request(self, session: VerifierSession) -> None:
-        request_id = self._request_ids.pop(session, None)
-        if request_id is not None:
-            self._closed.append(request_id)
+        request = self._requests.pop(session, None)
+        if request is not None:
+            del self._by_id[request.request_id]
+            self._answerable.pop(request, None)
+            self._closed.append(request.request_id)

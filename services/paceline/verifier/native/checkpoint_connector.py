@@ -19,7 +19,7 @@ from paceline.engine.kv_cache.sizes import PAGE
 from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, seal_in_place
 from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache
 from paceline.runtime.threads.compute import ComputeThread
-from paceline.verifier.step_loop import STEP_TIMEOUT_S
+from paceline.verifier.executor import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 

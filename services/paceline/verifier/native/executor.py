@@ -31,7 +31,7 @@ class StepOutcome:
     following: StepPlan | None = None  # already started
 
 
-class NativeExecutor(Executor[StepPlan, StepOutcome]):
+class NativeExecutor(Executor):
     """``wake`` is called when a session's prefix has been loaded."""
 
     _kv_connector: KvConnector | None
@@ -53,10 +53,12 @@ class NativeExecutor(Executor[StepPlan, StepOutcome]):
         self._thread = thread
 
     def prepare(self, plan: StepPlan) -> Callable[[], StepOutcome]:
+        """Return the function that runs a step in the engine's thread."""
         ranges = self._verifier.feeds.step_ranges(plan)
         return partial(self._execute, plan, ranges, [self._locate(span) for span in ranges])
 
     def follow_up(self) -> Callable[[StepOutcome], tuple[StepPlan, Callable[[], StepOutcome]] | None] | None:
+        """Return a function with which the engine's thread prepares the next step from the running one's outcome."""
         follow_up = self._verifier.follow_up()
         return None if follow_up is None else partial(self._prepare_follow_up, follow_up)
 
@@ -67,6 +69,7 @@ class NativeExecutor(Executor[StepPlan, StepOutcome]):
         return None if plan is None else (plan, partial(self._execute, plan, (), ()))
 
     def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[StepOutput, float]:
+        """Commit a step. Return its output and its duration in seconds."""
         output = self._verifier.complete(plan, outcome.result, now, outcome.following)
         if self._kv_connector is not None:
             self._kv_connector.save_new_blocks(plan)

@@ -29,12 +29,12 @@ from paceline.prefix_cache.tiers import ChainedKey, Payloads, PrefixMatch, Tiere
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.cache_salt import tenant_of
 from paceline.types.messages import SessionOpen
+from paceline.verifier.executor import STEP_TIMEOUT_S
 from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase
 from paceline.verifier.native.block_keys import block_keys
 from paceline.verifier.native.checkpoint_connector import CheckpointConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.native.whole_blocks import WholeBlockLoader
-from paceline.verifier.step_loop import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,11 @@ class KvConnector(KvConnectorBase):
         keys = self._prompt_keys(tuple(page_hashes))
         count_resident = partial(self._blocks.count_resident, page_hashes)
         load = partial(self._load_blocks, opening.tenant, page_hashes)
-        await self._load_missing(opening.tenant, keys, count_resident, load)
+
+        async def count_again() -> int:
+            return count_resident()
+
+        await self._load_missing(opening.tenant, keys, count_resident(), count_again, load)
         if self._checkpoints is not None:
             await self._checkpoints.load(opening.tenant, page_hashes[: count_resident() * self._blocks.pages])
         if self._whole is not None and self._tiers.tiers:

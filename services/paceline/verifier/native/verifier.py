@@ -23,7 +23,7 @@ from paceline.verifier.verifier import StepOutput, Verifier
 SHARE_REVIEW_STEPS = 4
 
 
-class NativeVerifier(Verifier[StepPlan, StepResult]):
+class NativeVerifier(Verifier):
     def __init__(
         self,
         kv: KvAllocator,
@@ -88,6 +88,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         return self._pacer.decode_wait_s() if prefill_only else 0.0
 
     def plan(self, now: float) -> StepPlan | None:
+        """Return the next step, if there is work. The previous step must have been completed or failed."""
         assert self._plan is None, f"step {self._plan.step_id} is still running"
         sessions = [self._table[session_id] for session_id in self._schedulable()]
         token_budget = self._share.token_budget(self._rows_by_tenant(now), self.limits.step_tokens)
@@ -174,11 +175,13 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         return output
 
     def fail(self, plan: StepPlan, now: float) -> StepOutput:
+        """Drop the sessions of a step in which the engine failed, because their KV cache contents are unknown."""
         rows = [(session, len(piece.tokens)) for session, piece in self._batch.items() if session is not None]
         self._end_step(plan, failed=True)
         return self._fail_step(rows)
 
     def report(self, plan: StepPlan, duration_s: float) -> StepReport:
+        """Describe the step that was last completed or failed. The next one may already be running."""
         return StepReport(
             step_id=plan.step_id,
             sessions=len(plan.slices),

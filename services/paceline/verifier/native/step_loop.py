@@ -1,4 +1,4 @@
-"""The loop that runs a verifier's steps in the engine's thread."""
+"""The loop that runs a native verifier's steps in the engine's thread."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,15 +14,15 @@ from typing import Any
 from paceline.engine.round_engine import EngineFailed
 from paceline.runtime.threads.compute import ComputeThread, with_time_limit
 from paceline.types.facts import StepRun
-from paceline.types.messages import StepReport, VerifyResult
-from paceline.verifier.executor import Executor
+from paceline.verifier.executor import STEP_TIMEOUT_S, Deliver
+from paceline.verifier.native.executor import NativeExecutor
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
-from paceline.verifier.verifier import StepOutput, Verifier
+from paceline.verifier.verifier import StepOutput
 
 log = logging.getLogger(__name__)
 
 MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
-STEP_TIMEOUT_S = 120.0
 HANDOVER_S = 0.001
 
 
@@ -74,11 +74,11 @@ class StepLoop:
 
     def __init__(
         self,
-        verifier: Verifier[Any, Any],
-        executor: Executor[Any, Any],
+        verifier: NativeVerifier,
+        executor: NativeExecutor,
         thread: ComputeThread,
         *,
-        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
+        deliver: Deliver,
         observe: Callable[[StepRun], None] | None,
         clock: Callable[[], float],
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -176,15 +176,5 @@ class StepLoop:
             return
         report = self._verifier.report(step.plan, duration_s)
         self._deliver(output.by_router, report)
-        if self._observe is None:
-            return
-        self._observe(
-            StepRun(
-                step=report,
-                model_id=self._verifier.info.model_id,
-                start_ns=step.start_ns,
-                end_ns=time.time_ns(),
-                parts=tuple(output.parts),
-                error=error,
-            )
-        )
+        if self._observe is not None:
+            self._observe(output.as_run(report, self._verifier.info.model_id, step.start_ns, time.time_ns(), error))

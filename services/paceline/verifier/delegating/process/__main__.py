@@ -1,0 +1,92 @@
+"""The engine's process. Its arguments are the verifier's process id and the file descriptors of its sockets."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from contextlib import closing, suppress
+from dataclasses import replace
+
+from paceline.config.verifier import VerifierConfig
+from paceline.engine.assembly import announced_files
+from paceline.engine.loader import resolver
+from paceline.engine.round_engine import EngineFailed
+from paceline.runtime.machine.heap import loading, release_free_memory
+from paceline.runtime.programs import command
+from paceline.runtime.programs.process import PARENT_POLL_S
+from paceline.types.errors import PacelineError, Unavailable, Unsupported
+from paceline.verifier.delegating.process.channel import Channel, Loading, Sockets
+from paceline.verifier.delegating.process.server import EngineServer
+from paceline.verifier.model_files import read_overrides, read_projectors
+from paceline.vllm_adapter.engine import VllmEngine
+from paceline.vllm_adapter.loading import load
+
+log = logging.getLogger("paceline.engine")
+
+ORPHAN_GRACE_S = 5.0  # for an orderly end, which also removes the workers' shared memory
+
+
+def _load(config: VerifierConfig, progress: command.Progress) -> tuple[VllmEngine, dict[str, bytes]]:
+    overrides = read_overrides(config)
+    model = replace(resolver.expanded(resolver.resolve(config.engine.model, progress), progress), overrides=overrides)
+    if model.layers is not None:
+        raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")
+    progress(f"loading {model.model_id} from {model.folder} with vLLM")
+    try:
+        return load(config, model, progress, read_projectors(config)), announced_files(model, progress)
+    except EngineFailed as error:
+        raise Unavailable(f"vLLM cannot serve {model.model_id}: {error}") from error
+
+
+def _serve(sockets: Sockets) -> int:
+    channel = Channel(sockets.steps)
+    sending = threading.Lock()  # downloads report from several threads
+
+    def progress(line: str) -> None:
+        with sending:
+            channel.send(Loading(progress=line))
+
+    try:
+        with loading():
+            engine, tokenizer_files = _load(VerifierConfig.model_validate_json(channel.receive(str)), progress)
+    except (PacelineError, OSError) as error:
+        with suppress(ConnectionError):
+            channel.send(Loading(error=str(error)))
+        return command.EXIT_USAGE
+    release_free_memory()
+    with closing(engine):
+        EngineServer(engine, engine.block_cache, sockets).run(tokenizer_files)
+    return 0
+
+
+def _end_with(verifier_pid: int) -> None:
+    """A loading or hanging engine does not notice that its sockets have closed."""
+    while os.getppid() == verifier_pid:
+        time.sleep(PARENT_POLL_S)
+    time.sleep(ORPHAN_GRACE_S)
+    os.killpg(0, signal.SIGKILL)
+
+
+def main() -> int:
+    verifier_pid, *descriptors = map(int, sys.argv[1:])
+    sockets = Sockets(*(socket.socket(fileno=descriptor) for descriptor in descriptors))
+    for end in sockets:
+        end.set_inheritable(False)  # a worker's copy would hide this process's death
+    for number in (signal.SIGINT, signal.SIGTERM):  # sent to all processes, it must leave the verifier time to drain
+        signal.signal(number, lambda *_: None)  # SIG_IGN would be inherited by vLLM's workers
+    command.set_up_logging()
+    threading.Thread(target=_end_with, args=(verifier_pid,), name="follow-verifier", daemon=True).start()
+    try:
+        return _serve(sockets)
+    except Exception:
+        log.exception("the engine failed")
+        return command.EXIT_FAILED
+
+
+if __name__ == "__main__":
+    command.exit_now(main())

@@ -1,0 +1,105 @@
+"""Keeps vLLM's requests in step with the verifier's.
+
+vLLM expects every request to run in every step. Here a request is held unless a launch resumes it. vLLM may have to
+forget a request, which is then added again from its tokens, under a new name, when it may run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import count
+from typing import Any
+
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.request import Request, RequestStatus
+
+from paceline.engine.interface import EngineInfo
+from paceline.engine.round_engine import NewRequest
+from paceline.engine.round_requests import CompileGrammar, RoundRequest, RoundRequests
+from paceline.vllm_adapter.requests import make_request
+
+HELD = 2**62  # a step number that the scheduler never reaches
+RUNNING = RequestStatus.RUNNING
+
+
+class Entry(RoundRequest):
+    def __init__(self, source: NewRequest, info: EngineInfo) -> None:
+        super().__init__(source, info)
+        self.request: Any = None  # vLLM's ``Request``, while vLLM knows it
+        self.has_logprobs = source.sampling.logprobs is not None or source.sampling.prompt_logprobs is not None
+        self.num_head_drafts = 0  # that vLLM's own speculator leaves on the device after the last launched step
+        self.num_preempted_tokens = 0  # computed tokens lost by the last preemption
+
+    @property
+    def is_sampling(self) -> bool:
+        """Whether a step in flight yields its next output."""
+        return self.request is not None and self.request.num_output_placeholders > 0
+
+
+class Batch:
+    def __init__(self, core: EngineCore, info: EngineInfo, compile_grammar: CompileGrammar) -> None:
+        self.entries = RoundRequests(Entry, info, compile_grammar, self.forget)
+        self.by_name: dict[str, Entry] = {}  # those that vLLM knows
+        self.has_aborts = False  # of which the workers hear with the next step
+        self.num_preemptions = 0
+        self._core = core
+        self._info = info
+        self._names = map(str, count())  # vLLM's request ids, which are never reused
+
+    def resume(self, entries: Iterable[Entry]) -> tuple[dict[str, Entry], list[str]]:
+        """Let these run in the next step. Return the decodes by name, and the others' names."""
+        self.has_aborts = False
+        if len(self.entries.runnable) < len(self.entries.by_id):
+            self._forget_preempted()
+        decodes = {}
+        others = []
+        for entry in entries:
+            request = entry.request
+            if request is not None and request.status is RUNNING and not request.is_prefill_chunk:
+                decodes[request.request_id] = entry
+            else:
+                if request is None or request.is_finished():
+                    request = self._add(entry)
+                if request is None:
+                    continue
+                others.append(request.request_id)
+            request.next_decode_eligible_step = 0
+        return decodes, others
+
+    def hold_all(self) -> None:
+        for request in self._core.scheduler.running:
+            request.next_decode_eligible_step = HELD
+
+    def on_preempted(self, name: str) -> None:
+        entry = self.by_name[name]
+        assert entry.request is not None, name
+        self.num_preemptions += 1
+        entry.num_preempted_tokens = max(entry.num_preempted_tokens, entry.request.num_tokens - 1)
+        if entry not in self.entries.runnable:
+            self.forget(entry)
+
+    def forget(self, entry: Entry) -> None:
+        if entry.request is not None:
+            name = entry.request.request_id
+            entry.request = None
+            del self.by_name[name]
+            self._core.abort_requests([name])
+            self.has_aborts = True
+
+    def _forget_preempted(self) -> None:
+        """The hold applies only to running requests."""
+        for entry in self.entries.by_id.values() - self.entries.runnable.keys():
+            if entry.request is not None and entry.request.status is not RUNNING:
+                self.forget(entry)
+
+    def _add(self, entry: Entry) -> Request | None:
+        self.forget(entry)
+        try:
+            request = make_request(next(self._names), entry, self._info, self._core.request_block_hasher)
+            self._core.add_request(request)
+        except Exception as error:  # noqa: BLE001  # vLLM rejected an option
+            self.entries.fail(entry, error)
+            return None
+        entry.request = request
+        self.by_name[request.request_id] = entry
+        return request
