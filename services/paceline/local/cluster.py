@@ -95,24 +95,24 @@ class LocalWorkers:
             self._run_task("upkeep of the log folder", self._folder.maintain())
             if os.getpid() == 1:
                 self._run_task("reaping of orphans", reap_orphans())
-            await self._start_with_or_without_head()
+            await self._start_with_or_without_drafter()
         except BaseException:
             await self.stop()
             raise
 
-    async def _start_with_or_without_head(self) -> None:
-        """A head that the user did not ask for must not keep the model from starting."""
+    async def _start_with_or_without_drafter(self) -> None:
+        """A head or draft model that the user did not ask for must not keep the target from starting."""
         try:
             await self._start_services()
         except StartFailed as error:
-            if not (self._planner.has_automatic_head and error.name.startswith("verifier-")):
+            failure = f"{error.name} did not start; see {self.log_dir / error.name}.log"
+            is_verifier = error.name.startswith("verifier-")
+            if not (is_verifier and await asyncio.to_thread(self._planner.drop_drafter, failure)):
                 raise
             self._supervisor.children.clear()  # it has stopped them
             if self._cache is not None:
                 await self._cache.stop()
-            reason = f"{error.name} did not start with a head; see {self.log_dir / error.name}.log"
-            await asyncio.to_thread(self._planner.drop_head, reason)
-            await self._start_services()
+            await self._start_with_or_without_drafter()
 
     def prepare_to_stop(self) -> None:
         """From now on nothing restarts, and workers serve until their turn in ``stop``."""

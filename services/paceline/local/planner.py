@@ -21,7 +21,7 @@ from paceline.local.gpu.engine_choice import choose_engine, gguf_obstacle, requi
 from paceline.local.gpu.inventory import VISIBLE_DEVICES, Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.placement import place
-from paceline.local.gpu.plan import GpuPlan, plan_gpus
+from paceline.local.gpu.plan import GpuPlan, plan_for_start, plan_gpus
 from paceline.local.gpu.remedies import Remedies
 from paceline.local.learning import learning_defaults, learning_notes
 from paceline.local.memory import MemoryPlan, plan_memory
@@ -64,6 +64,7 @@ class ClusterPlanner:
         self.trial: Trial | None = None
         self.start_timeout_s = spec.start_timeout_s  # per process; ``prepare`` extends it for large models
         self._located: dict[str, LocalModel] = {}  # by name
+        self._choice: tuple[ClusterSpec, Progress] | None = None  # from which an automatic drafter was chosen
         self._is_prepared = False
 
     @property
@@ -84,6 +85,11 @@ class ClusterPlanner:
     def _uses_gpus(self) -> bool:
         return self.configurations.uses_vllm and not vllm_launch.runs_on_cpu(release.installed_release())
 
+    @property
+    def _may_leave_vllm(self) -> bool:
+        """Whether the target is a quantised GGUF file, for which the user has named no engine."""
+        return not self._requested.uses_vllm and self.target is not None and self.target.is_block_quantised
+
     def prepare(self, progress: Progress) -> None:
         """Download and check the models, and divide memory among the workers. Blocks.
 
@@ -103,7 +109,7 @@ class ClusterPlanner:
         try:
             fetched = self._plan_models(progress)
         except DoesNotFit as error:
-            if not (may_use_cpu and self._located[self.configurations.models()[0]].is_block_quantised):
+            if not self._may_leave_vllm:
                 raise
             shortage = f"vLLM would need {error.expected}, which has {error.got}"
             progress(f"engine: native after all, which keeps the GGUF file quantised; {shortage}")
@@ -116,14 +122,28 @@ class ClusterPlanner:
         """Whether the verifiers run a head on vLLM that the user did not ask for."""
         return self.trial is not None and self.configurations.uses_vllm
 
-    def drop_head(self, reason: str) -> None:
-        """Plan again without the automatic head, for the next best drafter. Blocks, and raises as ``prepare``."""
-        assert self.trial is not None
-        progress = self.trial.progress
-        progress(f"warning: {reason}; starting again without the head")
-        self._use(self.trial.requested)
+    def drop_drafter(self, failure: str) -> bool:
+        """After a verifier failed to start, plan again without an automatic drafter that may be the cause.
+
+        A head gives way to the next best drafter. Returns False if there is nothing to drop. Blocks, and raises as
+        ``prepare``.
+        """
+        if self._choice is None:
+            return False
+        requested, progress = self._choice
+        if self.has_automatic_head:
+            progress(f"warning: {failure}; starting again without the head")
+        elif self.drafts_start_first:  # it has taken memory of a verifier's GPU
+            progress(f"warning: {failure}; starting again without the draft model")
+            requested = without_draft_model(requested)
+        else:
+            return False
+        self._use(requested)
         self.trial = None
+        self._choice = None
+        self.draft_values = {}
         self._plan_processes(self._plan_models(progress, vllm_heads=False), progress)
+        return True
 
     def _plan_processes(self, fetched: dict[str, LocalModel], progress: Progress) -> None:
         if self._uses_gpus:
@@ -191,6 +211,7 @@ class ClusterPlanner:
             target = fetched.get(self.configurations.models()[0])
             choice = choose_draft(requested, target, available, progress, gpus, vllm_heads=vllm_heads)
             self._use(choice.spec)
+            self._choice = (requested, progress) if choice.on_trial or choice.fetched else None
             progress(f"draft: {choice.summary}")
             fetched |= choice.fetched
             placed = self._plan_gpus(self.spec, self._located | fetched).spec if self._uses_gpus else self.spec
@@ -246,7 +267,7 @@ class ClusterPlanner:
     def _plan_gpus(self, spec: ClusterSpec, located: Mapping[str, LocalModel]) -> GpuPlan:
         models = {name: Checkpoint.read(model) for name, model in located.items()}
         try:
-            return plan_gpus(spec, models, self._inventory.gpus)
+            return (plan_gpus if self._may_leave_vllm else plan_for_start)(spec, models, self._inventory.gpus)
         except DoesNotFit as error:
             raise Remedies(spec, models, self._inventory.gpus).added_to(error, located, available_bytes()) from None
 

@@ -52,6 +52,7 @@ _MIN_CONTEXT_LENGTH = 16
 _MAX_NAME_CHARS = 256
 
 # Hidden-state drafters bundled with Paceline, by target model.
+_VLLM_SESSIONS = 264  # 256, and one in 32 for short requests
 SHIPPED = {"demo": Path(__file__).parents[1] / "drafters" / "shipped" / "SmolLM2-135M-Instruct-dspark"}
 
 
@@ -192,7 +193,7 @@ class Configurations:
 
     def of(self, service: str, values: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> StrictConfig:
         """Build the configuration of a service or of `cache`. ``values`` take top precedence, ``defaults`` lowest."""
-        lowest = {**(defaults or {}), **self._spec_settings(service)}
+        lowest = {**self._session_limit(service), **(defaults or {}), **self._spec_settings(service)}
         overrides = [
             *(Override(key, Node.of(value, COMMAND_LINE)) for key, value in lowest.items()),
             *self._overrides[service],
@@ -281,6 +282,13 @@ class Configurations:
 
     def _allocation(self) -> CpuAllocation:
         return CpuAllocation(self._threads, self._pool_sizes, self.verifier.engine, self.draft, self.num_vllm_processes)
+
+    def _session_limit(self, service: str) -> dict[str, Any]:
+        """On a GPU, make room for a full batch beside the slots that a router reserves for short requests."""
+        services = ("router", "verifier", "draft")
+        is_set = any(self.overrides(name, "max_sessions") for name in services)
+        uses_vllm = (self.override("verifier", "engine.name") or self._engine_name()) == VLLM
+        return {"max_sessions": _VLLM_SESSIONS} if service in services and uses_vllm and not is_set else {}
 
     def _generation_settings(self) -> dict[str, Any]:
         settings = {"chat_template": self._spec.chat_template} if self._spec.chat_template else {}

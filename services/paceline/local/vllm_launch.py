@@ -82,7 +82,7 @@ def _parallel_size(args: Sequence[str], *names: str) -> int:
 
 
 def num_processes(args: Sequence[str]) -> int:
-    """A single rank runs in the verifier's process. Several ranks have a process each."""
+    """Count those that load vLLM. A single rank runs in the engine's process, and several have a process each."""
     ranks = num_ranks(args)
     return 1 if ranks == 1 else 1 + ranks
 

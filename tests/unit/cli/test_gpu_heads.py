@@ -7,6 +7,7 @@ import pytest
 import torch
 from paceline.advisor.advice import DrafterOption, Target
 from paceline.advisor.emit.up import pool_command
+from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.verifier import VerifierConfig
 from paceline.local.catalogue import published_drafters, published_heads
@@ -124,14 +125,24 @@ async def test_a_verifier_that_fails_with_an_automatic_head_starts_again_with_th
         verifier = load(VerifierConfig, str(cluster.log_dir / "verifier-0.yaml"))
         assert set(cluster.processes) == {"verifier-0", "draft-0", "router"}
     assert (head_model(verifier.engine.vllm.args), cluster.spec.draft_model) == ("", machine.draft)
-    assert sum("verifier-0 did not start with a head" in line for line in told) == 1
+    assert sum("verifier-0 did not start" in line and "without the head" in line for line in told) == 1
     assert "graph capture failed" in (cluster.log_dir / "verifier-0.log").read_text()
+
+
+async def test_a_verifier_that_fails_beside_an_automatic_draft_model_gets_the_whole_gpu(machine):
+    cluster = cluster_whose_verifier_fails(machine, "--gpu-memory-utilization", "--set verifier.cache.memory_bytes=1")
+    told = []
+    cluster.prepare(told.append)
+    assert cluster.spec.draft_model == machine.draft
+    async with cluster:
+        assert load(DraftConfig, str(cluster.log_dir / "draft-0.yaml")).engine is None
+    assert sum("starting again without the draft model" in line for line in told) == 1
 
 
 @pytest.mark.parametrize(
     ("fails", "line", "num_starts"),
-    [("--spec-method", f"-- --spec-method=dspark --spec-model={DSPARK}", 1), ("engine:", "", 2)],
-    ids=["the user named the head", "it fails without the head too"],
+    [("--spec-method", f"-- --spec-method=dspark --spec-model={DSPARK}", 1), ("engine:", "", 3)],
+    ids=["the user named the head", "it fails without the head and the draft model too"],
 )
 async def test_other_failures_end_the_start(machine, fails, line, num_starts):
     line = line.replace(DSPARK, write_qwen3(machine.folder / "head", "0.6B", num_hidden_layers=5))

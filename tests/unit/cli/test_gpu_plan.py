@@ -14,6 +14,8 @@ from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_tokens
 from paceline.local.spec import SHIPPED
 from paceline.local.vllm_launch import utilization, value_of
+from paceline.placement.fair_queue import FairQueue
+from paceline.placement.ticket import Ticket, Work
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import installed_release
 
@@ -32,12 +34,12 @@ AWQ = {"bytes_per_weight": 0.59, "quantization_config": {"quant_method": "awq"}}
 @pytest.mark.parametrize(
     ("size", "gigabytes", "expected"),
     [  # context, --max-num-seqs, and the KV tokens of the draft model
-        ("1.7B", 12, (40960, "128", None)),
+        ("1.7B", 12, (40960, "64", None)),
         ("1.7B", 24, (40960, None, None)),
         ("1.7B", 80, (40960, None, None)),
-        ("8B", 24, (11264, "64", 11264)),
+        ("8B", 24, (11264, "16", 11264)),
         ("8B", 80, (40960, None, 65536)),
-        ("32B", 80, (25600, None, 25600)),
+        ("32B", 80, (26624, None, 26624)),
     ],
 )
 def test_the_default_plans(machine, size, gigabytes, expected):
@@ -50,7 +52,8 @@ def test_the_default_plans(machine, size, gigabytes, expected):
     if draft:
         memory = card(gigabytes)
         left = (memory["memory.free"] - utilization(args) * memory["memory.total"]) * 2**20
-        assert GIB < left - 2 * 596e6 - draft.kv_tokens * 112 * 1024 < 2 * GIB
+        for_processes = left - 2 * 596e6 - draft.kv_tokens * 112 * 1024  # the draft's, and the verifier's CUDA context
+        assert 2 * GIB <= for_processes < 2.1 * GIB
 
 
 @pytest.mark.parametrize(
@@ -64,11 +67,10 @@ def test_the_default_plans(machine, size, gigabytes, expected):
         ("8B", [card(24, used_mib=9000)], "", "GiB that other processes hold"),
         ("8B", [card(24, used_mib=3000)], "--max-model-len 40K", "`--max-model-len "),
         ("8B", [card(24, used_mib=3000)], "-- --max_model_len 40k", "`-- --max-model-len="),
-        ("8B", [card(24, used_mib=3000)], "-- --max-num-seqs 512", "`-- --max-num-seqs=16`"),
         ("8B", [24], "--dtype float32", "`-- --quantization=fp8`"),
         ("8B", [24], "--draft-model DRAFT --max-model-len 32K", "`--draft-model none`"),
         ("8B", [24], "--draft-model DRAFT --drafts 3 --set draft.engine.device=cuda", "`-- --quantization=fp8`"),
-        ("8B", [24], "--draft-model DRAFT -- --gpu-memory-utilization=0.7", "`-- --gpu-memory-utilization=0.85`"),
+        ("8B", [24], "--draft-model DRAFT -- --gpu-memory-utilization=0.6", "`-- --gpu-memory-utilization=0.85`"),
     ],
 )
 def test_a_refusal_has_the_numbers_and_only_settings_that_fit(machine, size, cards, line, remedy):
@@ -84,11 +86,23 @@ def test_a_refusal_has_the_numbers_and_only_settings_that_fit(machine, size, car
         machine.plan(size, line, **AWQ)
 
 
+@pytest.mark.parametrize(
+    ("used_mib", "line", "requests"), [(6500, "", "16"), (3000, "-- --max-num-seqs 512", "512")], ids=["card", "batch"]
+)
+def test_vllm_may_try_what_only_the_estimate_of_its_working_memory_would_refuse(machine, used_mib, line, requests):
+    machine.has(card(24, used_mib=used_mib)).plan("8B", line)
+    args = machine.engine.vllm.args
+    assert "although vLLM may need about" in machine.told
+    assert (value_of(args, "--max-num-seqs"), value_of(args, "--max-model-len")) == (requests, "-1")
+    assert machine.draft_engine is None
+    assert utilization(args) * 24564 <= 24080 - used_mib - 512, "vLLM refuses a share that is not free"
+
+
 def test_a_refusal_comes_before_the_weights_are_downloaded(machine, tmp_path):
-    machine.has(card(12, used_mib=11000))
+    machine.has(12)
     files = {"config.json": json.dumps(qwen3_config("8B")).encode(), "model.safetensors": b"weights"}
     with mock_hub() as hub:
-        hub.add("Qwen/Qwen3-8B", files)
+        hub.add("Qwen/Qwen3-8B", files, claimed_sizes={"model.safetensors": 16 * 10**9})
         environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
         environment |= {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "NO_PROXY": "127.0.0.1"}
         environment["PYTHONPATH"] = os.pathsep.join(sys.path)
@@ -118,7 +132,18 @@ def test_a_hidden_state_drafter_gets_a_share(machine):
 
 def test_replicas_agree_on_the_context_of_the_smallest_gpu(machine):
     machine.has(80, card(24, used_mib=2000)).plan("8B", "--verifiers 2 --draft-model none")
-    assert int(value_of(machine.engine.vllm.args, "--max-model-len")) == machine.context < 32768
+    assert value_of(machine.engine.vllm.args, "--max-model-len") is None
+    assert machine.engine.vllm.context_limit == 16384 <= machine.context < 32768
+
+
+@pytest.mark.parametrize(("line", "num_long"), [("", 256), ("--set verifier.max_sessions=256", 248)])
+def test_by_default_256_long_requests_run_at_once_and_a_short_one_beside_them(machine, line, num_long):
+    configs = machine.has(80).plan("8B", line).configurations
+    queue = FairQueue(configs.router.max_sessions, configs.router.max_waiting)
+    for _ in range(300):
+        queue.arrive(Ticket(max_work=Work(64, 512)), 0.0)
+    queue.arrive(Ticket(max_work=Work(8, 8)), 0.0)
+    assert queue.num_slots == num_long + 1 <= min(configs.verifier.max_sessions, configs.draft.max_sessions)
 
 
 def test_replicas_on_equal_gpus_measure_their_context(machine):

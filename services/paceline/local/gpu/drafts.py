@@ -18,7 +18,7 @@ from paceline.local.gpu.cards import Card, card_of
 from paceline.local.gpu.inventory import Gpu
 from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.placement import by_free_memory
-from paceline.local.gpu.plan import plan_gpus
+from paceline.local.gpu.plan import plan_for_start, plan_gpus
 from paceline.local.gpu.speedup import head_drafting, model_drafting
 from paceline.local.gpu.step_time import GpuModel
 from paceline.local.memory import MIN_TOKENS_WITH_DRAFT
@@ -41,7 +41,7 @@ class GpuDrafts:
         self._located = target
         self._gpus = gpus
         self._models = {self._engine.model: Checkpoint.read(target)}
-        self._alone = plan_gpus(plain, self._models, gpus).division if gpus else None
+        self._alone = plan_for_start(plain, self._models, gpus).division if gpus else None
 
     @property
     def is_memory_known(self) -> bool:

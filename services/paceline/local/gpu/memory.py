@@ -18,7 +18,10 @@ from paceline.types.errors import Described, InvalidRequest
 MIN_CONTEXT = 2048  # a shorter one must be asked for
 DRAFT_PROCESS_BYTES = 1536 << 20  # a CUDA context, graphs and activations
 _VERIFIER_PROCESS_BYTES = 1152 << 20  # a CUDA context and graphs
-_SAMPLER_BYTES_PER_LOGIT = 10  # top-p sorts each row
+_CUDA_CONTEXT_BYTES = 512 << 20  # vLLM's share comes on top of this
+_BYTES_PER_LOGIT = 6  # the model's, and a float32 copy
+_SAMPLER_BYTES_PER_LOGIT = 35  # top-p sorts each row of a pass
+_SAMPLER_PASS_LOGITS = 2**25  # ``device_sampler.MAX_PASS_LOGITS``, whose module loads torch
 _ACTIVATION_BYTES_PER_VALUE = 40  # of a hidden state, mostly for the wider MLP
 _MIN_MARGIN_BYTES = 1 << 30  # this and the next: what vLLM keeps free beyond its peak
 _MARGIN_FRACTION = 0.75
@@ -46,6 +49,7 @@ class Demand:
     num_draft_tokens: int
     max_requests: int
     states_per_request: int  # of a hybrid model
+    is_tight: bool = False  # count only what is certain, and take the smallest batch
     # The user's own settings, which the plan must keep:
     requests: int | None = None
     context: int | None = None
@@ -134,6 +138,8 @@ def _batch_size(demand: Demand, context: int) -> int:
     choices = (*_SMALLER_BATCHES, *_SMALLEST_BATCHES) if demand.target.state_bytes else _SMALLER_BATCHES
     smaller = (size for size in choices if size < demand.max_requests)
     sizes = [demand.requests] if demand.requests else [demand.max_requests, *smaller]
+    if demand.is_tight:
+        sizes = sizes[-1:]
     least = _tightest(demand, sizes[-1], context)
     if least.spare < 0:
         raise DoesNotFit(least, context)
@@ -171,6 +177,8 @@ def _tightest(demand: Demand, requests: int, context: int) -> Usage:
 def _usages(demand: Demand, requests: int, context: int, draft_tokens: int) -> tuple[Usage, ...]:
     target = demand.target
     workspace = _VERIFIER_PROCESS_BYTES + _step_bytes(demand, requests)
+    if demand.is_tight:
+        workspace = _CUDA_CONTEXT_BYTES + _state_bytes(demand, requests)
 
     def usage(gpu: Gpu) -> Usage:
         drafts = sum(one.fixed_bytes + draft_tokens * one.bytes_per_token for one in demand.drafts if one.gpu == gpu)
@@ -194,7 +202,8 @@ def _workspace_bytes(demand: Demand, requests: int) -> int:
     """Return what the largest step needs, with vLLM's margin."""
     target = demand.target
     rows = min(STEP_TOKENS, requests * (demand.num_draft_tokens + 1))
-    sampler = rows * target.vocab_size * _SAMPLER_BYTES_PER_LOGIT
+    logits = rows * target.vocab_size
+    sampler = logits * _BYTES_PER_LOGIT + min(logits, _SAMPLER_PASS_LOGITS) * _SAMPLER_BYTES_PER_LOGIT
     peak = max(sampler, STEP_TOKENS * target.hidden_size * _ACTIVATION_BYTES_PER_VALUE)
     return peak + max(_MIN_MARGIN_BYTES, int(_MARGIN_FRACTION * peak))
 
@@ -202,8 +211,8 @@ def _workspace_bytes(demand: Demand, requests: int) -> int:
 def _utilization(usages: tuple[Usage, ...]) -> float | None:
     """One share applies to every GPU, so with unequal ones it may not go below what any of them needs."""
     ranks = [usage for usage in usages if usage.verifier]
-    left = min((usage.gpu.free_bytes - usage.drafts) / usage.gpu.total_bytes for usage in ranks)
+    left = min((usage.gpu.free_bytes - usage.drafts - _CUDA_CONTEXT_BYTES) / usage.gpu.total_bytes for usage in ranks)
     if left >= _VLLM_UTILIZATION and not any(usage.drafts for usage in ranks):
         return None
-    needed = max(usage.verifier / usage.gpu.total_bytes for usage in ranks)
+    needed = max((usage.verifier - _CUDA_CONTEXT_BYTES) / usage.gpu.total_bytes for usage in ranks)
     return math.floor(1000 * max(left, needed)) / 1000

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from paceline.config.draft import DraftEngineConfig
 from paceline.config.verifier import VerifierConfig
@@ -45,19 +46,33 @@ class GpuPlan:
     notes: tuple[str, ...]  # for the user
 
 
-def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) -> GpuPlan:
+def plan_for_start(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) -> GpuPlan:
+    """Like ``plan_gpus``, but raises DoesNotFit only if the weights and the KV cache alone exceed a GPU."""
+    try:
+        return plan_gpus(spec, models, gpus)
+    except DoesNotFit as error:
+        try:
+            plan = plan_gpus(spec, models, gpus, is_tight=True)
+        except DoesNotFit:
+            raise error from None
+        note = f"memory: trying to start, although vLLM may need {error.expected}, which has {error.got}"
+        return replace(plan, notes=(note,))
+
+
+def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is_tight: bool = False) -> GpuPlan:
     """A draft model without a device gets a spare GPU, or else shares the emptiest.
 
     Raises DoesNotFit, or InvalidRequest for wrong arguments or too few GPUs.
     """
     spec = _with_short_drafts_if_hybrid(spec, models)
     configs = Configurations(spec)
-    plan = _plan_as_placed(spec, models, gpus)
+    plan_as_placed = partial(_plan_as_placed, models=models, gpus=gpus, is_tight=is_tight)
+    plan = plan_as_placed(spec)
     if not configs.draft_model_wants_gpu:
         return plan
 
     def with_draft_on(gpu: Gpu) -> GpuPlan:
-        return _plan_as_placed(spec.with_settings(f"draft.engine.device=cuda:{gpus.index(gpu)}"), models, gpus)
+        return plan_as_placed(spec.with_settings(f"draft.engine.device=cuda:{gpus.index(gpu)}"))
 
     taken = plan.placement.verifier_gpus
     spare = [gpu for gpu in by_free_memory(gpus) if gpu not in taken]
@@ -85,14 +100,16 @@ def with_default_draft_tokens(spec: ClusterSpec, count: int) -> ClusterSpec:
     return spec if Configurations(spec).overrides("verifier", key) else spec.with_settings(f"verifier.{key}={count}")
 
 
-def _plan_as_placed(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) -> GpuPlan:
+def _plan_as_placed(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is_tight: bool) -> GpuPlan:
     """Verifiers keep away from the drafters' GPUs, unless the others are too small or too busy."""
     with suppress(DoesNotFit):
-        return _plan(spec, models, gpus, avoid_drafters=True)
-    return _plan(spec, models, gpus, avoid_drafters=False)
+        return _plan(spec, models, gpus, avoid_drafters=True, is_tight=is_tight)
+    return _plan(spec, models, gpus, avoid_drafters=False, is_tight=is_tight)
 
 
-def _plan(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, avoid_drafters: bool) -> GpuPlan:
+def _plan(
+    spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, avoid_drafters: bool, is_tight: bool
+) -> GpuPlan:
     configs = Configurations(spec)
     args = configs.verifier.engine.vllm.args
     placement = place(gpus, spec.verifiers, args, configs.draft_device_by_section(), avoid_drafters=avoid_drafters)
@@ -102,7 +119,7 @@ def _plan(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, avoid_
             hint = f"it cannot be derived, since {reason}"
             raise InvalidRequest("--gpu-memory-utilization", expected=expected, got=None, hint=hint)
         return GpuPlan(spec, placement, None, (f"memory: left to vLLM, since {reason}",))
-    demand = _demand(spec, configs, models, placement)
+    demand = replace(_demand(spec, configs, models, placement), is_tight=is_tight)
     division = divide(demand)
     return GpuPlan(_with_division(spec, demand, division), placement, division, tuple(_describe(demand, division)))
 
@@ -187,7 +204,8 @@ def _with_division(spec: ClusterSpec, demand: Demand, division: Division) -> Clu
     if demand.context is None and spec.verifiers == 1:
         spec = spec.with_engine_args(f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}")
     elif demand.context is None and has_unequal_gpus and division.context < demand.target.default_context:
-        spec = spec.with_engine_args(f"--max-model-len={division.context}")  # rounding would not make them agree
+        limit = 1 << (division.context.bit_length() - 1)  # what the smallest GPU is expected to round its own down to
+        spec = spec.with_settings(f"verifier.engine.vllm.context_limit={limit}")
     if demand.requests is None and division.requests < demand.max_requests:
         spec = spec.with_engine_args(f"--max-num-seqs={division.requests}")
     if demand.utilization is None and division.utilization is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from paceline.local.gpu.draft_chooser import VllmDraftChooser
 from paceline.local.gpu.engine_choice import gguf_obstacle, require_vllm
 from paceline.local.gpu.inventory import Gpu, Inventory
 from paceline.local.gpu.memory import DoesNotFit
-from paceline.local.gpu.plan import GpuPlan, plan_gpus
+from paceline.local.gpu.plan import Checkpoints, GpuPlan, plan_for_start, plan_gpus
 from paceline.local.pods.fetchers import PodFetcher, locate_target
 from paceline.local.pods.settings import PodPlan, as_settings
 from paceline.local.spec import ClusterSpec, Configurations
@@ -42,7 +42,7 @@ def verifier_settings(
     gpus = [replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES)) for gpu in inventory.gpus]
     models = locate_models(spec, progress)
     try:
-        planned = plan_replica(spec, models, gpus)
+        planned = plan_replica(spec, models, gpus, plan_for_start)
         if plan.drafter != "none":
             fetcher = PodFetcher(progress, may_download=plan.may_download(name))
             chooser = VllmDraftChooser(spec, models[name], gpus, fetcher, progress)
@@ -51,7 +51,10 @@ def verifier_settings(
                 expected = "a model with its own head, as drafter.kind is mtp"
                 raise InvalidRequest("model", expected=expected, got=name, hint="leave drafter.kind out")
             progress(f"draft: {choice.summary}")
-            planned = plan_replica(choice.spec, {**models, **choice.fetched}, gpus)
+            chosen = choice.spec
+            if choice.on_trial and plan.drafter != MTP:
+                chosen = chosen.with_settings("verifier.engine.vllm.head=optional")
+            planned = plan_replica(chosen, {**models, **choice.fetched}, gpus, plan_for_start)
     except DoesNotFit as error:
         hint = f"`paceline plan {name} --gpu CARD` writes values with enough GPUs"
         raise DoesNotFit(error.usage, error.context, hint) from None
@@ -75,9 +78,14 @@ def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel
     return models
 
 
-def plan_replica(spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequence[Gpu]) -> GpuPlan:
+def plan_replica(
+    spec: ClusterSpec,
+    models: Mapping[str, LocalModel],
+    gpus: Sequence[Gpu],
+    make_plan: Callable[[ClusterSpec, Checkpoints, Sequence[Gpu]], GpuPlan] = plan_gpus,
+) -> GpuPlan:
     """Plan one of several verifiers, each of which measures its context length and rounds it. Raises DoesNotFit."""
-    plan = plan_gpus(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
+    plan = make_plan(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
     if vllm_launch.is_given(Configurations(spec).verifier.engine.vllm.args, "--max-model-len"):
         return plan
     unrounded = f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}"
@@ -86,4 +94,5 @@ def plan_replica(spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequ
 
 
 def vllm_settings(plan: GpuPlan) -> dict[str, Any]:
-    return Configurations(plan.spec).verifier.engine.vllm.model_dump(mode="json", exclude_none=True)
+    vllm = Configurations(plan.spec).verifier.engine.vllm
+    return vllm.model_dump(mode="json", exclude_none=True, exclude={"head"} if vllm.head == "required" else None)
