@@ -34,6 +34,8 @@ Find = Callable[[str, str], Object]
 class Pod:
     """A pod whose containers run as processes, one at a time. ``hosts`` maps host names to addresses."""
 
+    inherited_variables: tuple[str, ...] = CACHE_VARIABLES
+
     def __init__(self, folder: Path, address: str, hosts: Mapping[str, str]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.address = folder, address
@@ -49,7 +51,8 @@ class Pod:
         name, *arguments = map(self._rewrite, command)
         program = redis_servers.program() if name == "valkey-server" else name
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        overrides = {name: self._rewrite(value) for name, value in environment.items() if name not in CACHE_VARIABLES}
+        own = environment.keys() - set(self.inherited_variables)
+        overrides = {name: self._rewrite(environment[name]) for name in own}
         return self._spawn([program, *arguments], os.environ | overrides | {"PATH": path})
 
     def bind(self, source: Path, target: str) -> None:
@@ -86,7 +89,7 @@ class Pod:
         for variable in container.get("env", ()):
             match variable:
                 case {"valueFrom": {"secretKeyRef": secret}}:
-                    value = _secret_files(find("Secret", secret["name"]))[secret["key"]]
+                    value = secret_files(find("Secret", secret["name"]))[secret["key"]]
                 case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}:
                     value = self.address
                 case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
@@ -147,7 +150,7 @@ class Pod:
         if "configMap" in volume:
             files = find("ConfigMap", volume["configMap"]["name"])["data"]
         elif secret:
-            files = _secret_files(find("Secret", secret["secretName"]))
+            files = secret_files(find("Secret", secret["secretName"]))
             files = {item["path"]: files[item["key"]] for item in secret.get("items", ())} or files
         (folder := self.folder / volume["name"]).mkdir(exist_ok=True)
         for name, text in files.items():
@@ -160,7 +163,7 @@ class Pod:
         return re.sub(r"[\w-]+(?=:\d)", lambda name: bracketed(self._hosts.get(name[0], name[0])), text)
 
 
-def _secret_files(secret: Object) -> dict[str, str]:
+def secret_files(secret: Object) -> dict[str, str]:
     return {name: base64.b64decode(value).decode() for name, value in secret["data"].items()}
 
 
