@@ -58,6 +58,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
         "gpu_steps": Run("bench.vllm_engine.steps", "Estimated step times on GPUs, against published measurements"),
         "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", "vllm-bench"),
+        "vllm_runner": Run("bench.vllm_engine.runner_cost", "Host time of vLLM's model runner", "vllm-runner"),
     },
     "Prefix cache": {
         "cache": Run("bench.cache.transfer", "KV transfer rate and lookup latency with Redis"),

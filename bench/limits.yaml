@@ -502,10 +502,3 @@ tool_scaling:
 traces_load:
   "speed, *": 0.9
 
-vllm_pace:
-  "1 at a time, *": 0.93
-  "16 at a time, *": 0.87
-  "64 at a time, unstreamed, *": 0.62
-  "64 at a time, streamed, *": {Intel Skylake: 0.66, AMD Zen 3: 0.93, other: 0.66}
-  "256 at a time, streamed, *": {Intel Skylake: 0.66, AMD Zen 3: 0.57, other: 0.57}
-  "256 at a time, unstreamed, *": 0.4  # never measured

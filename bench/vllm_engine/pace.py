@@ -1,43 +1,50 @@
-"""Paceline's throughput as a share of that of `vllm serve`, on a simulated GPU whose steps take 8 ms.
+"""Paceline's throughput as a share of that of `vllm serve`, on a simulated GPU.
 
 Both run as real processes with their default settings, vLLM's real scheduler and async scheduling. In both, the model
-runner is replaced by a queue of timed steps, so neither pays for preparing a step's tensors. The text is random, so
-Paceline's lookups gain nothing. One client sends the same new prompts to each server in turn through /v1/completions,
-and times whole requests, from sending the first to the end of the last.
+runner is replaced by a queue of timed steps, and by as much computing as its Python takes. A step takes as long as we
+estimate for an 8B model on an H100, or else 8 ms. The text is random, so Paceline's lookups gain nothing. One client
+sends the same new prompts to each server in turn through /v1/completions, and times whole streamed requests.
 
-Under load, vLLM also runs with a `stream_interval` of Paceline's tokens per chunk, which has no bar.
+Under load, vLLM also runs with a `stream_interval` of Paceline's tokens per chunk. Last, both run with a head that
+drafts one token, which is the most that Paceline verifies for each of 256 requests.
 
-Bars: the share is at least 1 with 64 or more streams, and otherwise at least 0.95; all return the same text.
+Bars: the share is at least 0.97 with an H100's step times, also with equal chunks, and at least 0.9 with 8 ms. With the
+most streams, the engine's process takes at most 1.25 times the CPU time per step of vLLM's. All return the same text.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import sys
 import tempfile
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from statistics import median
+from typing import Any, NamedTuple
 
+import torch
 import transformers
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from safetensors.torch import save_file
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from bench.vllm_engine import servers
-from bench.vllm_engine.timed_device import STEP_S, TOKENS
+from bench.vllm_engine.timed_device import PANEL_KEY, TOKENS, Panel, StepTimes, Usage
 
 PROMPT_TOKENS = 64
 WARM_UP_TOKENS = 128  # enough to show the size of the chunks
-MIN_SHARE = 0.95
-MIN_BUSY_SHARE = 1.0
-BUSY_STREAMS = 64
+MIN_SHARE = {StepTimes.H100: 0.97, StepTimes.FIXED: 0.9}
+MAX_CPU_RATIO = 1.25
+SETUPS = ("plain", "head")
 PACELINE, PLAIN, CHUNKED = "Paceline", "vllm serve", "vllm serve with equal chunks"
 VLLM_ARGS = (
     "--distributed-executor-backend=bench.vllm_engine.timed_executor.TimedExecutor",
@@ -63,55 +70,135 @@ def save_model(folder: Path) -> None:
         (folder / name).write_bytes(content)
 
 
+def save_head(folder: Path, model: Path) -> tuple[str, ...]:
+    """Return vLLM's arguments for an EAGLE-3 head, whose weights never run either."""
+    config = json.loads((model / "config.json").read_text())
+    config |= {"architectures": ["Eagle3LlamaForCausalLM"], "eagle_aux_hidden_state_layer_ids": [0, 0, 0]}
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(config | {"draft_vocab_size": config["vocab_size"]}))
+    save_file({"unused": torch.zeros(1)}, folder / "model.safetensors")
+    options = {"method": "eagle3", "model": str(folder), "num_speculative_tokens": 1}
+    return f"--speculative-config={json.dumps(options)}", "--load-format=dummy"
+
+
 def valid_texts(samples: list[servers.Sample]) -> list[bytes]:
     """A random token can be a space and half a character. At the end of a text, vLLM withholds both."""
     return [text.encode("ascii", "ignore").rstrip() for sample in samples for text in sample.texts]
 
 
-async def compare(urls: Mapping[str, str], num_requests: int, stream: bool, arguments: Namespace) -> bool:
-    case = f"{num_requests} at a time, {'streamed' if stream else 'unstreamed'}"
-    generator = random.Random(case)  # noqa: S311
+class Server(NamedTuple):
+    url: str
+    panel: Panel
+
+
+class Case(NamedTuple):
+    num_requests: int
+    step_times: StepTimes
+    has_head: bool = False
+
+    def __str__(self) -> str:
+        steps = "an H100's steps" if self.step_times is StepTimes.H100 else "8 ms steps"
+        return f"{self.num_requests} at a time, {steps}{' and a head' if self.has_head else ''}"
+
+
+class Timing(NamedTuple):
+    sample: servers.Sample
+    usage: Usage
+
+
+async def time_server(server: Server, prompts: Sequence[Sequence[int]], **options: Any) -> Timing:
+    before = server.panel.usage
+    sample = await servers.take_sample(server.url, prompts, stream=True, **options)
+    return Timing(sample, server.panel.usage.since(before))
+
+
+async def time_in_turn(running: Mapping[str, Server], case: Case, arguments: Namespace) -> dict[str, list[Timing]]:
+    generator = random.Random(str(case))  # noqa: S311
 
     def new_prompts() -> list[list[int]]:
         # vLLM repeats a prompt that ends within a character, so the last token is fixed.
-        return [[*generator.choices(TOKENS, k=PROMPT_TOKENS - 1), TOKENS[0]] for _ in range(num_requests)]
+        return [[*generator.choices(TOKENS, k=PROMPT_TOKENS - 1), TOKENS[0]] for _ in range(case.num_requests)]
 
-    sides = {name: partial(servers.take_sample, url, stream=stream) for name, url in urls.items()}
+    for server in running.values():
+        server.panel.step_times = case.step_times
+    sides = {name: partial(time_server, server) for name, server in running.items()}
     warm_up = {name: await take(new_prompts(), max_tokens=WARM_UP_TOKENS) for name, take in sides.items()}
-    latest = warm_up[PACELINE]
-    if stream and (num_requests >= BUSY_STREAMS or round(latest.tokens_per_chunk) > 1):
+    chunk_tokens = round(warm_up[PACELINE].sample.tokens_per_chunk)
+    if chunk_tokens > 1 and not case.has_head:
         sides[CHUNKED] = partial(sides[PLAIN], cache_salt="chunked")  # the same server must prefill the prompts again
-    samples: dict[str, list[servers.Sample]] = {name: [] for name in sides}
+    timings: dict[str, list[Timing]] = {name: [] for name in sides}
     for turn in range(arguments.pairs):
         prompts = new_prompts()
         for name in stats.alternating(turn, sides):
-            options: dict[str, Any] = {"stream_interval": round(latest.tokens_per_chunk)} if name == CHUNKED else {}
-            samples[name].append(await sides[name](prompts, max_tokens=arguments.max_tokens, **options))
-            latest = samples[PACELINE][-1]
-    rates = {name: [sample.tokens_per_s for sample in taken] for name, taken in samples.items()}
-    for name, values in rates.items():
-        shares = stats.spread([rate * STEP_S / num_requests for rate in values])
-        sizes = stats.spread([sample.tokens_per_chunk for sample in samples[name]])
+            options: dict[str, Any] = {"stream_interval": chunk_tokens} if name == CHUNKED else {}
+            timings[name].append(await sides[name](prompts, max_tokens=arguments.max_tokens, **options))
+            if name == PACELINE:
+                chunk_tokens = round(timings[name][-1].sample.tokens_per_chunk)
+    return timings
+
+
+def judge(case: Case, timings: Mapping[str, Sequence[Timing]], *, is_largest: bool) -> bool:
+    rates = {name: [timing.sample.tokens_per_s for timing in taken] for name, taken in timings.items()}
+    cpu_ms = {name: [1e3 * one.usage.cpu_s / one.usage.num_steps for one in taken] for name, taken in timings.items()}
+    for name, taken in timings.items():
+        sizes = stats.spread([timing.sample.tokens_per_chunk for timing in taken])
+        step_ms = stats.spread([1e3 * timing.usage.device_s / timing.usage.num_steps for timing in taken])
         print(
-            f"{case}, {name}: {shares} of the device's {num_requests / STEP_S:.0f} tokens/s; tokens per chunk {sizes}"
+            f"{case}, {name}: tokens/s {round(median(rates[name]))}; tokens per chunk {sizes}; "
+            f"ms per step on the device {step_ms}, and of the engine's CPU {stats.spread(cpu_ms[name])}"
         )
-    if CHUNKED in rates:
-        print(f"{case}, share with equal chunks: {stats.ratio(rates[PACELINE], rates[CHUNKED])}")
-    texts = {tuple(valid_texts(taken)) for taken in samples.values()}
-    same_text = stats.bars({f"{case}, the same text": len(texts) == 1})
-    share = stats.ratio(rates[PACELINE], rates[PLAIN])
-    bar = MIN_BUSY_SHARE if stream and num_requests >= BUSY_STREAMS else MIN_SHARE
-    return stats.at_least(f"{case}, share of the throughput of {PLAIN}", share, bar) and same_text
+    texts = {tuple(valid_texts([timing.sample for timing in taken])) for taken in timings.values()}
+    met = [stats.bars({f"{case}, the same text": len(texts) == 1})]
+    for name in [name for name in rates if name != PACELINE]:
+        label, share = f"{case}, share of the throughput of {name}", stats.ratio(rates[PACELINE], rates[name])
+        if case.has_head or (name == CHUNKED and case.step_times is StepTimes.FIXED):
+            print(f"{label}: {share}")
+        else:
+            met.append(stats.at_least(label, share, MIN_SHARE[case.step_times]))
+    if is_largest:
+        label = f"{case}, the engine's CPU time per step against that of {PLAIN}"
+        met.append(stats.at_most(label, stats.ratio(cpu_ms[PACELINE], cpu_ms[PLAIN]), MAX_CPU_RATIO))
+        ours, theirs = ([_without_runner_s(timing.usage) for timing in timings[name]] for name in (PACELINE, PLAIN))
+        print(f"{case}, the same without the model runner: {stats.ratio(ours, theirs)}")
+    return all(met)
 
 
-async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
-    args = (*arguments.vllm_arg, *VLLM_ARGS)
-    settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *arguments.set)
-    spec = ClusterSpec(model=str(model), engine="vllm", engine_args=args, settings=settings, log_dir=logs)
-    async with LocalCluster(spec) as cluster, servers.vllm_serve(model, args, logs / "vllm.log") as url:
-        urls = {PACELINE: cluster.http_url, PLAIN: url}
-        modes = (True,) if arguments.streamed else (False, True)
-        met = [await compare(urls, size, stream, arguments) for size in arguments.requests for stream in modes]
+def _without_runner_s(usage: Usage) -> float:
+    return (usage.cpu_s - usage.runner_s) / usage.num_steps
+
+
+@asynccontextmanager
+async def both_servers(
+    model: Path, args: Sequence[str], settings: Sequence[str], logs: Path
+) -> AsyncIterator[dict[str, Server]]:
+    await asyncio.to_thread(logs.mkdir)
+    ours, theirs = Panel(logs / "paceline.panel"), Panel(logs / "vllm.panel")
+
+    def args_with(panel: Panel) -> tuple[str, ...]:
+        return *args, f"--additional-config={json.dumps({PANEL_KEY: str(panel.path)})}"
+
+    settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *settings)
+    spec = ClusterSpec(model=str(model), engine="vllm", engine_args=args_with(ours), settings=settings, log_dir=logs)
+    async with LocalCluster(spec) as cluster, servers.vllm_serve(model, args_with(theirs), logs / "vllm.log") as url:
+        yield {PACELINE: Server(cluster.http_url, ours), PLAIN: Server(url, theirs)}
+
+
+async def measure(arguments: Namespace, folder: Path, logs: Path) -> bool:
+    save_model(model := folder / "model")
+    largest = max(arguments.requests)
+    plain = [*(Case(size, StepTimes.H100) for size in arguments.requests), Case(largest, StepTimes.FIXED)]
+    setups = {
+        "plain": ((), plain),
+        "head": (save_head(folder / "head", model), [Case(largest, StepTimes.H100, has_head=True)]),
+    }
+    met = []
+    for name in arguments.setups:
+        own_args, cases = setups[name]
+        args = (*arguments.vllm_arg, *VLLM_ARGS, *own_args)
+        async with both_servers(model, args, arguments.set, logs / name) as running:
+            for case in cases:
+                timings = await time_in_turn(running, case, arguments)
+                met.append(judge(case, timings, is_largest=case.num_requests == largest))
     return all(met)
 
 
@@ -119,18 +206,17 @@ def main() -> int:
     options = base_parser(__doc__)
     add = options.add_argument
     add("--requests", type=int, nargs="+", default=[1, 16, 64, 256], help="at a time (default: %(default)s)")
-    add("--streamed", action="store_true", help="leave out the unstreamed cases")
+    add("--setups", nargs="+", choices=SETUPS, default=SETUPS, help="without and with a head (default: both)")
     add("--pairs", type=int, default=stats.MIN_REPEATS, help="timings per case (default and minimum: %(default)s)")
     add("--max-tokens", type=int, default=SampleSize(512, quick=32), help="per response (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
-    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as model:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
         if arguments.pairs < stats.MIN_REPEATS or min(arguments.max_tokens, *arguments.requests) < 1:
             options.error(f"expected at least {stats.MIN_REPEATS} pairs, one request and one token")
         logs = Path(tempfile.mkdtemp(prefix="paceline-vllm-pace-"))
         print(f"logs are in {logs}", file=sys.stderr)
-        save_model(Path(model))
-        met = asyncio.run(measure(arguments, Path(model), logs))
+        met = asyncio.run(measure(arguments, Path(folder), logs))
     return 0 if met or not arguments.check else 1
 
 

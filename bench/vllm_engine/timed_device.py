@@ -1,20 +1,77 @@
-"""A simulated GPU: a queue of steps that take a fixed time each, and a model whose next token is a hash of its text."""
+"""A simulated GPU: a queue of timed steps, and a model whose next token is a hash of its text."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from paceline.local.gpu.cards import CARDS
+from paceline.local.gpu.step_time import GpuModel
+
+from bench.vllm_engine.steps.models import QWEN3_8B
 
 STEP_S = 0.008
 TOKENS = range(1000, 40000)  # ordinary tokens of the demo model's tokenizer
+HEAD_ACCEPTANCE = 0.8  # of each of a head's drafts
+PANEL_KEY = "timed_device_panel"  # in vLLM's additional_config
+_H100 = GpuModel(QWEN3_8B, CARDS["h100-sxm"])
+
+
+class StepTimes(IntEnum):
+    FIXED = 0  # STEP_S
+    H100 = 1  # our estimate for Qwen3-8B, by the step's rows and contexts
+
+    def step_s(self, num_rows: int, context_tokens: int) -> float:
+        return STEP_S if self is StepTimes.FIXED else _H100.step_s(num_rows, context_tokens)
+
+
+class Usage(NamedTuple):
+    """Totals of the process that drives the device."""
+
+    num_steps: float
+    device_s: float
+    cpu_s: float
+    runner_s: float  # the part of that CPU time which stands in for vLLM's own model runner
+
+    def since(self, earlier: Usage) -> Usage:
+        return Usage(*(now - then for now, then in zip(self, earlier, strict=True)))
+
+
+class Panel:
+    """A file that both processes map. The benchmark sets the step times, and the device shows its usage."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        size = 1 + len(Usage._fields)
+        self._values = np.asarray(np.memmap(path, np.float64, "r+" if path.exists() else "w+", shape=(size,)))
+
+    @property
+    def step_times(self) -> StepTimes:
+        return StepTimes(int(self._values[0]))
+
+    @step_times.setter
+    def step_times(self, value: StepTimes) -> None:
+        self._values[0] = value
+
+    @property
+    def usage(self) -> Usage:
+        return Usage(*self._values[1:].tolist())
+
+    def record_step(self, device_s: float, runner_s: float, process_cpu_s: float) -> None:
+        usage = self.usage
+        self._values[1:] = usage.num_steps + 1, usage.device_s + device_s, process_cpu_s, usage.runner_s + runner_s
 
 
 class StepQueue:
     def __init__(self) -> None:
         self._free_at_s = 0.0
 
-    def submit(self, now_s: float) -> float:
+    def submit(self, now_s: float, step_s: float = STEP_S) -> float:
         """Return when the step ends. It starts as soon as the previous one has ended, without the host's help."""
-        self._free_at_s = max(self._free_at_s, now_s) + STEP_S
+        self._free_at_s = max(self._free_at_s, now_s) + step_s
         return self._free_at_s
 
 
@@ -35,6 +92,13 @@ class HashedText:
             tokens.append(self.tokens[-1])
             if draft != self.tokens[-1]:
                 break
+        return tokens
+
+    def verify_head(self, num_drafts: int) -> list[int]:
+        """Like ``verify``, for drafts of which each is right with a probability of HEAD_ACCEPTANCE."""
+        tokens = self.verify()
+        while len(tokens) <= num_drafts and self._hash % 101 < 101 * HEAD_ACCEPTANCE:
+            tokens += self.verify()
         return tokens
 
     def _append(self, token: int) -> None:

@@ -5,15 +5,22 @@ from __future__ import annotations
 import time
 from concurrent.futures import Future
 from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 import numpy as np
-from paceline.vllm_adapter.step_inputs import StepDrafts
+from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft, StepDrafts
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 
-from bench.vllm_engine.timed_device import TOKENS, HashedText, StepQueue
+from bench.vllm_engine.timed_device import PANEL_KEY, TOKENS, HashedText, Panel, StepQueue
+
+# The host time of a step, which is spent here as CPU time. ``runner_cost`` measures these.
+RUNNER_S = 2.7e-3
+RUNNER_S_PER_REQUEST = 2.8e-6
+INJECTION_S = 0.5e-3  # Paceline's worker alone, in a step with drafts that are not a head's
+INJECTION_S_PER_REQUEST = 2.5e-6
 
 
 class _PendingOutput(Future[Any]):
@@ -35,6 +42,7 @@ class TimedExecutor(UniProcExecutor):
         self.scheduler_config.async_scheduling = True  # the default on a GPU, which the CPU platform turns off
         super()._init_executor()
         self._queue = StepQueue()
+        self._panel = Panel(Path(self.vllm_config.additional_config[PANEL_KEY]))
         self._texts: dict[str, HashedText] = {}
         self._num_prefill_tokens: dict[str, int] = {}  # that remain
         self._with_logprobs: set[str] = set()
@@ -52,12 +60,22 @@ class TimedExecutor(UniProcExecutor):
     def execute_model(self, step: SchedulerOutput, non_block: bool = False) -> Any:
         self._update_requests(step)
         if step.num_scheduled_tokens:
-            self._sampled = _PendingOutput(self._sample(step), self._queue.submit(time.monotonic()))
+            self._run(step)
         forward = _PendingOutput(None if step.num_scheduled_tokens else ModelRunnerOutput([]))
         return forward if non_block else forward.result()
 
     def sample_tokens(self, grammar_output: object, non_block: bool = False) -> Any:
         return self._sampled if non_block else self._sampled.result()
+
+    def _run(self, step: SchedulerOutput) -> None:
+        context_tokens = sum(step.scheduled_cached_reqs.num_computed_tokens)
+        device_s = self._panel.step_times.step_s(step.total_num_scheduled_tokens, context_tokens)
+        runner_s = RUNNER_S + RUNNER_S_PER_REQUEST * len(step.num_scheduled_tokens)
+        drafts = step.scheduled_spec_decode_tokens
+        num_injected = len(drafts.to_inject()) if isinstance(drafts, StepDrafts) else 0
+        _compute_for(runner_s + (INJECTION_S + INJECTION_S_PER_REQUEST * num_injected if num_injected else 0.0))
+        self._sampled = _PendingOutput(self._sample(step), self._queue.submit(time.monotonic(), device_s))
+        self._panel.record_step(device_s, runner_s, time.process_time())
 
     def _update_requests(self, step: SchedulerOutput) -> None:
         for name in step.finished_req_ids:
@@ -72,20 +90,32 @@ class TimedExecutor(UniProcExecutor):
 
     def _sample(self, step: SchedulerOutput) -> ModelRunnerOutput:
         widths = step.scheduled_spec_decode_tokens
-        placed = widths.placed if isinstance(widths, StepDrafts) else {}
         sampled: list[list[int]] = []
         for name, num_rows in step.num_scheduled_tokens.items():
-            text, draft = self._texts[name], placed.get(name)
+            text = self._texts[name]
             if (remaining := self._num_prefill_tokens.pop(name, 0) - num_rows) > 0:
                 self._num_prefill_tokens[name] = remaining
                 sampled.append([])
-            elif draft is not None:
-                _, drafts = draft.after(text.tokens, TOKENS.stop)
-                sampled.append(text.verify(drafts[: len(widths.get(name, ()))]))
-            else:
+            elif name not in widths:
                 sampled.append(text.verify())
+            elif isinstance(widths, StepDrafts):
+                sampled.append(_verify(text, widths.placed.get(name, NO_DRAFT), len(widths[name])))
+            else:
+                sampled.append(text.verify_head(len(widths[name])))
         logprobs = _certain_logprobs(sampled) if self._with_logprobs else None
         return ModelRunnerOutput(list(step.num_scheduled_tokens), sampled_token_ids=sampled, logprobs=logprobs)
+
+
+def _verify(text: HashedText, draft: PlacedDraft, width: int) -> list[int]:
+    if draft.paths and (drafts := draft.after(text.tokens, TOKENS.stop)[1]):
+        return text.verify(drafts[:width])
+    return text.verify_head(min(width, draft.num_head_drafts))
+
+
+def _compute_for(cpu_s: float) -> None:
+    until_s = time.thread_time() + cpu_s
+    while time.thread_time() < until_s:
+        pass
 
 
 def _certain_logprobs(sampled: list[list[int]]) -> LogprobsLists:
