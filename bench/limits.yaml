@@ -502,3 +502,8 @@ tool_scaling:
 traces_load:
   "speed, *": 0.9
 
+vllm_pace:
+  "1 at a time, *": 0.94
+  "16 at a time, *": 0.92
+  "64 at a time, *": 0.84
+  "256 at a time, an H100's steps, * with equal chunks": 0.76

@@ -7,7 +7,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from functools import partial
 from paceline.config.verifier import VerifierConfig
 from paceline.engine.round_engine import BatchResult, BatchUpdate, EngineFailed
 from paceline.runtime.programs.command import Progress
+from paceline.runtime.programs.interpreter import module_command
 from paceline.types.errors import Unavailable
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache
 from paceline.verifier.delegating.process.channel import (
@@ -103,7 +103,7 @@ def start_engine(config: VerifierConfig, progress: Progress) -> RemoteEngine:
     ours, theirs = Sockets.pair()
     descriptors = [end.fileno() for end in theirs]
     process = subprocess.Popen(  # noqa: S603
-        [sys.executable, "-m", MODULE, str(os.getpid()), *map(str, descriptors)],
+        module_command(MODULE, str(os.getpid()), *map(str, descriptors)),
         stdin=subprocess.DEVNULL,
         stdout=STDERR,
         pass_fds=descriptors,
