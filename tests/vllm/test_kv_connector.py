@@ -105,7 +105,7 @@ async def test_a_corrupt_record_is_recomputed_and_replaced(target, redis, stored
 
 
 def keys_of(client, source):
-    chain = client.service._executor._kv_connector._new_chain(source, source.tokens)
+    chain = client.service._executor._kv_connector._new_chain(source)
     chain.update()
     return [link.key for link in chain.keys]
 

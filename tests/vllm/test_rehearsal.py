@@ -37,7 +37,7 @@ pytestmark = pytest.mark.timeout(5 * PATIENCE_S)
 QWEN3 = transformers.Qwen3Config(**TINY, head_dim=32)
 PROMPT = list(b"abbaababbbaabaab")
 BIAS = {ord("a"): 30.0, ord("b"): 30.0}  # a text of two letters, in which lookups always find something
-SAMPLING = {"temperature": 5.0, "seed": 5, "max_tokens": 400, "ignore_eos": True}
+SAMPLING = {"temperature": 5.0, "top_k": 2, "top_p": 1.0, "seed": 5, "max_tokens": 400, "ignore_eos": True}
 WITHOUT_KUBERNETES = {"registry": "redis", "redis": {"mode": "trial"}, "tls": {"mode": "none"}, "existingSecret": ""}
 
 
