@@ -41,6 +41,13 @@ def test_every_request_finishes_with_the_targets_own_tokens(seed: int) -> None:
         pytest.fail(f"{error}\nreplay: .venv/bin/python -m tests.sim.replay {seed}")
 
 
+def test_a_request_that_the_last_verifier_refuses_as_it_drains_is_told_so() -> None:
+    _, outcomes = run(1931, scenario_for_seed(1931))
+    assert [str(outcome.error) for outcome in outcomes if outcome.spec.session_id == "s4"] == [
+        "the verifier is draining"
+    ]
+
+
 def test_predictions_and_long_lookups_survive_faults(request: pytest.FixtureRequest) -> None:
     def predict(spec: SessionSpec) -> tuple[int, ...]:
         tokens, _ = decode_without_speculation(

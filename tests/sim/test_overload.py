@@ -14,6 +14,10 @@ def test_nothing_is_lost_or_left_queued(seed):
     OverloadedCluster(seed).run_and_check()
 
 
+def test_a_draft_worker_that_is_left_after_a_mismatch_releases_the_session():
+    OverloadedCluster(1561).run_and_check()
+
+
 def test_the_seeds_reach_every_way_through_the_queue():
     occurred = Counter()
     for seed in range(9):

@@ -59,6 +59,10 @@ class ResyncReason(IntEnum):
     FAILED = 7  # the session's step failed even when run alone
 
 
+# After these, the worker keeps the session until it is released.
+STILL_HELD = frozenset({ResyncReason.PREFIX_MISMATCH, ResyncReason.OLD_ROUND})
+
+
 @dataclass(frozen=True, slots=True)
 class Trace:
     """W3C trace context of the span a worker's span shall be a child of."""

@@ -32,6 +32,7 @@ from paceline.types.errors import StaleLease, dead_end
 from paceline.types.facts import AheadOutcome, Placement, RoundFact
 from paceline.types.messages import (
     HEAD,
+    STILL_HELD,
     Fence,
     Finish,
     Resync,
@@ -237,8 +238,7 @@ class RoundLoop:
         else:
             if reason is ResyncReason.FAILED:
                 session.attempts.failed_on.add(verifier.worker)
-            is_held = reason in {ResyncReason.PREFIX_MISMATCH, ResyncReason.OLD_ROUND}
-            self._verifiers.reopen(session, now, release=is_held)
+            self._verifiers.reopen(session, now, release=reason in STILL_HELD)
 
     def _complete(self, session: Session, finish: Finish) -> None:
         self._state.counters.answers_completed += 1

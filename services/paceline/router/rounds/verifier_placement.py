@@ -266,7 +266,7 @@ class VerifierPlacement:
         ticket = session.ticket
         running = session.has_begun
         error = session.attempts.error
-        if not model_is_up and isinstance(error, Overloaded):  # that verifier has gone since
+        if not model_is_up and isinstance(error, Overloaded) and not is_draining_refusal(error):  # it has gone since
             error = None
         may_queue = ticket is not None and not ticket.is_overdue(now)  # other routers may have filled its verifier
         waits_for_capacity = model_is_up and (running or (may_queue and isinstance(error, Overloaded)))

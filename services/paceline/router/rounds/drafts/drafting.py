@@ -25,6 +25,7 @@ from paceline.speculation.controller import Mode, ModeController
 from paceline.speculation.steering import LOOKUP_MODELS
 from paceline.types.messages import (
     HEAD,
+    STILL_HELD,
     DraftResult,
     DraftTask,
     Proposal,
@@ -138,7 +139,7 @@ class Drafting:
             self._state.cohorts[session.verifier.worker].draft_s.add(elapsed_s)
         if isinstance(result.outcome, Resync):
             self._state.counters.draft_resyncs += 1
-            self._placement.switch(session, now, release=False)
+            self._placement.switch(session, now, release=result.outcome.reason in STILL_HELD)
             return
         lease.record_reply(result.fence.base_len, prefill_deferred=result.prefill_deferred)
         if waited:
