@@ -505,5 +505,5 @@ traces_load:
 vllm_pace:
   "1 at a time, *": 0.94
   "16 at a time, *": 0.92
-  "64 at a time, *": 0.84
+  "64 at a time, *": {AMD Zen 3: 0.93, other: 0.84}
   "256 at a time, an H100's steps, * with equal chunks": 0.76
