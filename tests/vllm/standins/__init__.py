@@ -23,10 +23,12 @@ def install():
     torch.ops._C.mla_decode_kvcache = attention.attend_to_latents
     torch.ops._C.prepack_moe_weight = lambda weight, output, isa: output.copy_(weight)
     torch.ops._C.cpu_fused_moe = experts.apply
+    torch.ops._C.static_scaled_fp8_quant = lambda output, values, scale, group_shape: output.copy_(values / scale)
 
 
 def _on_worker_start(memory_nodes):
     """vLLM's layers must not be imported before its CPU worker, which patches torch for them."""
+    attention.install()
     gated_delta_net.install()
     mamba2.install()
     top_p.install()

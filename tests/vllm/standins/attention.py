@@ -8,8 +8,17 @@ import torch
 def store(key, value, key_cache, value_cache, slot_mapping, *_, **options):
     rows = torch.nonzero(slot_mapping >= 0).squeeze(1)
     blocks, offsets = slot_mapping[rows] // key_cache.shape[2], slot_mapping[rows] % key_cache.shape[2]
-    key_cache[blocks, :, offsets] = key[rows]
-    value_cache[blocks, :, offsets] = value[rows]
+    for cache, new in ((key_cache, key), (value_cache, value)):
+        is_fp8 = cache.dtype == torch.uint8
+        cache[blocks, :, offsets] = new[rows].to(torch.float8_e4m3fn).view(torch.uint8) if is_fp8 else new[rows]
+
+
+def install():
+    """vLLM's own kernel for an FP8 cache needs AVX-512. This one takes any processor, and scales of 1."""
+    from vllm.v1.attention.backends import cpu_attn
+
+    cpu_attn.CPUAttentionBackend.supports_kv_cache_dtype = classmethod(lambda cls, dtype: True)
+    cpu_attn._get_attn_isa = lambda *arguments: "vec"
 
 
 def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, scale, block_table, **options):
@@ -22,8 +31,12 @@ def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, 
     ):
         blocks = table_row[: -(-seq_len // block_size)].long()
         keys, values = (cache[blocks].transpose(0, 1).flatten(1, 2)[:, :seq_len] for cache in (key_cache, value_cache))
+        if keys.dtype == torch.uint8:
+            keys, values = (rows.view(torch.float8_e4m3fn).to(query.dtype) for rows in (keys, values))
         visible = torch.ones(end - start, seq_len, dtype=torch.bool).tril(seq_len - (end - start))
         visible |= not options["causal"]
+        if (window := options["sliding_window"]) > 0:
+            visible = visible.triu(seq_len - (end - start) - window + 1)
         output[start:end] = torch.nn.functional.scaled_dot_product_attention(
             query[start:end].transpose(0, 1), keys, values, visible, scale=scale, enable_gqa=True
         ).transpose(0, 1)
