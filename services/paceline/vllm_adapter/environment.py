@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 
 OLD_ALLOCATOR_VARIABLE = "PYTORCH_CUDA_ALLOC_CONF"
+LIBRARY_PATH = "LD_LIBRARY_PATH"
 DEFAULTS = {
     "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # the process has threads, so it must not fork
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the process that drives it
@@ -15,9 +16,25 @@ DEFAULTS = {
 }
 
 
+def cuda_compatibility(environ: Mapping[str, str], cuda_folder: str = "/usr/local/cuda") -> dict[str, str]:
+    """Return the library path for VLLM_ENABLE_CUDA_COMPATIBILITY, if that is set and NVIDIA's libraries exist.
+
+    vLLM sets it on import, which is too late for the importing process.
+    """
+    if environ.get("VLLM_ENABLE_CUDA_COMPATIBILITY", "").strip().lower() not in {"1", "true"}:
+        return {}
+    conda = environ.get("CONDA_PREFIX")
+    folders = (environ.get("VLLM_CUDA_COMPATIBILITY_PATH"), conda and f"{conda}/cuda-compat", f"{cuda_folder}/compat")
+    found = next((folder for folder in folders if folder and os.path.isdir(folder)), None)
+    if found is None:
+        return {}
+    others = [folder for folder in environ.get(LIBRARY_PATH, "").split(os.pathsep) if folder not in {"", found}]
+    return {LIBRARY_PATH: os.pathsep.join([found, *others])}
+
+
 def for_engine(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a process that runs vLLM."""
-    variables = DEFAULTS | dict(environ)
+    variables = DEFAULTS | dict(environ) | cuda_compatibility(environ)
     # vLLM refuses expandable segments with any KV connector, as some register device memory for RDMA. Ours registers
     # none. vLLM checks only the variable's older name, and torch reads both.
     if allocator := variables.pop(OLD_ALLOCATOR_VARIABLE, ""):

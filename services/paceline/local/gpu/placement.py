@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from paceline.local.gpu.inventory import DEVICE_ORDER, PCI_ORDER, VISIBLE_DEVICES, Gpu
 from paceline.local.vllm_launch import num_ranks, places_itself
 from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter.environment import cuda_compatibility
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +38,8 @@ class Placement:
         if self.drafters:
             share = (self.only_draft_gpu,) if self.only_draft_gpu else self.visible
             shares |= {f"draft-{index}": share for index in range(num_drafts)}
-        order = {DEVICE_ORDER: os.environ.get(DEVICE_ORDER, PCI_ORDER)}
-        return {name: {VISIBLE_DEVICES: ",".join(gpu.id for gpu in share), **order} for name, share in shares.items()}
+        common = {DEVICE_ORDER: os.environ.get(DEVICE_ORDER, PCI_ORDER), **cuda_compatibility(os.environ)}
+        return {name: {VISIBLE_DEVICES: ",".join(gpu.id for gpu in share), **common} for name, share in shares.items()}
 
 
 def by_free_memory(gpus: Sequence[Gpu]) -> list[Gpu]:
