@@ -103,9 +103,8 @@ class ClusterPlanner:
         self.configurations.check()
         if self.spec.learn:
             learning_defaults(self.configurations)  # wrong settings must fail before any download
-        may_use_cpu = not self.configurations.uses_vllm
         self._choose_engine(progress)
-        self._check_gguf(progress, may_use_cpu=may_use_cpu)
+        self._check_gguf(progress)
         try:
             fetched = self._plan_models(progress)
         except DoesNotFit as error:
@@ -174,7 +173,7 @@ class ClusterPlanner:
         trial.progress(f"draft: switching to {choice.summary}")
         return True
 
-    def _check_gguf(self, progress: Progress, *, may_use_cpu: bool) -> None:
+    def _check_gguf(self, progress: Progress) -> None:
         """Leave vLLM, or raise InvalidRequest, if the target is a GGUF file that it cannot run."""
         name = self.configurations.verifier.engine.model
         if not self.configurations.uses_vllm:
@@ -182,7 +181,7 @@ class ClusterPlanner:
         self._located |= locate_models([name], progress)
         if name not in self._located or not (obstacle := gguf_obstacle(self._located[name])):
             return
-        if not may_use_cpu:
+        if self._requested.uses_vllm:
             problem = f"vLLM cannot run this model: {obstacle}"
             raise InvalidRequest("--engine", problem=problem, hint=f"use --engine {NATIVE}")
         progress(f"engine: native after all: {obstacle}")

@@ -21,6 +21,7 @@ from paceline.engine import numerics, round_probe
 from paceline.engine.grammar import make_grammars
 from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
+from paceline.engine.kv_cache.capacity import round_down_context
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.defaults.suppressed_tokens import suppressed_tokens
 from paceline.engine.loader.identity import fingerprint
@@ -156,11 +157,10 @@ def _grammar_compiler(model: LocalModel, info: EngineInfo, max_sessions: int) ->
 def _with_context(
     info: EngineInfo, config: VerifierConfig, full: int, progress: Progress | None, *, round_down: bool
 ) -> EngineInfo:
-    """Rounding lets replicas agree on a length, although their free memory differs slightly."""
     fitting = info.context_length
     if info.head and config.engine.vllm.head == "optional" and fitting < min(full, MIN_HEAD_CONTEXT):
         raise InvalidRequest("engine", problem=f"the head leaves room for only {fitting} tokens of context")
-    length = 1 << (fitting.bit_length() - 1) if round_down and fitting < full else fitting
+    length = round_down_context(fitting, full) if round_down else fitting
     length = min(length, config.engine.vllm.context_limit or length)
     if length < full and progress is not None:
         progress(f"{NOTE}memory limits the context to {length} of {full} tokens")

@@ -9,6 +9,7 @@ import sys
 import pytest
 from paceline.engine.loader.checkpoint.model_files import BLOCK_FORMATS, NUM_PARAMETERS
 from paceline.local.checkpoint import Checkpoint
+from paceline.local.gpu import memory
 from paceline.local.gpu.inventory import Gpu, Inventory, find_gpus
 from paceline.local.gpu.memory import DoesNotFit
 from paceline.local.gpu.model_size import ModelSize, model_size, vllm_step_tokens
@@ -16,6 +17,7 @@ from paceline.local.spec import SHIPPED
 from paceline.local.vllm_launch import utilization, value_of
 from paceline.placement.fair_queue import FairQueue
 from paceline.placement.ticket import Ticket, Work
+from paceline.sampling.device_sampler import MAX_PASS_LOGITS
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.release import installed_release
 
@@ -370,3 +372,7 @@ def test_a_gguf_mixture_of_experts_never_reaches_vllm(machine):
         machine.plan("8B", "--engine vllm", **converted, **experts)
     machine.plan("8B", "--draft-model none", **experts)
     assert machine.engine.name == "vllm"
+
+
+def test_the_plan_assumes_the_samplers_pass_size():
+    assert memory._SAMPLER_PASS_LOGITS == MAX_PASS_LOGITS

@@ -9,7 +9,7 @@ from functools import partial
 
 from paceline.config.draft import DraftEngineConfig
 from paceline.config.verifier import VerifierConfig
-from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes
+from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes, round_down_context
 from paceline.engine.loader.footprint import bytes_per_value
 from paceline.local import vllm_launch
 from paceline.local.checkpoint import Checkpoint
@@ -204,7 +204,7 @@ def _with_division(spec: ClusterSpec, demand: Demand, division: Division) -> Clu
     if demand.context is None and spec.verifiers == 1:
         spec = spec.with_engine_args(f"--max-model-len={vllm_launch.LONGEST_THAT_FITS}")
     elif demand.context is None and has_unequal_gpus and division.context < demand.target.default_context:
-        limit = 1 << (division.context.bit_length() - 1)  # what the smallest GPU is expected to round its own down to
+        limit = round_down_context(division.context, None)  # as the verifier on the smallest GPU is expected to
         spec = spec.with_settings(f"verifier.engine.vllm.context_limit={limit}")
     if demand.requests is None and division.requests < demand.max_requests:
         spec = spec.with_engine_args(f"--max-num-seqs={division.requests}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +17,7 @@ from paceline.local.gpu.draft_chooser import VllmDraftChooser
 from paceline.local.gpu.engine_choice import gguf_obstacle, require_vllm
 from paceline.local.gpu.inventory import Gpu, Inventory
 from paceline.local.gpu.memory import DoesNotFit
-from paceline.local.gpu.plan import Checkpoints, GpuPlan, plan_for_start, plan_gpus
+from paceline.local.gpu.plan import GpuPlan, plan_for_start, plan_gpus
 from paceline.local.pods.fetchers import PodFetcher, locate_target
 from paceline.local.pods.settings import PodPlan, as_settings
 from paceline.local.spec import ClusterSpec, Configurations
@@ -42,7 +42,7 @@ def verifier_settings(
     gpus = [replace(gpu, free_bytes=max(0, gpu.total_bytes - _DRIVER_BYTES)) for gpu in inventory.gpus]
     models = locate_models(spec, progress)
     try:
-        planned = plan_replica(spec, models, gpus, plan_for_start)
+        planned = plan_replica(spec, models, gpus, may_be_tight=True)
         if plan.drafter != "none":
             fetcher = PodFetcher(progress, may_download=plan.may_download(name))
             chooser = VllmDraftChooser(spec, models[name], gpus, fetcher, progress)
@@ -54,7 +54,7 @@ def verifier_settings(
             chosen = choice.spec
             if choice.on_trial and plan.drafter != MTP:
                 chosen = chosen.with_settings("verifier.engine.vllm.head=optional")
-            planned = plan_replica(chosen, {**models, **choice.fetched}, gpus, plan_for_start)
+            planned = plan_replica(chosen, {**models, **choice.fetched}, gpus, may_be_tight=True)
     except DoesNotFit as error:
         hint = f"`paceline plan {name} --gpu CARD` writes values with enough GPUs"
         raise DoesNotFit(error.usage, error.context, hint) from None
@@ -79,12 +79,10 @@ def locate_models(spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel
 
 
 def plan_replica(
-    spec: ClusterSpec,
-    models: Mapping[str, LocalModel],
-    gpus: Sequence[Gpu],
-    make_plan: Callable[[ClusterSpec, Checkpoints, Sequence[Gpu]], GpuPlan] = plan_gpus,
+    spec: ClusterSpec, models: Mapping[str, LocalModel], gpus: Sequence[Gpu], *, may_be_tight: bool = False
 ) -> GpuPlan:
     """Plan one of several verifiers, each of which measures its context length and rounds it. Raises DoesNotFit."""
+    make_plan = plan_for_start if may_be_tight else plan_gpus
     plan = make_plan(spec, {name: Checkpoint.read(model) for name, model in models.items()}, gpus)
     if vllm_launch.is_given(Configurations(spec).verifier.engine.vllm.args, "--max-model-len"):
         return plan
