@@ -53,8 +53,8 @@ class SlowStore:
         self._store = store
         self.delay_per_byte_s = 0.0
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return await self._store.match_prefix(keys)
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return await self._store.contains(keys)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         records = await self._store.fetch(keys)

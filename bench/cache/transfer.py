@@ -176,7 +176,7 @@ async def check_lookups(client: RedisClient) -> bool:
     await index.publish(dict.fromkeys(keys, location))
     met = True
     for name, lookup, expected in (
-        ("longest prefix", store.match_prefix, LOOKUP_BLOCKS),
+        ("longest prefix", store.contains, [True] * LOOKUP_BLOCKS),
         ("locations", index.find, [location] * LOOKUP_BLOCKS),
     ):
         round_trips_before = client.counts.round_trips

@@ -44,7 +44,7 @@ class FolderProbe(Timings):
     async def look_up(self) -> None:
         keys = make_keys(self._next_number - 1 - self._rng.integers(self.filled.num_records, size=LOOKUP_KEYS))
         with self.measure(LOOKUP):
-            self.num_wrong += LOOKUP_KEYS - await self.store.match_prefix(keys)
+            self.num_wrong += LOOKUP_KEYS - sum(await self.store.contains(keys))
         with self.measure(READ):
             records = await self.store.fetch(keys[:STORE_BATCH])
         self.num_wrong += sum(record != make_record(key) for key, record in zip(keys, records, strict=False))

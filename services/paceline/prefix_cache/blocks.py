@@ -22,6 +22,7 @@ import xxhash
 SCHEMA = 1  # incremented when the format changes; part of every key
 KEY_BYTES = 32
 HEADER_BYTES = 64
+PIECE_BYTES = 4 << 20  # a larger state is split, so that no record takes long to fetch
 _MAGIC = b"PLkv"
 _FIELDS = struct.Struct("<4sHHQQ32s")
 _CHECKSUM = struct.Struct("<Q")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 from paceline.prefix_cache.blocks import Buffer, Record, record_nbytes
@@ -76,16 +76,14 @@ class DiskStore:
         self._next_scan_at = clock()
         self._scan_task: asyncio.Task[None] | None = None
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         self._scan_if_due()
-        count = next((i for i, key in enumerate(keys) if self._local_location(key) is None), len(keys))
-        if self._index is not None and count < len(keys):
-            hints = await self._index.find(keys[count:])
-            for key, hint in zip(keys[count:], hints, strict=True):
-                if self._local_location(key) is None and self._readable_disk(hint) is None:
-                    break
-                count += 1
-        return count
+        missing = [key for key in keys if self._local_location(key) is None]
+        if self._index is not None and missing:
+            hints = zip(missing, await self._index.find(missing), strict=True)
+            missing = [key for key, hint in hints if not (self._local_location(key) or self._readable_disk(hint))]
+        absent = set(missing)
+        return [key not in absent for key in keys]
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         self._scan_if_due()
@@ -142,11 +140,12 @@ class DiskStore:
         await asyncio.gather(*map(self._scan_disk, self._disks))
 
     def state(self) -> CacheTier:
-        if self._scan_task is None:
+        if self._scan_task is None or any(disk.folder.shortage for disk in self._disks):
             self._scan_if_due()
         paths = ", ".join(str(disk.folder.path) for disk in self._disks)
         errors = (pool.last_error for disk in self._disks for pool in (disk.writer, disk.readers))
-        return CacheTier("folder", paths, next(filter(None, errors), ""))
+        limits = (disk.folder.shortage for disk in self._disks)
+        return CacheTier("folder", paths, next(filter(None, chain(errors, limits)), ""))
 
     async def close(self) -> None:
         if self._scan_task is not None:

@@ -76,6 +76,9 @@ class MemoryTier:
         """The total size of all records in bytes."""
         return self._policy.size
 
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._records
+
     def keys(self) -> Iterable[bytes]:
         """Return all keys in insertion order."""
         return self._records.keys()

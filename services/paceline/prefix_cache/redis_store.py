@@ -25,8 +25,8 @@ class RedisBlockStore:
         self._client = client
         self._records = Keyspace(client, RECORD_PREFIX, ttl_s=ttl_s)
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return await self._records.count_leading(keys)
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return await self._records.contains(keys)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         return list(await asyncio.gather(*map(self._records.read_bulk, keys)))

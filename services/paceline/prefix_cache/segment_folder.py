@@ -21,6 +21,7 @@ import math
 import os
 import re
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -54,6 +55,7 @@ MAX_RECORDS_PER_SCAN = 1000  # bounds how long a scan delays writes
 MAX_REMOVED_SEGMENTS = 2  # full segments' worth per step, since terabytes can expire or exceed a new budget at once
 MAX_IDLE_BUFFER_BYTES = 64 << 20
 LOCK_TIMEOUT_S = 2.0
+QUOTA_RETRY_S = 600.0  # the disk's free space does not show a quota, so only another write can tell
 _LOCK_POLL_S = 0.005
 _SEGMENT_NAME = re.compile(r"[0-9]{12}" + re.escape(SUFFIX))
 
@@ -76,14 +78,14 @@ class _ActiveSegment:
 
 
 class SegmentFolder:
-    """One process's view of a folder. Only ``locations.find`` and ``read`` may be used from other threads.
+    """One process's view of a folder. Other threads may use only ``locations.find``, ``read`` and ``shortage``.
 
     Failures raise OSError with a user-facing message, and the next call reopens the folder.
 
     Args:
         path: Created if it does not exist.
         budget_bytes: Limit on the total size of all processes' files; they should all use the same value. If the disk
-            fills up first, it shrinks to the folder's size at that time.
+            fills up first, it shrinks to the folder's size until a scan finds free space again.
         ttl_s: Lifetime of a record, used or not. While the folder is in use, its bytes are deleted within 1.3 * ttl_s.
         clock: Returns Unix time.
     """
@@ -96,6 +98,8 @@ class SegmentFolder:
         self.id = 0  # set when the folder is opened
         self.segment_bytes = 0
         self.locations = LocationTable(self.id)
+        self._missing_bytes = 0  # of the configured budget, since the disk was full
+        self._regrow_at = 0.0
         self._ttl_s = ttl_s
         self._clock = clock
         self._metadata_fd: int | None = None
@@ -153,6 +157,7 @@ class SegmentFolder:
         with self._ensure_open():
             self._flush_used_flags()
             if not self._unscanned:
+                self._regrow()
                 if self._active is not None and self._clock() - self._active.created_at > self._ttl_s / 4:
                     self._finish_segment()  # a segment is deleted only once its newest record has expired
                 with self._folder_lock():
@@ -168,6 +173,14 @@ class SegmentFolder:
                 self._scan_segment(self._unscanned.pop())
             self._recovered |= not self._unscanned
             return bool(self._unscanned)
+
+    @property
+    def shortage(self) -> str:
+        """Says why the budget is lower than configured, or is empty."""
+        if not self._missing_bytes:
+            return ""
+        sizes = f"{self.budget_bytes >> 20:,} of {(self.budget_bytes + self._missing_bytes) >> 20:,} MiB"
+        return f"the disk was full, so {self.path} is limited to {sizes} until there is space"
 
     @property
     def num_unscanned_segments(self) -> int:
@@ -225,8 +238,23 @@ class SegmentFolder:
             self.close()
             if error.errno in (errno.ENOSPC, errno.EDQUOT):  # the next segment must fit within the current size
                 size_bytes = sum(segment.size_bytes for segment in self._segments.values())
-                self.budget_bytes = max(size_bytes, MIN_SEGMENTS * self.segment_bytes)
+                self._limit_budget(max(size_bytes, MIN_SEGMENTS * self.segment_bytes))
+                self._regrow_at = self._clock() + (QUOTA_RETRY_S if error.errno == errno.EDQUOT else 0.0)
             raise
+
+    def _regrow(self) -> None:
+        """Take back as much of the budget as the disk has room for, leaving what eviction may just have freed."""
+        if self._missing_bytes and self._clock() >= self._regrow_at:
+            room_bytes = self._reserved_bytes() + self._free_bytes() - MIN_SEGMENTS * self.segment_bytes
+            self._limit_budget(max(self.budget_bytes, room_bytes))
+
+    def _limit_budget(self, limit_bytes: int) -> None:
+        configured_bytes = self.budget_bytes + self._missing_bytes
+        self.budget_bytes = min(configured_bytes, limit_bytes)
+        self._missing_bytes = configured_bytes - self.budget_bytes
+
+    def _free_bytes(self) -> int:
+        return shutil.disk_usage(self.path).free
 
     @contextmanager
     def _folder_lock(self) -> Iterator[None]:

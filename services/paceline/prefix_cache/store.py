@@ -18,8 +18,8 @@ class Store(Protocol):
     counts and logs. Fetched records may be corrupt: verify them with ``blocks.unseal``.
     """
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        """Return how many leading keys appear to be present. They may be evicted before they are fetched."""
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        """Return whether each key appears to be present. It may be evicted before it is fetched."""
         ...
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:

@@ -4,7 +4,7 @@
     read:  memory, then the store that saves the most time ─▶ the engine, and memory
 
 The store is chosen again after each batch, from its recent latency. An unmeasured store is assumed to be fast. One that
-is slower than recomputing is skipped, and probed with a background read every RETRY_S.
+is slower than recomputing is skipped, and probed with background reads, at intervals that grow to RETRY_S.
 
 Engine steps never wait for writes. Each store has a bounded write queue; overflow is dropped and counted.
 """
@@ -36,7 +36,11 @@ MEMORY_BATCH = 16  # blocks per batch from memory; the engine is blocked during 
 INITIAL_ROUND_TRIP_S = 0.002  # assumed until a store is measured
 INITIAL_BYTE_S = 2e-9
 GRACE_FRACTION = 1 / 16  # a batch may overrun by this share of the total recompute time
-RETRY_S = 10.0  # interval between probes of a slow store
+SETTLING_S = 0.5  # a store must be slow for about this long before its estimate follows
+MIN_FETCH_LIMIT_S = 0.1  # a GPU computes a block in a millisecond, which any pause of a thread exceeds
+FIRST_RETRY_S = 0.02  # until the first probe of a slow store; one slow sample is usually noise
+RETRY_S = 10.0
+CHECKED_KEYS = 32  # of a reused prefix that a store should have; if one is missing, all are checked
 
 T = TypeVar("T")
 
@@ -89,7 +93,7 @@ class LatencyModel:
         return round_trip_s + size * (INITIAL_BYTE_S if self._byte_s is None else self._byte_s)
 
     def record_lookup(self, seconds: float) -> None:
-        self._round_trip_s = _update_estimate(self._round_trip_s, seconds)
+        self._round_trip_s = _update_estimate(self._round_trip_s, seconds, seconds)
 
     def record_fetch(self, size: float, seconds: float) -> None:
         """Record a completed fetch of ``size`` bytes.
@@ -98,16 +102,18 @@ class LatencyModel:
         so a minimum share of the time always counts as transfer.
         """
         transfer_s = max(seconds - (self._round_trip_s or 0.0), seconds / STORE_BATCH)
-        self._byte_s = _update_estimate(self._byte_s, transfer_s / max(1.0, size))
+        self._byte_s = _update_estimate(self._byte_s, transfer_s / max(1.0, size), seconds)
 
     def record_timeout(self, size: float, seconds: float) -> None:
         """Record a fetch abandoned after ``seconds``, assuming it would have taken twice as long."""
         self._byte_s = 2 * seconds / max(1.0, size)
 
 
-def _update_estimate(estimate: float | None, sample: float) -> float:
-    """Adopt a faster sample in full, since noise only adds delay. Average in a slower one, which may be noise."""
-    return sample if estimate is None or sample < estimate else (estimate + sample) / 2
+def _update_estimate(estimate: float | None, sample: float, seconds: float) -> float:
+    """Adopt a faster sample in full, since noise only adds delay. A slower one counts by the ``seconds`` it took."""
+    if estimate is None or sample < estimate:
+        return sample
+    return estimate + (sample - estimate) * min(0.5, seconds / SETTLING_S)
 
 
 class Tier:
@@ -123,7 +129,10 @@ class Tier:
         self._clock = clock
         self._warn = RateLimitedLogger(log)
         self._measured_at = -math.inf
+        self._probe_after_s = FIRST_RETRY_S
         self._refused_at = -math.inf
+        self._was_down = False  # at the last refused write
+        self._num_checks = 0
         self._measuring: asyncio.Task[None] | None = None
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
         self._max_tracked_keys = max_tracked_keys
@@ -144,9 +153,38 @@ class Tier:
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
         started = self._clock()
-        count = await self._guarded(self._store.match_prefix(keys), 0)
+        found = await self.contains(keys)
         self.latency.record_lookup(self._clock() - started)
-        return count
+        return [*found, False].index(False)
+
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return await self._guarded(self._store.contains(keys), [False] * len(keys))
+
+    async def check(self, keys: Sequence[bytes]) -> None:
+        """Learn which of these records the store has. It may have lost ours, or been given them by another verifier."""
+        await self.idle.wait()
+        known = [key for key in keys if key in self._written]
+        stride = len(known) // CHECKED_KEYS + 1
+        self._num_checks += 1  # so that each check samples other keys
+        sample = known[self._num_checks % stride :: stride]
+        unknown = [key for key in keys if key not in self._written]
+        if not (await self._correct([*sample, *unknown])).isdisjoint(sample) and stride > 1:
+            await self._correct(known)
+        if self._was_down and not self.state().trouble:
+            self._was_down = False
+            self._refused_at = -math.inf
+
+    async def _correct(self, keys: Sequence[bytes]) -> set[bytes]:
+        """Return the missing keys. One that has been queued meanwhile still counts as written."""
+        known = self._written.keys() & keys
+        missing = set()
+        for key, is_present in zip(keys, await self.contains(keys), strict=True):
+            if is_present:
+                self.mark_written(key)
+            else:
+                missing.add(key)
+        self.mark_absent(missing & known)
+        return missing
 
     async def fetch(self, keys: Sequence[bytes], size: float, limit_s: float) -> Sequence[Buffer | None]:
         """Fetch records expected to total ``size`` bytes, giving up after ``limit_s``."""
@@ -169,12 +207,17 @@ class Tier:
         self.counts.declined += len(links)
         load_s = self.latency.seconds(len(links) * size)
         log.debug("%s: recomputing %d blocks; loading them would take %.3g s", self.name, len(links), load_s)
-        if self._clock() >= self._measured_at + RETRY_S and (self._measuring is None or self._measuring.done()):
+        is_due = self._clock() >= self._measured_at + self._probe_after_s
+        if is_due and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(links[0].key, size), name=f"measure {self.name}")
+
+    def record_useful_load(self) -> None:
+        self._probe_after_s = FIRST_RETRY_S
 
     async def _measure(self, key: bytes, size: float) -> None:
         if await self.match_prefix([key]):
             await self.fetch([key], size, RETRY_S)
+            self._probe_after_s = min(2 * self._probe_after_s, RETRY_S)
 
     def enqueue_delete(self, keys: Iterable[bytes]) -> None:
         """Queue deletions, which run before any later write of the same keys."""
@@ -203,7 +246,7 @@ class Tier:
     async def write(self) -> None:
         """Drain the write queue until cancelled."""
         # A store's first lookup starts its discovery and always misses, so spend it on a dummy key.
-        await self._guarded(self._store.match_prefix([bytes(KEY_BYTES)]), 0)
+        await self.contains([bytes(KEY_BYTES)])
         while True:
             while self._queue:
                 link, record = self._queue.popleft()
@@ -215,6 +258,7 @@ class Tier:
                 else:
                     self.counts.refused += 1
                     self._refused_at = self._clock()
+                    self._was_down = bool(self.state().trouble)
                     self.mark_absent([link.key])
                 self._queued_bytes -= len(record)
             self._work.clear()
@@ -315,6 +359,11 @@ class TieredCache:
         count = num_in_memory + max(num_in_store.values(), default=0)
         return PrefixMatch(links[:count], num_in_memory, num_in_store, block_bytes, block_compute_s) if count else None
 
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        """Return whether any tier has each record."""
+        in_stores = await asyncio.gather(*(tier.contains(keys) for tier in self.tiers))
+        return [key in self.memory or any(found) for key, *found in zip(keys, *in_stores, strict=True)]
+
     async def read(self, found: PrefixMatch, owner: str) -> AsyncGenerator[list[Payloads], None]:
         """Yield the matched payloads in batches, stopping at a block that is missing or now faster to recompute."""
         count = 0
@@ -352,7 +401,7 @@ class TieredCache:
             parts = [record for link in batch_links for record in link.records]
             keys = [record.key for record in parts]
             limit_s = tier.latency.seconds(0) + (len(batch_links) + GRACE_FRACTION * len(links)) * found.recompute_s
-            records = await tier.fetch(keys, len(batch_links) * found.size, limit_s)
+            records = await tier.fetch(keys, len(batch_links) * found.size, max(limit_s, MIN_FETCH_LIMIT_S))
             valid, corrupt = _verify_records(keys, records, unseal, tier.name)
             tier.counts.read += len(valid)
             loaded = _leading_payloads(batch_links, valid)
@@ -371,6 +420,8 @@ class TieredCache:
         for tier, count in num_in_store.items():
             if count > end:
                 tier.decline(links[end:count], found.size)
+            elif count == len(links):
+                tier.record_useful_load()
 
     async def _match_stores(self, links: Sequence[ChainedKey], size: float, recompute_s: float) -> dict[Tier, int]:
         """Return the matched prefix length of each store that is faster than recomputing.
@@ -416,6 +467,11 @@ class TieredCache:
     async def wait_for_writes(self) -> None:
         for tier in self.tiers:
             await tier.idle.wait()
+
+    async def check(self, links: Sequence[ChainedKey]) -> None:
+        """Make ``stores_want`` true for those of these blocks that a store has lost."""
+        keys = [key for link in links for key in (link.key, *link.companions)]
+        await asyncio.gather(*(tier.check(keys) for tier in self.tiers))
 
     def stores_want(self, link: ChainedKey) -> bool:
         return any(tier.wants(link.key) for tier in self.tiers)

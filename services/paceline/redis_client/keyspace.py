@@ -30,20 +30,22 @@ class Keyspace:
         self._set_command = "PSETEX" if ttl_s else "SET"
         self._ttl_args = (b"%d" % max(1, round(1e3 * ttl_s)),) if ttl_s else ()
 
-    async def count_leading(self, keys: Sequence[bytes]) -> int:
-        """Return how many keys exist before the first missing one. Takes up to two round trips."""
-        start = 0
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        """Return whether each key exists. Takes up to two round trips."""
+        found = dict.fromkeys(keys, False)
+        uncertain = list(keys)
         if len(keys) > _EXISTS_BATCH and not self._client.is_cluster:
-            names = [self._redis_key(key) for key in keys]
-            batches = [names[at : at + _EXISTS_BATCH] for at in range(0, len(names), _EXISTS_BATCH)]
-            counts = await self._client.execute([("EXISTS", *batch) for batch in batches])
+            batches = [keys[at : at + _EXISTS_BATCH] for at in range(0, len(keys), _EXISTS_BATCH)]
+            counts = await self._client.execute([("EXISTS", *map(self._redis_key, batch)) for batch in batches])
+            uncertain = []
             for batch, count in zip(batches, counts, strict=True):
-                if count != len(batch):
-                    break
-                start += len(batch)
-            keys = keys[start : start + _EXISTS_BATCH] if count else ()
-        replies = await self._execute_per_key("EXISTS", keys)
-        return start + next((index for index, reply in enumerate(replies) if reply != 1), len(replies))
+                if count == len(batch):
+                    found |= dict.fromkeys(batch, True)
+                elif count:
+                    uncertain += batch
+        replies = await self._execute_per_key("EXISTS", uncertain)
+        found |= {key: reply == 1 for key, reply in zip(uncertain, replies, strict=True)}
+        return [found[key] for key in keys]
 
     async def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in key order, with None for a miss."""

@@ -14,7 +14,6 @@ import asyncio
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Protocol
@@ -25,7 +24,6 @@ from paceline.types.messages import SessionOpen
 log = logging.getLogger(__name__)
 
 FLUSH_TIMEOUT_S = 5.0  # part of the drain time; rounds continue meanwhile
-MAX_CONCURRENT_LOADS = 64  # further sessions compute their prefix
 MAX_RECENT_PROMPTS = 16  # written to the stores at shutdown
 SAVE_RECENT_TIMEOUT_S = 15.0  # part of the drain time
 
@@ -42,6 +40,8 @@ class PausesSessions(Protocol):
 class KvConnectorBase(ABC):
     """Use it from the event loop only. ``wake`` is called when a session resumes."""
 
+    max_loads: float = 64  # at the same time; further sessions compute their prefix
+
     def __init__(
         self, sessions: PausesSessions, tiers: TieredCache, *, block_bytes: int, wake: Callable[[], None]
     ) -> None:
@@ -51,7 +51,6 @@ class KvConnectorBase(ABC):
         self._wake = wake
         self._loads: dict[str, asyncio.Task[None]] = {}  # by session id
         self._loads_by_block: dict[bytes, asyncio.Task[None]] = {}  # by the key of the first missing block
-        self._recent: deque[SessionOpen] = deque(maxlen=MAX_RECENT_PROMPTS)  # newest first
 
     async def run(self) -> None:
         """Run the tiers' background writes until cancelled."""
@@ -63,12 +62,11 @@ class KvConnectorBase(ABC):
 
     def start_load(self, opening: SessionOpen) -> None:
         """Start loading a new session's prefix, unless prompt logprobs require computing all of it."""
-        self._recent.appendleft(opening)
         session_id = opening.session_id
         previous = self._loads.pop(session_id, None)
         if previous is not None:  # the load of an older lease
             previous.cancel()
-        if opening.sampling.prompt_logprobs is None and len(self._loads) < MAX_CONCURRENT_LOADS:
+        if opening.sampling.prompt_logprobs is None and len(self._loads) < self.max_loads:
             self._sessions.begin_kv_load(session_id)
             self._loads[session_id] = asyncio.create_task(self._load_session(opening))
         else:
@@ -84,17 +82,16 @@ class KvConnectorBase(ABC):
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._recent:
-                    await self._save_prompt(self._recent.popleft())
+                await self._save_recent()
                 await self._tiers.wait_for_writes()
 
     @abstractmethod
-    async def _save_prompt(self, opening: SessionOpen) -> None:
-        """Write those blocks of a prompt that have been computed and that a store lacks. It must not raise."""
+    async def _save_recent(self) -> None:
+        """Write the latest prompts' computed blocks that a store lacks, newest first. It must not raise."""
 
     @abstractmethod
-    async def _load_prefix(self, opening: SessionOpen) -> None:
-        """Call ``_load_missing`` for the session's blocks."""
+    async def _load_prefix(self, opening: SessionOpen) -> float:
+        """Call ``_load_missing`` for the session's blocks. Return the seconds before that, if it had to queue."""
 
     @abstractmethod
     def _prefill_s(self, num_blocks: int) -> float:
@@ -104,7 +101,7 @@ class KvConnectorBase(ABC):
         task = asyncio.current_task()
         started_s = time.monotonic()
         try:
-            await self._load_prefix(opening)
+            started_s += await self._load_prefix(opening)
         except Exception:  # the session computes the missing blocks
             log.exception("session %s: failed to load KV blocks", opening.session_id)
         finally:

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from paceline.prefix_cache.blocks import Buffer, Record, make_key, make_layout_digest, seal
 from paceline.prefix_cache.memory import MemoryTier
-from paceline.prefix_cache.tiers import RETRY_S, ChainedKey, LatencyModel, PrefixMatch, TieredCache, WritePolicy
+from paceline.prefix_cache.tiers import (
+    CHECKED_KEYS,
+    RETRY_S,
+    ChainedKey,
+    LatencyModel,
+    PrefixMatch,
+    TieredCache,
+    WritePolicy,
+)
 from paceline.types.workers import CacheTier
 
 from tests.waiting import FOREVER_S, until
@@ -29,9 +38,9 @@ class DictStore:
         self.delay_s = 0.0
         self.num_lookups = 0
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         self.num_lookups += 1
-        return next((count for count, key in enumerate(keys) if key not in self.records), len(keys))
+        return [key in self.records for key in keys]
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         await asyncio.sleep(self.delay_s)
@@ -78,9 +87,9 @@ class SlowStore(DictStore):
 
 @asynccontextmanager
 async def tiers(
-    write: WritePolicy = WritePolicy.SELECTIVE, *, budget: int = 1 << 20, **stores: DictStore
+    write: WritePolicy = WritePolicy.SELECTIVE, *, budget: int = 1 << 20, clock=time.monotonic, **stores: DictStore
 ) -> AsyncIterator[TieredCache]:
-    cache = TieredCache(MemoryTier(budget), stores, write=write)
+    cache = TieredCache(MemoryTier(budget), stores, write=write, clock=clock)
     writing = asyncio.create_task(cache.run())
     try:
         yield cache
@@ -336,3 +345,50 @@ async def test_a_block_evicted_after_lookup_ends_the_read() -> None:
         assert isinstance(found, PrefixMatch)
         cache.memory.delete([KEYS[2]])
         assert await payloads(cache, found) == PAYLOADS[:2]
+
+
+async def test_repeated_checks_find_a_single_evicted_block_of_a_long_prefix():
+    store = DictStore()
+    links = [ChainedKey(make_key(b"%d" % number, LAYOUT), None) for number in range(3 * CHECKED_KEYS - 1)]
+    store.records = {link.key: b"" for link in links}
+    async with tiers(store=store) as cache:
+        await cache.check(links)
+        assert not any(map(cache.stores_want, links))
+        del store.records[links[50].key]
+        for _ in range(3):
+            await cache.check(links)
+        assert list(filter(cache.stores_want, links)) == [links[50]]
+        store.records.clear()
+        await cache.check(links)
+        assert all(map(cache.stores_want, links))
+
+
+async def test_a_store_that_is_back_is_written_to_without_waiting_for_the_retry():
+    class Down(DictStore):
+        trouble = "down"
+
+        async def put(self, key, record, parent):
+            return False
+
+        def state(self):
+            return CacheTier("store", trouble=self.trouble)
+
+    store = Down()
+    async with tiers(store=store, clock=Clock()) as cache:
+        cache.put(LINKS[0], RECORDS[0], "tenant", write_through=True)
+        await cache.check(LINKS)
+        assert not cache.stores_want(LINKS[0])
+        store.trouble = ""
+        await cache.check(LINKS)
+        assert cache.stores_want(LINKS[0])
+
+
+def test_one_short_delay_barely_moves_an_estimate_and_a_lasting_one_does():
+    latency = LatencyModel()
+    latency.record_lookup(0.0)
+    latency.record_fetch(1e6, 0.001)
+    latency.record_fetch(1e6, 0.03)
+    assert latency.seconds(1e6) < 0.003
+    for _ in range(40):
+        latency.record_fetch(1e6, 0.03)
+    assert latency.seconds(1e6) > 0.025

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import logging
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -79,7 +80,7 @@ async def test_records_in_all_folders_survive_a_restart(tmp_path: Path) -> None:
     before = store(*paths)
     for key, record in zip(KEYS[:4], RECORDS, strict=False):
         assert await before.put(key, record, None)
-    assert await before.match_prefix(KEYS) == 4
+    assert sum(await before.contains(KEYS)) == 4
     assert await fetch_payloads(before) == [*PAYLOADS[:4], None]
     assert (before.counts.stored, before.counts.hits, before.counts.misses) == (4, 4, 1)
     await before.close()
@@ -87,7 +88,7 @@ async def test_records_in_all_folders_survive_a_restart(tmp_path: Path) -> None:
 
     after = store(*paths)
     await after.scan()
-    assert await after.match_prefix(KEYS) == 4
+    assert sum(await after.contains(KEYS)) == 4
     assert await fetch_payloads(after) == [*PAYLOADS[:4], None]
     await after.close()
 
@@ -98,12 +99,12 @@ async def test_the_index_shares_records_between_processes_immediately(tmp_path: 
     await other.scan()
     await one.put(KEYS[0], RECORDS[0], None)
     await other.put(KEYS[1], RECORDS[1], KEYS[0])
-    assert [await one.match_prefix(KEYS), await other.match_prefix(KEYS)] == [2, 2]
+    assert [sum(await one.contains(KEYS)), sum(await other.contains(KEYS))] == [2, 2]
     assert await fetch_payloads(one) == await fetch_payloads(other) == [*PAYLOADS[:2], None, None, None]
 
     index.locations[KEYS[2]] = RecordLocation(index.locations[KEYS[0]].folder, 7, 64, 100)  # a stale hint
     index.locations[KEYS[3]] = elsewhere = RecordLocation(1, 7, 64, 100)  # another machine's folder
-    assert await one.match_prefix(KEYS) == 3
+    assert sum(await one.contains(KEYS)) == 3
     assert (await fetch_payloads(one))[2:] == [None, None, None]
     assert index.locations.keys() == {*KEYS[:2], KEYS[3]}
     assert index.locations[KEYS[3]] == elsewhere
@@ -125,7 +126,7 @@ async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Pa
 
     async def found() -> bool:
         clock.now += SCAN_INTERVAL_S
-        return await other.match_prefix(KEYS) == 1
+        return sum(await other.contains(KEYS)) == 1
 
     await until(found, "the other's record")
     for tier in (one, other):
@@ -139,7 +140,7 @@ async def test_a_corrupt_record_is_detected_and_dropped(tmp_path: Path) -> None:
     with pytest.raises(CorruptRecordError):
         await fetch_payloads(tier)
     await tier.delete(KEYS[:1])
-    assert await tier.match_prefix(KEYS) == 0
+    assert sum(await tier.contains(KEYS)) == 0
     assert await tier.put(KEYS[0], RECORDS[0], None)
     assert (await fetch_payloads(tier))[0] == PAYLOADS[0]
     await tier.close()
@@ -209,3 +210,15 @@ async def test_folders_recover_concurrently(tmp_path: Path) -> None:
     await bounded(after.scan())
     assert await fetch_payloads(after) == PAYLOADS
     await after.close()
+
+
+async def test_the_state_reports_a_folder_that_has_shrunk(tmp_path):
+    folder = SegmentFolder(tmp_path, budget_bytes=64 << 20)
+    folder._limit_budget(16 << 20)
+    store = DiskStore([folder])
+    folder._regrow_at = math.inf  # or the scan that this starts could restore it first
+    assert "is limited to 16 of 64 MiB" in store.state().trouble
+    folder._regrow_at = 0.0
+    await store.scan()
+    assert store.state().trouble == ""
+    await store.close()

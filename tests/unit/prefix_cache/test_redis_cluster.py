@@ -40,7 +40,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
         for key in keys[:50]:
             assert await store.put(key, seal(key, [b"state"]), None)
         before = client.counts.round_trips
-        assert await store.match_prefix(keys) == 50
+        assert sum(await store.contains(keys)) == 50
         assert client.counts.round_trips == before + NUM_SHARDS
 
         # A moved slot costs a bulk transfer one miss.
@@ -66,7 +66,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
             await master.fail(Fault.KILLED)
 
             async def all_back() -> bool:
-                return await store.match_prefix(keys[:50]) == 50
+                return sum(await store.contains(keys[:50])) == 50
 
             await until(lambda: misses, "a miss")
             await until(all_back)

@@ -33,8 +33,8 @@ class Reference:
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return next((entry for entry, key in enumerate(keys) if key not in self.records), len(keys))
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return [key in self.records for key in keys]
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         return [self.records.get(key) for key in keys]
@@ -67,14 +67,14 @@ async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
     keys = [bytes([number]) * 32 for number in range(100)]
     async with redis_server() as server, redis_client(server.url) as client:
         store = RedisBlockStore(client)
-        assert await store.match_prefix(keys) == 0
+        assert sum(await store.contains(keys)) == 0
         for key in keys:
             assert await store.put(key, record(key, 0), None)
-        assert await store.match_prefix(keys) == 100
+        assert sum(await store.contains(keys)) == 100
         for missing in (99, 96, 70, 64, 63, 32, 31, 1, 0):  # later blocks remain after each hole
             await store.delete([keys[missing]])
             before = client.counts.round_trips
-            assert await store.match_prefix(keys) == missing
+            assert (await store.contains(keys)).index(False) == missing
             assert client.counts.round_trips - before <= 2
 
 
@@ -93,7 +93,7 @@ async def test_the_store_matches_a_dictionary() -> None:
                     await store.delete(chosen)
                     await reference.delete(chosen)
                 case 2:
-                    assert await store.match_prefix(chosen) == await reference.match_prefix(chosen)
+                    assert await store.contains(chosen) == await reference.contains(chosen)
                 case 3:
                     assert await store.fetch(chosen) == await reference.fetch(chosen)
         assert client.counts.failed == client.counts.refused == client.counts.skipped == 0
@@ -105,7 +105,7 @@ async def test_locations_are_found_without_records_and_are_small() -> None:
         await index.publish(LOCATIONS)
         await index.retract(KEYS[:1])
         assert await index.find([*KEYS, b"?" * 32]) == [None, *(LOCATIONS[key] for key in KEYS[1:]), None]
-        assert await RedisBlockStore(client).match_prefix(KEYS) == 0
+        assert sum(await RedisBlockStore(client).contains(KEYS)) == 0
         (name,) = await keys_of(client, LOCATION_PREFIX + KEYS[1][:8])
         result = await run_command(client, "MEMORY", "USAGE", name)
         assert isinstance(result, int)
@@ -120,7 +120,7 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_locate
             await store.put(key, record(key), None)
         await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys[:300]})
         before = client.counts.round_trips
-        assert await store.match_prefix(keys) == 3
+        assert await store.contains(keys) == [True] * 3 + [False, True] + [False] * 507
         assert client.counts.round_trips == before + 2
         assert sum(entry is not None for entry in await index.find(keys)) == 300
         assert client.counts.round_trips == before + 3
@@ -132,7 +132,7 @@ async def test_entries_expire_after_their_ttl() -> None:
         assert await store.put(KEYS[0], record(KEYS[0]), None)
 
         async def gone() -> bool:
-            return await store.match_prefix(KEYS[:1]) == 0
+            return sum(await store.contains(KEYS[:1])) == 0
 
         await until(gone)
 
@@ -162,7 +162,7 @@ async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it
         await run_command(others, "CLIENT", "KILL", "TYPE", "normal")
         assert await store.fetch(KEYS[:1]) == [None]
         assert await store.put(KEYS[0], record(KEYS[0]), None)
-        assert await store.match_prefix(KEYS) == 1
+        assert sum(await store.contains(KEYS)) == 1
         assert client.counts.failed == 0
 
 
@@ -203,13 +203,13 @@ async def test_a_paused_server_is_skipped_until_it_resumes() -> None:
             assert await bounded(store.fetch(KEYS[:1])) == [None]
             round_trips = client.counts.round_trips
             assert not await bounded(store.put(KEYS[1], record(KEYS[1], 4 << 20), None))
-            assert await bounded(store.match_prefix(KEYS)) == 0
+            assert sum(await bounded(store.contains(KEYS))) == 0
             assert client.counts.round_trips == round_trips
         finally:
             process.resume()
 
         async def back() -> bool:
-            return await store.match_prefix(KEYS) == 1
+            return sum(await store.contains(KEYS)) == 1
 
         await until(back)
 

@@ -17,7 +17,13 @@ from hypothesis import strategies as st
 from paceline.prefix_cache.blocks import Record
 from paceline.prefix_cache.pool import PAGE_BYTES
 from paceline.prefix_cache.segment_file import Frame
-from paceline.prefix_cache.segment_folder import MAX_REMOVED_SEGMENTS, METADATA_FILE, SUFFIX, SegmentFolder
+from paceline.prefix_cache.segment_folder import (
+    MAX_REMOVED_SEGMENTS,
+    METADATA_FILE,
+    QUOTA_RETRY_S,
+    SUFFIX,
+    SegmentFolder,
+)
 
 BUDGET = 32 * 8 * PAGE_BYTES  # so a segment has eight pages
 RECORD = b"r" * 100
@@ -262,10 +268,34 @@ def test_a_killed_writers_partial_record_is_truncated(tmp_path: Path) -> None:
 class SmallDisk(SegmentFolder):
     """A folder on a disk that fills up before the budget is reached."""
 
+    capacity = BUDGET // 2
+    error = errno.ENOSPC
+
     def _write(self, frame: Frame, record: Record) -> None:
-        if used_bytes(self.path) + PAGE_BYTES > BUDGET // 2:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if used_bytes(self.path) + PAGE_BYTES > self.capacity:
+            raise OSError(self.error, os.strerror(self.error))
         super()._write(frame, record)
+
+    def _free_bytes(self):
+        return self.capacity - used_bytes(self.path) if self.error == errno.ENOSPC else 1 << 40
+
+
+@pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT], ids=["disk", "quota"])
+def test_the_budget_returns_with_the_space(tmp_path, error):
+    clock = Clock()
+    folder = SmallDisk(tmp_path, budget_bytes=BUDGET, clock=clock)
+    folder.error = error
+    with pytest.raises(OSError, match=os.strerror(error)):
+        all(folder.append(key(number), (RECORD,)) for number in range(200))
+    shrunk = folder.budget_bytes
+    scan_all(folder)
+    assert folder.budget_bytes == shrunk <= BUDGET // 2
+    assert "the disk was full" in folder.shortage
+    folder.capacity = 2 * BUDGET
+    clock.now += QUOTA_RETRY_S * (error == errno.EDQUOT)
+    scan_all(folder)
+    assert all(folder.append(key(number), (RECORD,)) for number in range(200, 600))
+    assert (folder.shortage, used_bytes(tmp_path) > 0.8 * BUDGET) == ("", True)
 
 
 def test_a_full_disk_shrinks_the_budget(tmp_path: Path) -> None:

@@ -113,7 +113,7 @@ async def test_a_user_needs_permissions_only_for_our_keys(caplog: pytest.LogCapt
     ):
         assert "cannot read the server's configuration" in caplog.text
         assert await RedisBlockStore(client).put(KEY, RECORD, None)
-        assert await RedisBlockStore(client).match_prefix([KEY]) == 1
+        assert sum(await RedisBlockStore(client).contains([KEY])) == 1
 
 
 @pytest.mark.e2e
@@ -124,7 +124,7 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
         async with redis_client(url) as client:
             store = RedisBlockStore(client)
             assert await store.put(KEY, RECORD, None)
-            assert await store.match_prefix([KEY]) == 1
+            assert sum(await store.contains([KEY])) == 1
             assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD), None]
         async with redis_client(f"rediss://127.0.0.1:{port}") as untrusting:
             assert not await RedisBlockStore(untrusting).put(KEY, RECORD, None)

@@ -72,7 +72,7 @@ class Stepped:
         keys = [make_key(block.prefix_hash, layout) for block in blocks.split(hashes)]
 
         async def has_all():
-            return await store.match_prefix(keys) == len(keys)
+            return sum(await store.contains(keys)) == len(keys)
 
         await until(has_all, "the store to have the prompt")
 

@@ -79,8 +79,8 @@ class Node:
 class Late(DictStore):
     """Misses on the first lookup, as the Redis store does before it has discovered its servers."""
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return await super().match_prefix(keys) if self.num_lookups else await super().match_prefix([])
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return [is_present and self.num_lookups > 1 for is_present in await super().contains(keys)]
 
 
 class Gate(DictStore):
@@ -91,10 +91,10 @@ class Gate(DictStore):
         self.open, self.waiting = asyncio.Event(), 0
         self.open.set()
 
-    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+    async def contains(self, keys: Sequence[bytes]) -> list[bool]:
         self.waiting += not self.open.is_set()
         await self.open.wait()
-        return await super().match_prefix(keys)
+        return await super().contains(keys)
 
 
 @pytest.fixture

@@ -16,14 +16,13 @@ from itertools import islice
 from paceline.engine.kv_cache.blocks import Checkpoints
 from paceline.engine.kv_cache.checkpoint_schedule import INTERVAL_PAGES
 from paceline.engine.kv_cache.sizes import PAGE
-from paceline.prefix_cache.blocks import HEADER_BYTES, make_key, seal_in_place
+from paceline.prefix_cache.blocks import HEADER_BYTES, PIECE_BYTES, make_key, seal_in_place
 from paceline.prefix_cache.tiers import ChainedKey, PrefixMatch, TieredCache
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.executor import STEP_TIMEOUT_S
 
 log = logging.getLogger(__name__)
 
-PIECE_BYTES = 4 << 20
 COPY_BYTES = 32 << 20  # between two steps, unless one slot is larger
 MAX_SAVED = 2  # of a prefix; the last may be a temporary one, after the place where the next prompt will differ
 
@@ -77,17 +76,14 @@ class CheckpointConnector:
             copy = self._thread.start(partial(self._copy, slot_hashes))
             copy.add_done_callback(partial(self._store, tenant))
 
-    def stores_want(self, page_hashes: Sequence[bytes]) -> bool:
-        """Whether a store lacks the checkpoint from which a prefix continues."""
-        num_pages = self._pool.count_resumable(page_hashes)
-        return any(map(self._is_wanted, self._pool.hashes_at(page_hashes, num_pages)))
-
     async def write_out(self, tenant: str, page_hashes: Sequence[bytes]) -> None:
         """Write a prefix's last checkpoints from the engine to the stores, whatever the write policy."""
         last = self._pool.count_resumable(page_hashes)
         earlier = (count for count in range(last - 1, 0, -1) if self._pool.is_kept(page_hashes[count - 1]))
         for num_pages in [last, *islice(earlier, MAX_SAVED - 1)]:
-            wanted = list(filter(self._is_wanted, self._pool.hashes_at(page_hashes, num_pages)))
+            hashes = self._pool.hashes_at(page_hashes, num_pages)
+            await self._tiers.check([key for page_hash in hashes for key in self._keys(page_hash)])
+            wanted = list(filter(self._is_wanted, hashes))
             for start in range(0, len(wanted), self._slots_per_copy):
                 copy = partial(self._copy, wanted[start : start + self._slots_per_copy])
                 for key, record in await self._thread.run(copy, limit_s=STEP_TIMEOUT_S):

@@ -30,7 +30,7 @@ from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.cache_salt import tenant_of
 from paceline.types.messages import SessionOpen
 from paceline.verifier.executor import STEP_TIMEOUT_S
-from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase
+from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, MAX_RECENT_PROMPTS, KvConnectorBase
 from paceline.verifier.native.block_keys import block_keys
 from paceline.verifier.native.checkpoint_connector import CheckpointConnector
 from paceline.verifier.native.verifier import NativeVerifier
@@ -62,6 +62,7 @@ class KvConnector(KvConnectorBase):
         self._prompt_keys = lru_cache(8)(lambda hashes: self._keys(blocks.split(hashes)))  # choices share a prompt
         self._reused: deque[tuple[str, list[bytes]]] = deque(maxlen=MAX_QUEUED_SAVES)  # tenants and page hashes
         self._has_reused = asyncio.Event()
+        self._recent: deque[SessionOpen] = deque(maxlen=MAX_RECENT_PROMPTS)  # newest first
         self._checkpoints = blocks.checkpoints and CheckpointConnector(
             blocks.checkpoints, thread, tiers, layout=self._layout, prefill_s=verifier.estimate_prefill_s
         )
@@ -70,7 +71,11 @@ class KvConnector(KvConnectorBase):
     async def run(self) -> None:
         await asyncio.gather(super().run(), self._save_reused())
 
-    async def _load_prefix(self, opening: SessionOpen) -> None:
+    def start_load(self, opening: SessionOpen) -> None:
+        self._recent.appendleft(opening)
+        super().start_load(opening)
+
+    async def _load_prefix(self, opening: SessionOpen) -> float:
         page_hashes = self._blocks.page_hashes(opening.cache_scope, opening.tokens)
         keys = self._prompt_keys(tuple(page_hashes))
         count_resident = partial(self._blocks.count_resident, page_hashes)
@@ -84,14 +89,12 @@ class KvConnector(KvConnectorBase):
             await self._checkpoints.load(opening.tenant, page_hashes[: count_resident() * self._blocks.pages])
         if self._whole is not None and self._tiers.tiers:
             await self._whole.load(opening.tenant, page_hashes)
-        if self._tiers.tiers and self._tiers.write_policy is not WritePolicy.BACK:
-            # The tiers have queued what they could, but a long prefix exceeds their queues, or even their memory.
-            num_reused = count_resident()
-            reused = page_hashes[: num_reused * self._blocks.pages]
-            lacks_checkpoint = self._checkpoints is not None and self._checkpoints.stores_want(reused)
-            if lacks_checkpoint or any(map(self._tiers.stores_want, keys[:num_reused])):
-                self._reused.append((opening.tenant, reused))
-                self._has_reused.set()
+        # The tiers have queued what they could, but a long prefix exceeds their queues, or even their memory.
+        # A store may also have lost the prefix.
+        if self._tiers.tiers and self._tiers.write_policy is not WritePolicy.BACK and (num_reused := count_resident()):
+            self._reused.append((opening.tenant, page_hashes[: num_reused * self._blocks.pages]))
+            self._has_reused.set()
+        return 0.0
 
     async def _save_reused(self) -> None:
         while True:
@@ -100,8 +103,10 @@ class KvConnector(KvConnectorBase):
             while self._reused:
                 await self._save_prefix(*self._reused.popleft())
 
-    async def _save_prompt(self, opening: SessionOpen) -> None:
-        await self._save_prefix(opening.tenant, self._blocks.page_hashes(opening.cache_scope, opening.tokens))
+    async def _save_recent(self) -> None:
+        while self._recent:
+            opening = self._recent.popleft()
+            await self._save_prefix(opening.tenant, self._blocks.page_hashes(opening.cache_scope, opening.tokens))
 
     async def _save_prefix(self, tenant: str, page_hashes: Sequence[bytes]) -> None:
         """Write the blocks that a store lacks, as far as the memory tier or the engine has them."""
@@ -109,7 +114,7 @@ class KvConnector(KvConnectorBase):
         batch_bytes = min(SAVE_BYTES, self._tiers.max_queued_bytes // 2)  # or the stores' queues would overflow
         batch_size = max(1, batch_bytes // self._block_bytes)
         try:
-            await self._tiers.wait_for_writes()
+            await self._tiers.check(keys)
             await self._tiers.write_out(list(filter(self._tiers.stores_want, keys)))
             for start in range(0, len(keys), batch_size):
                 batch = range(start, min(start + batch_size, len(keys)))
