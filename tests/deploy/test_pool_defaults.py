@@ -31,7 +31,7 @@ def test_a_device_means_vllm_on_one_gpu_with_memory_and_disk_for_it():
     objects = objects_of("one-gpu")
     verifier, draft = (pod_of(objects, name)["containers"][0] for name in ("verifier-main", "draft-main"))
     assert config_of(objects, "verifier-main")["engine"]["name"] == "vllm"
-    assert verifier["resources"]["limits"] == {GPU: "1", "memory": "15Gi"}
+    assert verifier["resources"]["limits"] == {GPU: "1", "memory": "16Gi"}
     assert verifier["resources"]["requests"]["ephemeral-storage"] == "25Gi"
     assert pod_of(objects, "verifier-main")["initContainers"][0]["resources"] == verifier["resources"]
     assert GPU not in draft["resources"]["limits"]

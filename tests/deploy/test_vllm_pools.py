@@ -65,7 +65,7 @@ def test_the_notes_warn_of_too_little_memory_for_context_features() -> None:
     }
     output = run("helm", "install", "it", CHART, "--dry-run=client", f"--set-json=verifiers={json.dumps(pools)}")
     assert [pool for pool in pools if f"verifiers.{pool} keeps" in output] == ["tight"]
-    assert "from 26Gi to 27Gi" in output
+    assert "from 26Gi to 28Gi" in output
 
 
 def test_the_autoscaler_counts_every_gpu_of_a_verifier() -> None:

@@ -2,7 +2,7 @@
 
 import random
 from contextlib import asynccontextmanager, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import grpc
 import torch
@@ -11,6 +11,7 @@ from paceline.config.verifier import CacheConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate
+from paceline.redis_client.keyspace import RECORD_PREFIX
 from paceline.runtime.rpc.server import WorkerServer
 from paceline.types import wire
 from paceline.types.messages import Verdict
@@ -20,6 +21,7 @@ from paceline.verifier.assembly import LoadedRoundEngine, build_target_tiers, bu
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 from paceline.vllm_adapter import loading
 
+from tests.redis_servers import redis_client, run_command
 from tests.unit.verifier.round_engine_kit import in_thread
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.unit.verifier.verifier_service_kit import batch
@@ -38,7 +40,7 @@ class Target:
 
     def request(self, num_blocks=3, *, extra=5, max_tokens=4, **options):
         """Return a session whose prompt fills ``num_blocks``, and transformers' output."""
-        length = num_blocks * self.engine.block_cache.block_tokens + extra
+        length = num_blocks * self.engine.block_cache.layout.alignment + extra
         source = opening(tokens=random.Random(length).choices(range(256), k=length), max_tokens=max_tokens, **options)
         return source, reference_tokens(self.model, source.tokens, source.sampling)
 
@@ -54,16 +56,38 @@ class Target:
 @torch.inference_mode()
 def fill_with_garbage(worker):
     for cache in worker.model_runner.kv_caches:
-        cache.fill_(7)
+        cache.view(torch.uint8).fill_(0x41)  # about 12 as a float of any size
 
 
 @contextmanager
 def start_target(folder, config, *args):
-    model = save_tiny(folder, config)
+    with start_saved(folder, save_tiny(folder, config), *args) as target:
+        yield target
+
+
+@contextmanager
+def start_saved(folder, model, *args):
     settings = verifier_config(folder, *ARGS, *args, cache=CacheConfig(folder="unused"))
     with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
         engine.measured_costs = ((1, PATIENCE_S),)  # so that loading always beats computing
         yield Target(engine, model, folder)
+
+
+def tokens_of(verdicts):
+    return [token for verdict in verdicts for token in verdict.tokens]
+
+
+async def stored_records(url):
+    """Return the records in Redis, by their names there."""
+    async with redis_client(url) as client:
+        names = await run_command(client, "KEYS", RECORD_PREFIX + b"*")
+        return {name: await run_command(client, "GET", name) for name in names}
+
+
+async def store_records(url, records):
+    async with redis_client(url) as client:
+        for name, record in records.items():
+            assert await run_command(client, "SET", name, record)
 
 
 @dataclass
@@ -72,23 +96,41 @@ class Client:
     service: object = None
     tiers: object = None
 
+    def chain(self, source):
+        chain = self.service._executor._kv_connector._new_chain(source)
+        chain.update()
+        return chain
+
     async def generate(self, source, expected, *, num_rounds=None):
         """Draft ``expected``, with the last draft wrong. Return the output and the number of cached prompt tokens."""
+
+        def drafts_after(num_tokens):
+            *correct, last = expected[num_tokens:][:K]
+            return [*correct, last ^ 1]
+
+        verdicts = await self.rounds(source, drafts_after, lambda verdicts: len(verdicts) == num_rounds)
+        return tokens_of(verdicts), verdicts[0].cached
+
+    async def rounds(self, source, drafts_after=lambda num_tokens: (), is_enough=lambda verdicts: False):
+        """Run a session one round at a time. Without drafts, a head's are verified."""
         incarnation = (await self.stub.Open(wire.to_open(source), timeout=PATIENCE_S)).incarnation
         self.stream = self.stub.Rounds(timeout=PATIENCE_S)
-        tokens, verdicts = [], []
-        while len(verdicts) != num_rounds and not (verdicts and verdicts[-1].finish):
-            drafts = expected[len(tokens) :][:K]
-            drafts[-1] ^= 1
-            round_id = len(verdicts) + 1
-            next_round = task(source, tokens, drafts, round_id=round_id, incarnation=incarnation)
+        verdicts = []
+        while not (verdicts and (verdicts[-1].finish or is_enough(verdicts))):
+            tokens, round_id = tokens_of(verdicts), len(verdicts) + 1
+            next_round = task(source, tokens, drafts_after(len(tokens)), round_id=round_id, incarnation=incarnation)
+            next_round = replace(next_round, max_head_drafts=K)
             await self.stream.write(batch(next_round, router=source.router_id))
             while not (results := (await bounded(self.stream.read())).results):
                 pass
             verdicts.append(wire.from_verify_result(results[0]).outcome)
             assert isinstance(verdicts[-1], Verdict), verdicts[-1]
-            tokens += verdicts[-1].tokens
-        return tokens, verdicts[0].cached
+        return verdicts
+
+    async def drain(self):
+        await anext(self.service.drain())
+        while not (await bounded(self.stream.read())).leaving:
+            pass
 
     async def until_tiers_are_up(self):
         stream = self.stub.Rounds(timeout=PATIENCE_S)

@@ -18,7 +18,7 @@ from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from safetensors.torch import load_file, save_file
 
 from tests.vllm.kit import TINY, save_tiny
-from tests.vllm.test_models import DEEPSEEK
+from tests.vllm.test_models import DEEPSEEK, GATED_DELTA_NET
 
 WIDTH = TINY["hidden_size"]
 NUM_LAYERS = TINY["num_hidden_layers"]
@@ -69,6 +69,19 @@ def save_mtp(root):
     }
     weights |= {f"model.layers.{NUM_LAYERS}.{name}": value for name, value in head.items()}
     _save(folder, json.loads((folder / "config.json").read_text()) | {"num_nextn_predict_layers": 1}, weights)
+    return TinyHead(folder, target, ("--spec-method=mtp",), "target-mtp", -1)
+
+
+def save_hybrid_mtp(root):
+    """Qwen3-Next's layout, whose norms add 1 to their weights. Its head attends a little, so ``drafts`` is inexact."""
+    folder = root / "target"
+    target = _save_target(folder, copy.deepcopy(GATED_DELTA_NET))
+    weights, last = load_file(folder / "model.safetensors"), f"model.layers.{GATED_DELTA_NET.num_hidden_layers - 1}."
+    weights |= {name: torch.full_like(value, -3.0) for name, value in weights.items() if name.endswith("A_log")}
+    weights |= {name.replace(last, "mtp.layers.0."): value for name, value in weights.items() if last in name}
+    weights |= {f"mtp.{name}.weight": 0 * ONES for name in ("pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")}
+    weights["mtp.fc.weight"] = torch.cat([EYE, MIX * EYE], 1)
+    _save(folder, json.loads((folder / "config.json").read_text()), weights)
     return TinyHead(folder, target, ("--spec-method=mtp",), "target-mtp", -1)
 
 

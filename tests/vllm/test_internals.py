@@ -27,27 +27,27 @@ INTERNALS = {
     # Scheduling.
     "v1.engine.core:EngineCore": "abort_requests add_request model_executor request_block_hasher scheduler shutdown",
     "v1.core.sched.async_scheduler:AsyncScheduler": """
-        block_size get_kv_cache_usage get_kv_connector kv_cache_config kv_cache_manager max_num_scheduled_tokens
+        block_size get_kv_cache_usage kv_cache_config kv_cache_manager max_num_scheduled_tokens
         running schedule update_from_output""",
     "v1.request:Request": """
         all_token_ids append_output_token_ids block_hashes drop_stale_output is_finished is_prefill_chunk
         next_decode_eligible_step num_computed_tokens num_in_flight_tokens num_output_placeholders
         num_stale_output_tokens num_tokens prefill_stats spec_token_ids status""",
     "v1.core.sched.output:SchedulerOutput": """
-        kv_connector_metadata make_empty num_scheduled_tokens num_spec_tokens_to_schedule preempted_req_ids
+        make_empty num_scheduled_tokens num_spec_tokens_to_schedule preempted_req_ids
         kv_cache_block_copies scheduled_cached_reqs scheduled_new_reqs scheduled_spec_decode_tokens
         total_num_scheduled_tokens""",
     "v1.core.sched.output:CachedRequestData": "new_block_ids num_computed_tokens req_ids",
     "v1.core.sched.output:NewRequestData": "block_ids num_computed_tokens prefill_token_ids req_id sampling_params",
     "v1.executor:UniProcExecutor": "collective_rpc driver_worker execute_model get_class sample_tokens",
-    "v1.outputs:ModelRunnerOutput": "kv_connector_output logprobs prompt_logprobs_dict req_ids sampled_token_ids",
+    "v1.outputs:ModelRunnerOutput": "logprobs prompt_logprobs_dict req_ids sampled_token_ids",
     "v1.outputs:AsyncModelRunnerOutput": "get_kv_connector_output get_output",
     "v1.outputs:LogprobsLists": "logprob_token_ids logprobs sampled_token_ranks slice_request",
     # Workers.
     "v1.worker.gpu_worker:Worker": "execute_model model_runner sample_tokens",
     "v1.worker.gpu.model_runner:GPUModelRunner": """
-        add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache model model_state
-        req_states sampler speculator""",
+        add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache kv_cache_config
+        kv_caches_by_layer model model_state req_states sampler speculator""",
     "v1.worker.gpu.model_runner:ExecuteModelState": "hidden_states input_batch",
     "v1.worker.gpu.model_states.interface:ModelState": "compute_sample_logits",
     "v1.worker.utils:AttentionGroup": "metadata_builders",
@@ -72,14 +72,15 @@ INTERNALS = {
     "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig": """
         apply_options configure speculator_class supported_options uses_aux_hidden_states""",
     # Cache tiers.
-    "v1.core.kv_cache_manager:KVCacheManager": "block_pool",
+    "v1.core.kv_cache_manager:KVCacheManager": "block_pool coordinator",
+    "v1.core.kv_cache_coordinator:KVCacheCoordinator": "find_longest_cache_hit single_type_managers",
+    "v1.core.single_type_kv_cache_manager:SlidingWindowManager": """
+        block_size enable_caching kv_cache_group_id req_to_blocks""",
     "v1.core.block_pool:BlockPool": """
-        cache_full_blocks free_blocks get_cached_block get_new_blocks get_num_free_blocks touch""",
-    "v1.core.kv_cache_utils:KVCacheBlock": "block_id ref_cnt",
-    "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1": """
-        _get_connector_metadata _kv_cache_config _vllm_config build_connector_meta build_connector_worker_meta
-        get_handshake_metadata only_restores_canonical_kv register_kv_caches requires_kv_delivery
-        set_xfer_handshake_metadata""",
+        _insert_block_hash cache_full_blocks free_blocks get_cached_block get_new_blocks get_num_free_blocks
+        hash_block_size num_hash_lookahead_tokens touch""",
+    "v1.core.kv_cache_utils:KVCacheBlock": "block_hash block_id ref_cnt",
+    "v1.kv_cache_interface:KVCacheGroup": "block_size layer_names manager_cls prefix_cacheable sliding_window_reach",
 }
 
 

@@ -7,19 +7,16 @@ from dataclasses import replace
 
 import grpc
 import pytest
-from paceline.config.verifier import CacheConfig
 from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES, seal
-from paceline.redis_client.keyspace import RECORD_PREFIX
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
-from paceline.vllm_adapter import arguments
 
-from tests.redis_servers import redis_client, redis_server, run_command
+from tests.redis_servers import redis_server
 from tests.unit.runtime.main_kit import start, stop_worker
-from tests.vllm.cache_kit import ARGS, WIDE, Client, new_verifier, start_target
+from tests.vllm.cache_kit import ARGS, WIDE, Client, new_verifier, start_target, store_records, stored_records
 from tests.vllm.cpu_settings import CPU_ARGS
-from tests.vllm.kit import K, verifier_config
-from tests.waiting import PATIENCE_S, bounded, until
+from tests.vllm.kit import K
+from tests.waiting import PATIENCE_S, until
 
 BLOCK = 64  # tokens in 1 MiB: two pages
 
@@ -27,7 +24,7 @@ BLOCK = 64  # tokens in 1 MiB: two pages
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
     with start_target(tmp_path_factory.mktemp("model"), WIDE) as target:
-        assert target.engine.block_cache.block_tokens == BLOCK
+        assert target.engine.block_cache.layout.alignment == BLOCK
         yield target
 
 
@@ -49,18 +46,15 @@ async def stored(target, redis):
 
 async def rewrite_records(url, change):
     """Replace each record by ``change(key, record)``."""
-    async with redis_client(url) as client:
-        for name in await run_command(client, "KEYS", RECORD_PREFIX + b"*"):
-            record = await run_command(client, "GET", name)
-            key = record[HEADER_BYTES - 8 - KEY_BYTES : HEADER_BYTES - 8]  # Redis's name has only part of it
-            assert await run_command(client, "SET", name, change(key, record))
+    records = await stored_records(url)
+    key = slice(HEADER_BYTES - 8 - KEY_BYTES, HEADER_BYTES - 8)  # Redis's name has only part of it
+    await store_records(url, {name: change(record[key], record) for name, record in records.items()})
 
 
 @pytest.mark.quick
 async def test_a_verifier_in_another_process_loads_the_prefix_from_redis(target, redis, stored, monkeypatch):
     source, expected = stored
     monkeypatch.setenv("PYTHONHASHSEED", "1234")  # seeds vLLM's own block hashes
-    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")  # which vLLM refuses with a connector
     settings = (
         "engine.name=vllm",
         f"engine.model={target.folder}",
@@ -105,9 +99,8 @@ async def test_a_corrupt_record_is_recomputed_and_replaced(target, redis, stored
 
 
 def keys_of(client, source):
-    chain = client.service._executor._kv_connector._new_chain(source)
-    chain.update()
-    return [link.key for link in chain.keys]
+    chain = client.chain(source)
+    return [link.key for block in chain.full_blocks(0, chain.end) for link in block.keys]
 
 
 async def test_a_stopped_redis_costs_only_the_hit(target, redis, stored):
@@ -116,6 +109,20 @@ async def test_a_stopped_redis_costs_only_the_hit(target, redis, stored):
         await redis.stop()
         assert await second.generate(source, expected) == (expected, 0)
         await until(lambda: second.tiers.states()[1].trouble, "the status to report Redis")
+
+
+async def test_a_hot_prefix_returns_to_a_redis_that_restarted_empty(target, redis):
+    source, expected = target.request(max_tokens=1)
+    async with new_verifier(target, redis=redis.url, write="selective", memory_bytes=1 << 20) as verifier:
+        await verifier.generate(source, expected)
+        await verifier.until_written("redis", 3)
+        redis.kill_now()
+        await redis.ended()
+        await redis.launch()
+        await until(lambda: verifier.tiers.tiers[0]._store.put(bytes(KEY_BYTES), (b"back",), None), "a reconnection")
+        assert await verifier.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
+        await verifier.until_written("redis", 6)
+    assert len(await stored_records(redis.url)) == 1 + 3
 
 
 async def test_another_tenant_and_prompt_logprobs_load_nothing(target, redis, stored):
@@ -137,13 +144,11 @@ async def test_sessions_with_one_prefix_load_it_once(target, redis, stored):
     assert (counters["redis"]["read"], counters["memory"]["hits"], counters["engine"]["hits"]) == (3, 0, 3)
 
 
-async def test_by_default_a_block_is_copied_to_the_folder_only_on_its_second_use(target, tmp_path):
+async def test_by_default_a_prompt_that_exceeds_the_memory_tier_reaches_the_folder(target, tmp_path):
     source, expected = target.request(max_tokens=1)
     cache = {"folder": str(tmp_path), "write": "selective", "memory_bytes": 2 << 20}  # holds one block of the three
     async with new_verifier(target, **cache) as first:
         assert await first.generate(source, expected) == (expected, 0)
-        assert first.tiers.counters()["memory"]["kept"] == 0
-        assert await first.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
         await first.until_written("folder", 3)
     source, expected = target.request()
     async with new_verifier(target, **cache) as second:
@@ -157,28 +162,11 @@ async def test_a_drain_stores_the_committed_output_for_the_verifier_that_takes_o
     cache = {"redis": redis.url, "write": "selective", "memory_bytes": 8 << 20}
     async with new_verifier(target, **cache) as first:
         committed, _ = await first.generate(source, expected_drafts, num_rounds=4)
-        assert first.tiers.counters()["redis"]["written"] == 0
-        await anext(first.service.drain())
-        while not (await bounded(first.stream.read())).leaving:
-            pass
+        await first.until_written("redis", 1)
+        await first.drain()
         await first.until_written("redis", 2)
     moved = replace(source, tokens=(*source.tokens, *committed), lease_epoch=2)
     async with new_verifier(target, **cache) as second:
         rest, _ = await second.generate(moved, expected[len(committed) :])
         assert second.tiers.counters()["redis"]["read"] == 2
     assert committed + rest == expected
-
-
-@pytest.mark.parametrize(
-    ("settings", "connected"),
-    [
-        ({}, False),
-        ({"cache": CacheConfig(memory_bytes=64 << 30)}, True),
-        ({"cache": CacheConfig(folder="kv")}, True),
-        ({"cache": CacheConfig(folder="kv", memory_bytes=0)}, False),
-        ({"cache": CacheConfig(folder="kv"), "share_prefixes": False}, False),
-    ],
-)
-def test_vllm_gets_the_connector_only_for_a_store_or_a_large_memory_tier(tmp_path, settings, connected):
-    args = arguments.build(verifier_config(tmp_path, **settings), tmp_path)
-    assert (args.kv_transfer_config is not None) == connected

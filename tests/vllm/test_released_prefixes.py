@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from paceline.config.verifier import CacheConfig
 from paceline.engine.loader.resolver import LocalModel
+from paceline.prefix_cache.blocks import HEADER_BYTES
 from paceline.vllm_adapter import loading
 from transformers import AutoModelForCausalLM
 
@@ -34,7 +35,9 @@ async def test_a_request_continues_from_the_folder_that_the_release_wrote(tmp_pa
             async with new_verifier(target, folder=str(tmp_path / prefixes)) as verifier:
                 await verifier.until_tiers_are_up()
                 assert await verifier.generate(source, expected) == (expected, cached)
-            parts = engine.block_cache.new_prefix(source.cache_scope, source.tokens).read([0, 1])
-            blocks.append(np.concatenate([np.frombuffer(part, np.float32) for (part,) in parts]))
+                records = await verifier.service._executor._kv_connector._copies.read(
+                    chain := verifier.chain(source), chain.full_blocks(0, 128)
+                )
+            blocks.append(np.concatenate([np.frombuffer(record[HEADER_BYTES:], np.float32) for record in records]))
     loaded, computed = blocks
     np.testing.assert_allclose(loaded, computed, atol=1e-3)  # a few tokens would not reveal every change of layout

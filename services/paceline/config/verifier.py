@@ -11,6 +11,8 @@ from paceline.config.common import EngineConfig, WorkerConfig
 from paceline.types.params import MAX_STOP_STRING_CHARS, MAX_STOP_STRINGS
 from paceline.types.table_sizes import TRACKED_BLOCKS
 
+_COPY_BUFFER_BYTES = 1 << 30  # between vLLM and the cache tiers: staging, loads in progress and write queues
+
 
 class CaptureConfig(StrictConfig):
     """Capture of hidden states from live traffic into target caches, for training drafters."""
@@ -53,10 +55,17 @@ class CacheConfig(StrictConfig):
     """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
-    from memory (`back`). A verifier that drains also writes its latest prompts."""
+    from memory (`back`). On vLLM, `selective` writes on first use as long as a quarter of new blocks get a second.
+    A verifier that drains also writes its latest prompts."""
     tracked_blocks: int = Field(TRACKED_BLOCKS, ge=1)
     """Number of blocks that are remembered as written to Redis, and to disk, so that they are not written again. Each
     takes about 200 bytes."""
+
+    @property
+    def serves_gpus(self) -> bool:
+        """Whether vLLM uses the tiers. The default memory tier alone is smaller than a GPU's cache."""
+        has_stores = bool(self.redis or self.folder or self.more_folders)
+        return self.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)
 
 
 class VllmConfig(StrictConfig):
@@ -170,4 +179,5 @@ class VerifierConfig(WorkerConfig):
     @property
     def host_cache_bytes(self) -> int:
         """Host memory that the prefix cache and both capture buffers may grow to."""
-        return self.cache.memory_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)
+        buffer_bytes = _COPY_BUFFER_BYTES if self.engine.name == "vllm" and self.cache.serves_gpus else 0
+        return self.cache.memory_bytes + buffer_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)

@@ -24,6 +24,7 @@ from paceline.prefix_cache.segment_folder import SegmentFolder
 from paceline.prefix_cache.store import Store
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.redis_client.client import RedisClient
+from paceline.runtime.machine.heap import reuse_large_buffers
 from paceline.runtime.programs.command import Progress
 from paceline.runtime.programs.process import NOTE, WARNING
 from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
@@ -190,9 +191,10 @@ def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Prog
         return build_cache_tiers(config)
     if loaded.engine.block_cache is None:
         return None
+    reuse_large_buffers()
     tiers = build_cache_tiers(config)
-    if tiers is not None and loaded.engine.block_cache.unsupported:
-        tiers.unusable = loaded.engine.block_cache.unsupported
+    if tiers is not None and loaded.engine.block_cache.layout.unsupported:
+        tiers.unusable = loaded.engine.block_cache.layout.unsupported
         progress(f"serving without cache tiers: {tiers.unusable}")
     return tiers
 

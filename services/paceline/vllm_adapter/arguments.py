@@ -8,11 +8,10 @@ from dataclasses import fields
 from pathlib import Path
 from typing import NoReturn
 
-from vllm.config import KVTransferConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.engine.layers.projection import Projector
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import head
@@ -23,7 +22,7 @@ from paceline.vllm_adapter.widths import captured_batch_sizes, width_schedule
 FIELD = "engine.vllm.args"
 _OWN_SAMPLER = "Paceline does the sampling"
 _MORE_VERIFIERS = "run more verifiers instead"
-_OWN_TIERS = "Paceline's cache tiers are the KV connector; see the `cache` section"
+_OWN_TIERS = "Paceline has its own cache tiers; see the `cache` section"
 # Arguments that must keep their defaults, with the reason or the alternative.
 RESERVED = {
     "model": "set engine.model",
@@ -101,12 +100,6 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.max_num_batched_tokens = max(args.max_num_batched_tokens, args.max_num_seqs)
     if not config.share_prefixes:
         args.enable_prefix_caching = False
-    elif wants_tiers(config.cache) and not has_head:
-        args.kv_transfer_config = KVTransferConfig(
-            kv_connector="PacelineConnector",
-            kv_connector_module_path="paceline.vllm_adapter.kv_connector",
-            kv_role="kv_both",
-        )
     return args
 
 
@@ -114,9 +107,3 @@ def _sizes_graphs(args: EngineArgs) -> bool:
     """Some of these settings are also arguments of their own."""
     owners = (args, args.compilation_config)
     return any(getattr(owner, name, None) is not None for owner in owners for name in _GRAPH_SIZE_FIELDS)
-
-
-def wants_tiers(cache: CacheConfig) -> bool:
-    """The default memory tier alone is smaller than a GPU's own cache, so it would only cost copies."""
-    has_stores = bool(cache.redis or cache.folder or cache.more_folders)
-    return cache.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Any
 
+from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request, RequestStatus
 
@@ -45,6 +46,8 @@ class Batch:
         self._core = core
         self._info = info
         self._names = map(str, count())  # vLLM's request ids, which are never reused
+        managers = core.scheduler.kv_cache_manager.coordinator.single_type_managers
+        self._windows = [one for one in managers if type(one) is SlidingWindowManager and one.enable_caching]
 
     def resume(self, entries: Iterable[Entry]) -> tuple[dict[str, Entry], list[str]]:
         """Let these run in the next step. Return the decodes by name, and the others' names."""
@@ -81,10 +84,27 @@ class Batch:
     def forget(self, entry: Entry) -> None:
         if entry.request is not None:
             name = entry.request.request_id
+            self._cache_windows(entry.request)
             entry.request = None
             del self.by_name[name]
             self._core.abort_requests([name])
             self.has_aborts = True
+
+    def forget_all(self) -> None:
+        for entry in list(self.by_name.values()):
+            self.forget(entry)
+
+    def _cache_windows(self, request: Request) -> None:
+        """Let a later request resume near this one's end. vLLM keeps a state there, but only a prompt's windows."""
+        cache = self._core.scheduler.kv_cache_manager
+        pool = cache.block_pool
+        num_hashed = len(request.block_hashes) * pool.hash_block_size
+        end = min(num_hashed, request.num_tokens - 1, request.num_computed_tokens - request.num_in_flight_tokens)
+        end -= end % self._core.scheduler.block_size
+        for manager in self._windows if end > 0 else ():
+            pages = manager.req_to_blocks.get(request.request_id, [])[: end // manager.block_size]
+            is_new = [page.block_hash is None for page in pages]
+            pool.cache_full_blocks(request, pages, 0, len(pages), manager.block_size, manager.kv_cache_group_id, is_new)
 
     def _forget_preempted(self) -> None:
         """The hold applies only to running requests."""

@@ -19,7 +19,6 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine.core import EngineCore
 
 from paceline.engine.interface import EngineInfo
-from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import (
     BatchResult,
     BatchUpdate,
@@ -30,6 +29,7 @@ from paceline.engine.round_requests import NO_DRAFTS, CompileGrammar
 from paceline.speculation.padding import select_widths
 from paceline.vllm_adapter.batch import Batch, Entry
 from paceline.vllm_adapter.drafts import DraftPlan
+from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.launch_timing import LaunchTiming
 from paceline.vllm_adapter.outputs import Launch, OutputReader
 from paceline.vllm_adapter.requests import make_masks
@@ -55,7 +55,7 @@ class VllmEngine:
         self.widths = widths
         self.measured_costs: tuple[tuple[int, float], ...] = ()
         self.core = core
-        self.block_cache: BlockCache | None = None  # if vLLM has Paceline's KV connector
+        self.block_cache: VllmBlockCache | None = None  # if there are cache tiers
         self.runs_ahead = bool(core.vllm_config.scheduler_config.async_scheduling)
         self.needs_exact_lengths = False  # on the host, which lacks them while drafts are in flight
         self._scheduler = core.scheduler
@@ -78,6 +78,12 @@ class VllmEngine:
 
     def close(self) -> None:
         self.core.shutdown()
+        if self.block_cache is not None:
+            self.block_cache.close()
+
+    def restart_requests(self) -> None:
+        """Make vLLM free every request. Each continues from the prefix cache when it next runs."""
+        self._batch.forget_all()
 
     def update(self, update: BatchUpdate) -> None:
         self._entries.update(update)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-OLD_ALLOCATOR_VARIABLE = "PYTORCH_CUDA_ALLOC_CONF"
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 DEFAULTS = {
     "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # the process has threads, so it must not fork
@@ -34,15 +33,9 @@ def cuda_compatibility(environ: Mapping[str, str], cuda_folder: str = "/usr/loca
 
 def for_engine(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a process that runs vLLM."""
-    variables = DEFAULTS | dict(environ) | cuda_compatibility(environ)
-    # vLLM refuses expandable segments with any KV connector, as some register device memory for RDMA. Ours registers
-    # none. vLLM checks only the variable's older name, and torch reads both.
-    if allocator := variables.pop(OLD_ALLOCATOR_VARIABLE, ""):
-        variables["PYTORCH_ALLOC_CONF"] = allocator
-    return variables
+    return DEFAULTS | dict(environ) | cuda_compatibility(environ)
 
 
 def set_defaults() -> None:
     """Call this before importing vLLM, which configures its logging on import."""
     os.environ.update(for_engine(os.environ))
-    os.environ.pop(OLD_ALLOCATOR_VARIABLE, None)

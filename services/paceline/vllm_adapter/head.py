@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -62,3 +63,9 @@ def locate(
     if model.folder.samefile(target.folder):
         return located, HeadInfo(f"{target.model_id}-{options['method']}", fingerprint(target.folder))
     return located | {"model": str(model.folder)}, HeadInfo(model.model_id, fingerprint(model.folder))
+
+
+def cache_facts(options: Mapping[str, Any], info: HeadInfo) -> tuple[object, ...]:
+    """Return what decides the contents of a head's KV pages, which its location and the batch size do not."""
+    ignored = {"model", "num_speculative_tokens_per_batch_size"}
+    return info.fingerprint, json.dumps({key: options[key] for key in options.keys() - ignored}, sort_keys=True)

@@ -1,46 +1,72 @@
-"""Finds, allocates and publishes the cache tiers' blocks in vLLM's prefix cache. ``kv_connector`` copies them.
+"""Finds, allocates and publishes the cache tiers' blocks in vLLM's prefix cache. ``page_copies`` copies them.
 
-A block is a run of pages, which vLLM itself calls blocks. Its bytes are ordered by rank, then page, then layer.
+A block is a run of one group's pages, which vLLM itself calls blocks. Its bytes are ordered by rank, page and layer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import takewhile
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from itertools import accumulate, chain, takewhile
 from typing import Any
 
-import numpy as np
-from vllm import envs
 from vllm.sampling_params import SamplingParams
-from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, MambaManager, SlidingWindowManager
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
+from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
 from paceline.engine.kv_cache.sizes import block_pages
 from paceline.prefix_cache.blocks import make_layout_digest
-from paceline.vllm_adapter.kv_connector import Transfer
+from paceline.vllm_adapter.page_copies import COPIED, GroupPages
 from paceline.vllm_adapter.requests import cache_salt
 
-GROUP = 0  # the only KV cache group
-MESSAGE_OVERHEAD_BYTES = 64 << 10
+Pages = list[Any]  # vLLM's ``KVCacheBlock``s
+
+
+def why_unsupported(core: EngineCore) -> str:
+    """Return why this engine's prefixes cannot be copied, or an empty string."""
+    parallel = core.vllm_config.parallel_config
+    managers = {group.manager_cls for group in core.scheduler.kv_cache_config.kv_cache_groups if group.prefix_cacheable}
+    if not (managers and core.vllm_config.cache_config.enable_prefix_caching):
+        return "cache tiers need vLLM's prefix caching"
+    if others := managers - {FullAttentionManager, SlidingWindowManager, MambaManager}:
+        kinds = ", ".join(sorted(manager.__name__.removesuffix("Manager") for manager in others))
+        return f"cache tiers do not support this kind of KV cache: {kinds}"
+    if parallel.world_size != parallel.tensor_parallel_size or parallel.decode_context_parallel_size > 1:
+        return "cache tiers do not support context parallelism"
+    if parallel.nnodes > 1 or parallel.use_ray:
+        return "cache tiers need all ranks in one container"
+    return ""
 
 
 class VllmBlockCache:
-    """Implements ``BlockCache`` for an engine whose KV connector is Paceline's."""
+    """Implements ``BlockCache``.
 
-    def __init__(self, core: EngineCore) -> None:
-        connector = core.scheduler.get_kv_connector()
-        page_bytes = sum(layout.num_bytes for layout in connector.layouts)
+    Args:
+        head: Identifies the head whose pages are among the target's. Empty without one.
+        restart_requests: Makes vLLM free the running requests, which caches their checkpoints, and add them again.
+    """
+
+    def __init__(self, core: EngineCore, head: Sequence[object], restart_requests: Callable[[], None]) -> None:
         self.core = core
-        self.unsupported: str = connector.unsupported
-        self.num_ranks = len(connector.layouts)
-        self.page_tokens: int = core.scheduler.block_size
-        self.pages_per_block = 0 if self.unsupported else block_pages(page_bytes)
-        self.block_tokens = self.pages_per_block * self.page_tokens
-        self.block_bytes: int = self.pages_per_block * page_bytes
-        # Up to this size, the ranks read one copy of a message from shared memory. Above it, each is sent its own.
-        self.max_message_bytes: int = (envs.VLLM_MQ_MAX_CHUNK_BYTES_MB << 20) - MESSAGE_OVERHEAD_BYTES
-        self.layout_digest = make_layout_digest("vllm", self.page_tokens, self.pages_per_block, *connector.layouts)
+        self.pool = core.scheduler.kv_cache_manager.block_pool
+        self.layout = BlockLayout(unsupported=why_unsupported(core))
+        self._restart_requests = restart_requests
+        all_groups = core.scheduler.kv_cache_config.kv_cache_groups
+        self.group_ids = [index for index, group in enumerate(all_groups) if group.prefix_cacheable]  # by our groups
+        self.page_tokens = [all_groups[index].block_size for index in self.group_ids]
+        self._call: Future[Any] | None = None  # that started the last copy
+        self._num_copying = 0  # ranks
+        self._descriptors: list[int] = []
+        if not self.layout.unsupported:
+            self.layout = self._connect([all_groups[index] for index in self.group_ids], head)
+
+    def close(self) -> None:
+        while self._descriptors:
+            os.close(self._descriptors.pop())
 
     def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> VllmPrefix:
         request = Request(  # never scheduled: it only hashes the pages as a session's request does
@@ -53,72 +79,149 @@ class VllmBlockCache:
         )
         return VllmPrefix(self, request)
 
-    def transfer(self, pages: Sequence[Any], payloads: Sequence[memoryview] = ()) -> list[Any]:
-        """Write ``payloads`` to ``pages``, or else return each rank's shard of them."""
-        blocks = [np.frombuffer(data, np.uint8).reshape(self.num_ranks, self.pages_per_block, -1) for data in payloads]
-        step = SchedulerOutput.make_empty()
-        step.kv_connector_metadata = Transfer([page.block_id for page in pages], blocks)
-        shards = self.core.model_executor.execute_model(step).kv_connector_output.kv_connector_worker_meta.shards
-        if len(shards) < self.num_ranks:
-            raise RuntimeError(f"only {len(shards)} of {self.num_ranks} ranks copied their KV pages")
-        return [shards[rank] for rank in range(self.num_ranks)]
+    def checkpoint_requests(self) -> None:
+        self._restart_requests()
+
+    def start_copy(self, blocks: Sequence[Block], pages: Sequence[Pages], *, to_device: bool) -> None:
+        groups: dict[int, GroupPages] = {}
+        offsets = accumulate((self.layout.groups[block.group].block_bytes for block in blocks), initial=0)
+        for block, own_pages, offset in zip(blocks, pages, offsets, strict=False):
+            group = groups.setdefault(block.group, GroupPages(self.group_ids[block.group], [], []))
+            group.page_ids.extend(page.block_id for page in own_pages)
+            group.offsets.append(offset)
+        if self._call is not None:
+            self._call.result()  # it has arrived; unread replies would fill the ranks' queues
+        self._call = self.core.model_executor.collective_rpc(
+            "copy_pages", args=(list(groups.values()),), kwargs={"to_device": to_device}, non_block=True
+        )
+        self._num_copying = self.core.vllm_config.parallel_config.world_size
+
+    def wait_for_copy(self) -> None:
+        reports = [os.read(self._reports, 1) for _ in range(self._num_copying)]
+        self._num_copying = 0
+        if reports.count(COPIED) < len(reports):
+            raise RuntimeError(f"only {reports.count(COPIED)} of {len(reports)} ranks copied their KV pages")
+
+    def _connect(self, vllm_groups: Sequence[Any], head: Sequence[object]) -> BlockLayout:
+        executor = self.core.model_executor
+        by_rank = executor.collective_rpc("describe_pages", args=(self.group_ids,))
+        page_bytes = [sum(layout.num_bytes for layout in shares) for shares in zip(*by_rank, strict=True)]
+        reaches = [1 if group.manager_cls is MambaManager else group.sliding_window_reach for group in vllm_groups]
+        # Checkpoints lie at the ends of pages, so only a plain model's small pages can be joined.
+        num_pages = block_pages(page_bytes[0]) if reaches == [0] else 1
+        sizes = zip(self.page_tokens, page_bytes, reaches, strict=True)
+        groups = tuple(LayerGroup(num_pages * tokens, num_pages * size, reach) for tokens, size, reach in sizes)
+        page_tokens = self.core.scheduler.block_size
+        facts = (*chain.from_iterable(by_rank), *head, *(() if reaches == [0] else groups))
+
+        staging = os.memfd_create("paceline-kv")  # unlike /dev/shm, it is not limited to 64 MB in a container
+        os.ftruncate(staging, max(STAGING_BYTES, *(group.block_bytes for group in groups)))
+        self._reports, reporting = os.pipe()
+        self._descriptors += staging, self._reports, reporting
+        paths = tuple(f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor in (staging, reporting))
+        return BlockLayout(
+            groups,
+            alignment=num_pages * page_tokens,
+            lookahead=self.pool.num_hash_lookahead_tokens,
+            digest=make_layout_digest("vllm", page_tokens, num_pages, *facts),
+            staging_path=paths[0],
+            unsupported=max(executor.collective_rpc("connect_copier", args=paths)),
+        )
 
 
 class VllmPrefix:
-    """Implements ``CachedPrefix``."""
+    """Implements ``CachedPrefix``. Its lookups only read dicts."""
 
     def __init__(self, cache: VllmBlockCache, request: Request) -> None:
         self._cache = cache
         self._request = request
-        self._pool = cache.core.scheduler.kv_cache_manager.block_pool
-        self._size = cache.pages_per_block
-        self._held: list[Any] = []  # during a load: the resident pages, then the new ones
-        self._num_resident = 0
-        self._num_valid = 0  # resident or written
+        self._pool = cache.pool
+        self._layout = cache.layout
+        # During a load:
+        self._resident: Pages = []
+        self._blocks: Sequence[Block] = ()
+        self._new_pages: list[Pages] = []
+        self._num_started = 0
 
     def extend(self, tokens: Sequence[int]) -> None:
         self._request.append_output_token_ids(list(tokens))
 
-    def count_resident(self) -> int:
-        return len(self._lookup(range(len(self._request.block_hashes) // self._size))) // self._size
+    def count_resident(self, limit: int) -> int:
+        return self._count(limit, lambda page: True)
 
-    def read(self, indices: Sequence[int]) -> list[Sequence[memoryview]]:
-        pages = self._lookup(indices)
-        if not pages:
-            return []
-        shards = [shard.reshape(len(pages) // self._size, -1) for shard in self._cache.transfer(pages)]
-        return [[memoryview(part) for part in parts] for parts in zip(*shards, strict=True)]
+    def count_resumable(self, limit: int) -> int:
+        coordinator = self._cache.core.scheduler.kv_cache_manager.coordinator
+        while True:
+            _, limit, _ = coordinator.find_longest_cache_hit(self._request.block_hashes, limit)
+            if not limit % self._layout.alignment:
+                return limit
+            limit -= limit % self._layout.alignment
 
-    def begin_load(self, start: int, end: int) -> bool:
-        resident = self._lookup(range(start))
-        num_new = (end - start) * self._size
-        # Idle resident pages count as free. Each running request keeps a spare page, or the load would preempt it.
-        num_needed = num_new + sum(page.ref_cnt == 0 for page in resident) + len(self._cache.core.scheduler.running)
-        if len(resident) < start * self._size or num_needed > self._pool.get_num_free_blocks():
+    def count_in_use(self, limit: int) -> int:
+        return self._count(limit, lambda page: page.ref_cnt > 0)
+
+    def read(self, blocks: Sequence[Block]) -> int:
+        pages = []
+        for block in blocks:
+            if len(found := self._pages_of(block)) < len(self._page_ends(block)):
+                break
+            pages.append(found)
+        if pages:
+            self._cache.start_copy(blocks[: len(pages)], pages, to_device=False)
+        return len(pages)
+
+    def begin_load(self, blocks: Sequence[Block]) -> bool:
+        end = self.count_resident(max(block.end for block in blocks))
+        full_blocks = self._layout.full_blocks(0, end)
+        resident = [page for block in full_blocks for page in self._pages_of(block)]
+        counts = [len(self._page_ends(block)) for block in blocks]
+        # Idle resident pages count as free. Running requests keep spare pages, or the load would preempt them.
+        num_spare = len(self._cache.core.scheduler.running) * len(self._layout.groups)
+        if sum(counts) + sum(page.ref_cnt == 0 for page in resident) + num_spare > self._pool.get_num_free_blocks():
             return False
         self._pool.touch(resident)
-        self._held = resident + self._pool.get_new_blocks(num_new)
-        self._num_resident = self._num_valid = len(resident)
+        self._resident = resident
+        self._blocks = blocks
+        self._new_pages = list(map(self._pool.get_new_blocks, counts))
+        self._num_started = 0
         return True
 
-    def write(self, payloads: Sequence[memoryview]) -> None:
-        per_message = max(1, self._cache.max_message_bytes // self._cache.block_bytes)
-        for start in range(0, len(payloads), per_message):
-            part = payloads[start : start + per_message]
-            end = self._num_valid + len(part) * self._size
-            self._cache.transfer(self._held[self._num_valid : end], part)
-            self._num_valid = end
+    def write(self, count: int) -> None:
+        part = slice(self._num_started, self._num_started + count)
+        self._num_started += count
+        self._cache.start_copy(self._blocks[part], self._new_pages[part], to_device=True)
 
-    def finish_load(self) -> None:
-        held, self._held = self._held, []
-        if held:
-            page_tokens = self._cache.page_tokens
-            self._pool.cache_full_blocks(self._request, held, self._num_resident, self._num_valid, page_tokens, GROUP)
-            self._pool.free_blocks(reversed(held))  # the end of a prefix is evicted first
+    def finish_load(self, num_written: int) -> None:
+        for block, pages in zip(self._blocks[:num_written], self._new_pages, strict=False):
+            for end, page in zip(self._page_ends(block), pages, strict=True):
+                key = make_block_hash_with_group_id(self._hash(end), self._cache.group_ids[block.group])
+                self._pool._insert_block_hash(key, page, num_tokens=end)  # noqa: SLF001  # its callers take a whole block table
+        held = [*self._resident, *chain.from_iterable(self._new_pages)]
+        self._pool.free_blocks(reversed(held))  # the end of a prefix is evicted first
+        self._resident = []
+        self._blocks = ()
+        self._new_pages = []
 
-    def _lookup(self, indices: Iterable[int]) -> list[Any]:
-        """Return the pages of these blocks, up to the first block that lacks one. Only reads a dict."""
-        hashes = self._request.block_hashes
-        wanted = (page for index in indices for page in hashes[index * self._size : (index + 1) * self._size])
-        pages = [found[0] for found in takewhile(bool, (self._pool.get_cached_block(page, [GROUP]) for page in wanted))]
-        return pages[: len(pages) - len(pages) % self._size]
+    def _count(self, limit: int, counts: Callable[[Any], bool]) -> int:
+        for index, group in enumerate(self._layout.groups):
+            if not group.reach:
+                size = self._cache.page_tokens[index]
+                pages = takewhile(counts, self._leading_pages(index, range(size, limit + 1, size)))
+                limit = size * len(list(pages))
+        return limit - limit % self._layout.alignment
+
+    def _page_ends(self, block: Block) -> range:
+        size = self._cache.page_tokens[block.group]
+        return range(block.end - self._layout.groups[block.group].block_tokens + size, block.end + 1, size)
+
+    def _hash(self, end: int) -> Any:
+        return self._request.block_hashes[end // self._pool.hash_block_size - 1]
+
+    def _pages_of(self, block: Block) -> Pages:
+        return list(self._leading_pages(block.group, self._page_ends(block)))
+
+    def _leading_pages(self, group: int, ends: Iterable[int]) -> Iterator[Any]:
+        """Yield a group's pages with these ends, up to the first that is not cached."""
+        group_ids = [self._cache.group_ids[group]]
+        found = (self._pool.get_cached_block(self._hash(end), group_ids) for end in ends)
+        return (page for [page] in takewhile(bool, found))

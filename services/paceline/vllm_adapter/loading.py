@@ -58,8 +58,6 @@ def load(
     try:
         if engine.info.head is not None:
             progress(f"the head {engine.info.head.model_id} drafts up to {engine.max_draft_tokens} tokens per round")
-            if arguments.wants_tiers(config.cache):
-                progress("serving without cache tiers: a head's pages depend on the next token, which their keys omit")
         probe(engine, progress)
     except BaseException:
         engine.close()
@@ -101,10 +99,13 @@ def start(
     has_default_context = args.max_model_len is None
     if has_default_context:
         args.max_model_len = -1  # the longest that fits; vLLM would otherwise refuse to start with less than all
-    model_id, head_info = config.engine.model_id or model.model_id, None
+    model_id = config.engine.model_id or model.model_id
+    head_info = None
+    head_facts: tuple[object, ...] = ()
     if args.speculative_config["method"] in head.METHODS:
         target = replace(model, model_id=model_id)
         args.speculative_config, head_info = head.locate(args.speculative_config, target, progress)
+        head_facts = head.cache_facts(args.speculative_config, head_info)
     weights = fingerprint(model.folder)
     rank_died = threading.Event()
     try:
@@ -136,8 +137,8 @@ def start(
     engine = VllmEngine(core, replace(info, features=features), widths, compile_grammar, rank_died)
     if model_config.use_mla:
         engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
-    if vllm_config.kv_transfer_config is not None:
-        engine.block_cache = VllmBlockCache(core)
+    if config.share_prefixes and config.cache.serves_gpus:
+        engine.block_cache = VllmBlockCache(core, head_facts, engine.restart_requests)
     return engine
 
 

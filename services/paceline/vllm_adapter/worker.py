@@ -21,6 +21,7 @@ from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.outputs import AsyncModelRunnerOutput
 
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
+from paceline.vllm_adapter.page_copies import GroupPages, PageCopier, PageLayout
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.requests import OutputWithFeatures
 from paceline.vllm_adapter.speculator import VerifierSpeculator
@@ -59,6 +60,21 @@ class VerifierWorker(PlatformWorker):
         builders = (builder for group in groups for builder in group.metadata_builders)
         kinds = {builder.query_len_support.name for builder in builders if hasattr(builder, "query_len_support")}
         return kinds == {"VARLEN"}
+
+    def describe_pages(self, group_ids: list[int]) -> list[PageLayout]:
+        self.copier = PageCopier(self.model_runner, self.rank, group_ids)
+        return self.copier.layouts
+
+    def connect_copier(self, staging_path: str, pipe_path: str) -> str:
+        """Return why that failed, if it did."""
+        try:
+            self.copier.connect(staging_path, pipe_path)
+        except OSError as error:
+            return f"rank {self.rank} cannot share memory with vLLM's scheduler: {error}"
+        return ""
+
+    def copy_pages(self, groups: list[GroupPages], *, to_device: bool) -> None:
+        self.copier.start(groups, to_device=to_device)
 
     @cached_property
     def processor(self) -> AgreementProcessor:

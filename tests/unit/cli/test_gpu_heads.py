@@ -45,13 +45,20 @@ def test_the_fastest_drafter_that_can_be_had_is_chosen(machine, cached, head, nu
     assert (machine.draft_engine is None) == planner.has_automatic_head == bool(head)
 
 
-@pytest.mark.parametrize(
-    "line", ["--set cache.redis=redis://127.0.0.1:1", "--set draft.engine.device=cuda", "--drafter-checkpoint none"]
-)
+@pytest.mark.parametrize("line", ["--set draft.engine.device=cuda", "--drafter-checkpoint none"])
 def test_settings_that_a_head_would_void_keep_the_draft_model(machine, line):
     machine.has_cached(DSPARK, num_hidden_layers=5)
     machine.has(80).plan("8B", line)
     assert (head_model(machine.engine.vllm.args), machine.draft_engine.model) == ("", machine.draft)
+
+
+@pytest.mark.parametrize(
+    "line", ["--set cache.redis=redis://127.0.0.1:1", "--set verifier.cache.memory_bytes=2000000000"]
+)
+def test_cache_tiers_keep_the_head(machine, line):
+    machine.has_cached(DSPARK, num_hidden_layers=5)
+    machine.has(80).plan("8B", line)
+    assert head_model(machine.engine.vllm.args) == DSPARK
 
 
 @pytest.mark.parametrize(
@@ -130,7 +137,7 @@ async def test_a_verifier_that_fails_with_an_automatic_head_starts_again_with_th
 
 
 async def test_a_verifier_that_fails_beside_an_automatic_draft_model_gets_the_whole_gpu(machine):
-    cluster = cluster_whose_verifier_fails(machine, "--gpu-memory-utilization", "--set verifier.cache.memory_bytes=1")
+    cluster = cluster_whose_verifier_fails(machine, "--gpu-memory-utilization", "--drafter-checkpoint none")
     told = []
     cluster.prepare(told.append)
     assert cluster.spec.draft_model == machine.draft

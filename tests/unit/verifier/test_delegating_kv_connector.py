@@ -2,11 +2,17 @@
 
 import asyncio
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
+from tempfile import NamedTemporaryFile
+from types import SimpleNamespace
 from weakref import WeakSet
 
+import numpy as np
 import pytest
+from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
+from paceline.prefix_cache.blocks import HEADER_BYTES, PIECE_BYTES
 from paceline.prefix_cache.memory import MemoryTier
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rpc.trust import OPEN
@@ -16,11 +22,12 @@ from paceline.types.messages import ResyncReason
 from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
-from paceline.verifier.delegating.kv_connector import LOAD_BYTES
 from paceline.verifier.delegating.result_loop import ResultLoop
+from paceline.verifier.delegating.tiers.reuse import Reuse
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
+from tests.unit.prefix_cache.test_cache_tiers import DictStore
 from tests.unit.verifier.round_engine_kit import ScriptedRoundEngine, in_thread
 from tests.unit.verifier.verifier_kit import Words, opening, task
 from tests.waiting import PATIENCE_S, bounded, until
@@ -28,10 +35,17 @@ from tests.waiting import PATIENCE_S, bounded, until
 PROMPT = (1, 2, 3, 4, 5, 6, 7, 1, 2, 3, 4)  # five blocks and one token
 
 
+PLAIN = BlockLayout((LayerGroup(2, 64),), alignment=2)
+WINDOWED = BlockLayout((LayerGroup(2, 64), LayerGroup(1, 64, reach=3)), alignment=2, lookahead=2)
+RECURRENT = BlockLayout((LayerGroup(2, 64), LayerGroup(2, 2 * PIECE_BYTES + 1, reach=1)), alignment=2, lookahead=1)
+ONLY_WINDOWS = BlockLayout((LayerGroup(2, 64, reach=3),), alignment=2)
+
+
 @dataclass
 class Engine(ScriptedRoundEngine):
-    """A round engine and its block cache. A block's bytes are the tokens up to its end."""
+    """A round engine and its block cache. A block's bytes repeat the group and the tokens that it depends on."""
 
+    layout: BlockLayout = PLAIN
     blocks: dict = field(default_factory=dict)
     transfers: list = field(default_factory=list)  # blocks in each
     loaded: list = field(default_factory=list)
@@ -39,10 +53,7 @@ class Engine(ScriptedRoundEngine):
     max_writes: int = 100
     num_held: int = 0
     breaks: bool = False  # in the next step that runs a request
-    unsupported = ""
-    block_tokens = 2
-    block_bytes = LOAD_BYTES // 2
-    layout_digest = bytes(32)
+    staging = None
 
     def cost_curve(self):
         return ((1, PATIENCE_S),)
@@ -50,7 +61,10 @@ class Engine(ScriptedRoundEngine):
     def step(self, wait):
         running = list(self.requests.runnable)
         for request in running:
-            self.blocks |= {name: b"garbage" if self.breaks else name for name in names(request.tokens)}
+            end = (len(request.tokens) - max(1, self.layout.lookahead)) // 2 * 2
+            prefix = Prefix(self, request.tokens)
+            for block in (*self.layout.full_blocks(0, end), *self.layout.checkpoint(end)):
+                self.blocks[prefix.name(block)] = b"garbage" if self.breaks else prefix.name(block)
         self.broken = self.breaks and bool(running)
         return super().step()
 
@@ -58,66 +72,93 @@ class Engine(ScriptedRoundEngine):
         self.prefixes.add(prefix := Prefix(self, list(tokens)))
         return prefix
 
+    def wait_for_copy(self):
+        if len(self.transfers) > self.max_writes:
+            raise RuntimeError("out of memory")
+
+    def checkpoint_requests(self):
+        pass
+
 
 def names(tokens):
-    return [bytes(tokens[:end]) for end in range(2, len(tokens) + 1, 2)]
+    return [bytes([0, *tokens[:end]]) for end in range(2, len(tokens) + 1, 2)]
 
 
 @dataclass(eq=False)
 class Prefix:
     engine: Engine
     tokens: list
-    start: int = 0
+    loading: list = None
     written: list = field(default_factory=list)
+
+    def name(self, block):
+        return bytes([block.group, *self.tokens[: block.end + self.engine.layout.lookahead]])
+
+    def has(self, blocks):
+        return all(self.name(block) in self.engine.blocks for block in blocks)
+
+    def staged(self, blocks):
+        rest = self.engine.staging
+        for block in blocks:
+            part, rest = np.split(rest, [self.engine.layout.groups[block.group].block_bytes])
+            yield block, part
 
     def extend(self, tokens):
         self.tokens += tokens
 
-    def count_resident(self):
-        return sum(name in self.engine.blocks for name in names(self.tokens))
+    def count_resident(self, limit):
+        return max(end for end in range(0, limit + 1, 2) if self.has(self.engine.layout.full_blocks(0, end)))
 
-    def read(self, indices):
-        self.engine.transfers.append(len(indices))
-        wanted = [names(self.tokens)[index] for index in indices]
-        return [[memoryview(self.engine.blocks[name])] for name in wanted if name in self.engine.blocks]
+    def count_resumable(self, limit):
+        ends = range(0, self.count_resident(limit) + 1, 2)
+        return max(end for end in ends if self.has(self.engine.layout.checkpoint(end)))
 
-    def begin_load(self, start, end):
-        self.start = start
+    def count_in_use(self, limit):
+        return 0
+
+    def read(self, blocks):
+        self.engine.transfers.append(len(blocks))
+        present = list(takewhile(lambda block: self.has([block]), blocks))
+        for block, part in self.staged(present):
+            part[:] = repeated(self.engine.blocks[self.name(block)], len(part))
+        return len(present)
+
+    def begin_load(self, blocks):
+        self.loading, self.written = blocks, []
         self.engine.num_held += 1
         return True
 
-    def write(self, payloads):
-        if len(self.engine.transfers) == self.engine.max_writes:
-            raise RuntimeError("out of memory")
-        self.engine.transfers.append(len(payloads))
-        self.written += map(bytes, payloads)
+    def write(self, count):
+        self.engine.transfers.append(count)
+        for block, part in self.staged(self.loading[len(self.written) :][:count]):
+            is_right = np.array_equal(part, repeated(self.name(block), len(part)))
+            self.written.append(self.name(block) if is_right else b"wrong")
 
-    def finish_load(self):
-        self.engine.num_held -= 1
-        self.engine.loaded += self.written
-        self.engine.blocks |= zip(names(self.tokens)[self.start :], self.written, strict=False)
+    def finish_load(self, num_written):
+        if self.loading is not None:
+            self.engine.num_held -= 1
+            self.engine.loaded += self.written[:num_written]
+            self.engine.blocks |= {name: name for name in self.written[:num_written]}
+            self.loading = None
 
 
-@dataclass
-class Store:
-    records: dict = field(default_factory=dict)
-    refuses: bool = False
-    responding: asyncio.Event = field(default_factory=asyncio.Event)
+def repeated(name, size):
+    return np.frombuffer(name * (size // len(name) + 1), np.uint8)[:size]
 
-    def __post_init__(self):
+
+class Store(DictStore):
+    def __init__(self, *, refuses=False):
+        super().__init__()
+        self.refuses = refuses
+        self.responding = asyncio.Event()
         self.responding.set()
-
-    async def match_prefix(self, keys):
-        return sum(key in self.records for key in keys)
 
     async def fetch(self, keys):
         await self.responding.wait()
-        return [self.records.get(key) for key in keys]
+        return await super().fetch(keys)
 
     async def put(self, key, record, parent):
-        if not self.refuses:
-            self.records[key] = b"".join(record)
-        return not self.refuses
+        return not self.refuses and await super().put(key, record, parent)
 
 
 class Rig:
@@ -131,6 +172,7 @@ class Rig:
             self.verifier, remote, self.thread, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
         )
         self.connector = self.executor.runners[-1]
+        self.connector.saver.reuse = Reuse(2, allowance_tokens=0)
         self.loop = ResultLoop(
             self.executor, remote, deliver=self._deliver, observe=None, clock=time.monotonic, timeout_s=PATIENCE_S
         )
@@ -153,6 +195,10 @@ class Rig:
         assert result.fence.session_id == source.session_id
         return result
 
+    async def finish(self, session_id, tokens):
+        """Serve a request of one token, which closes it."""
+        await self.prefill(opening(session_id, tokens, max_tokens=1))
+
     def _wake(self):
         self.loop.wake()
 
@@ -161,10 +207,19 @@ class Rig:
             self.results.put_nowait(result)
 
 
+@contextmanager
+def remote_engine(engine):
+    with NamedTemporaryFile() as file:
+        engine.staging = np.asarray(np.memmap(file.name, np.uint8, "w+", shape=(STAGING_BYTES,)))
+        engine.layout = replace(engine.layout, staging_path=file.name)
+        with in_thread(engine, engine) as remote:
+            yield remote
+
+
 @asynccontextmanager
 async def running(store, engine=None, write=WritePolicy.THROUGH):
     engine = engine or Engine()
-    with in_thread(engine, engine) as remote:
+    with remote_engine(engine) as remote:
         rig = Rig(store, engine, remote, write)
         tasks = [asyncio.create_task(runner.run()) for runner in (rig.connector, rig.loop)]
         try:
@@ -183,7 +238,7 @@ async def store():
     async with running(store) as first:
         await first.prefill(opening("first", PROMPT))
         await until(lambda: len(store.records) == 5)
-    assert first.engine.transfers == [1] * 5
+    assert first.engine.transfers == [5]
     return store
 
 
@@ -202,7 +257,7 @@ async def test_only_the_loading_session_waits_for_a_slow_store_and_it_resumes_at
         await rig.prefill(opening("other", (7, 7)))
         store.responding.set()
         assert (await rig.next_result()).fence.session_id == "loading"
-        assert (rig.engine.loaded, max(rig.engine.transfers)) == (names(PROMPT), 2)
+        assert rig.engine.loaded == names(PROMPT)
 
 
 async def test_a_salted_session_stores_blocks_of_its_own(store):
@@ -211,10 +266,14 @@ async def test_a_salted_session_stores_blocks_of_its_own(store):
         await until(lambda: len(store.records) == 10)
 
 
-async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session(store):
-    async with running(store, Engine(max_writes=1)) as rig:
-        await rig.prefill(opening("s1", PROMPT))
-        assert (rig.engine.loaded, rig.engine.num_held) == (names(PROMPT)[:2], 0)
+async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session():
+    store, layout, prompt = Store(), BlockLayout((LayerGroup(2, STAGING_BYTES // 2),), 2), PROMPT[:7]
+    async with running(store, Engine(layout=layout)) as first:
+        await first.prefill(opening("s1", prompt))
+        await until(lambda: len(store.records) == 3)
+    async with running(store, Engine(layout=layout, max_writes=1)) as rig:
+        await rig.prefill(opening("s1", prompt))
+        assert (rig.engine.loaded, rig.engine.num_held) == (names(prompt)[:2], 0)
 
 
 async def test_a_load_that_a_new_lease_replaces_frees_its_pages(store):
@@ -237,22 +296,96 @@ async def test_the_pages_of_a_failed_step_are_never_stored():
 
 
 async def test_blocks_are_not_copied_again_for_a_store_that_has_them_or_refuses_them():
-    for store, transfers in ((Store(), [1] * 5), (Store(refuses=True), [1])):
+    for store in (Store(), Store(refuses=True)):
         async with running(store, write=WritePolicy.SELECTIVE) as rig:
             await rig.prefill(opening("s1", PROMPT))
             await rig.connector.flush(PATIENCE_S)
             await rig.connector.flush(PATIENCE_S)
-        assert rig.engine.transfers == transfers
+        assert rig.engine.transfers == [5]
+
+
+async def test_a_verifier_does_not_copy_what_another_has_stored(store):
+    async with running(store, Engine(blocks={name: name for name in names(PROMPT)})) as rig:
+        await rig.prefill(opening("s1", PROMPT))
+        await rig.connector.flush(PATIENCE_S)
+    assert rig.engine.transfers == []
+
+
+async def test_a_hot_prefix_returns_to_a_store_that_lost_it():
+    store = Store()
+    async with running(store, write=WritePolicy.SELECTIVE) as rig:
+        await rig.finish("s0", PROMPT)
+        for use in ("s1", "s2"):
+            store.records.clear()
+            await rig.finish(use, PROMPT)
+            await until(lambda: len(store.records) == 5)
+
+
+async def test_without_an_allowance_a_prompt_is_stored_on_its_second_use_even_if_the_engine_has_lost_it():
+    store = Store()
+    async with running(store, write=WritePolicy.SELECTIVE) as rig:
+        await rig.finish("first", PROMPT)
+        await until(lambda: rig.connector.saver.recent and rig.connector.saver.recent[0].end)
+        assert rig.engine.transfers == []
+        rig.engine.blocks.clear()
+        await rig.finish("second", PROMPT)
+        await until(lambda: len(store.records) == 5)
+
+
+@pytest.mark.parametrize(("reused_of_five", "stays_allowed"), [(0, False), (1, False), (2, True)])
+def test_first_uses_are_stored_while_a_quarter_of_them_get_a_second(reused_of_five, stays_allowed):
+    """All prompts share a first token, which earns only once."""
+    reuse, is_stored = Reuse(alignment=1, allowance_tokens=100), []
+    for number in range(200):
+        chain = SimpleNamespace(end=11, hash_at=lambda end, number=number: (number * (end > 1), end))
+        is_stored.append(reuse.record_new(chain, reuse.record_use(chain)))
+        if number % 5 < reused_of_five:
+            assert reuse.record_use(chain) == chain.end
+    assert all(is_stored[:10])
+    assert all(is_stored[-10:]) == stays_allowed
+    assert any(is_stored[-10:]) == bool(reused_of_five)
+
+
+async def test_a_load_waits_until_its_prompt_fits(store):
+    async with running(store) as rig:
+        rig.verifier.info = replace(rig.verifier.info, kv_tokens=len(PROMPT) + 3)
+        rig.verifier.open(first := opening("first", (7,) * 4), 0.0)
+        rig.executor.on_open(first)
+        await until(lambda: rig.connector._room._admitted)
+        rig.open(opening("second", PROMPT))
+        await until(lambda: rig.verifier.num_waiting_rounds == 1)
+        assert rig.engine.loaded == []
+        rig.verifier.submit("r1", task(first), 0.0)
+        rig.loop.wake()
+        assert [(await rig.next_result()).fence.session_id for _ in range(2)] == ["first", "second"]
+        assert rig.engine.loaded == names(PROMPT)
+
+
+@pytest.mark.parametrize("layout", [WINDOWED, RECURRENT, ONLY_WINDOWS], ids=["windows", "states", "only_windows"])
+@pytest.mark.parametrize(("num_shared", "position"), [(22, 18), (17, 10), (9, 0)])
+async def test_a_session_resumes_from_the_last_whole_checkpoint_that_it_shares(layout, num_shared, position):
+    text, store = [1, 2, 3, 4, 5, 6, 7] * 4, Store()
+    for length in (12, 20):
+        async with running(store, Engine(layout=layout)) as first:
+            await first.prefill(opening("s1", text[:length]))
+            await first.connector.flush(PATIENCE_S)
+    prompt = [*text[:num_shared], *[1] * 30]
+    async with running(store, engine := Engine(layout=layout)) as rig:
+        await rig.prefill(opening("s1", prompt))
+    loaded = Prefix(Engine(layout=layout, blocks=dict.fromkeys(engine.loaded)), prompt)
+    assert (loaded.count_resumable(40), b"wrong" in engine.loaded) == (position, False)
+    assert max(map(len, store.records.values())) <= HEADER_BYTES + PIECE_BYTES
 
 
 def test_the_engine_extends_a_prefix_across_both_sockets_and_forgets_it_with_the_verifier():
     engine = Engine(blocks={name: name for name in names(PROMPT)})
-    with in_thread(engine, engine) as remote:
+    with remote_engine(engine) as remote:
         prefix = remote.block_cache.new_prefix("", PROMPT[:4])
-        assert prefix.count_resident() == 2
+        assert prefix.look_up(4) == (4, 4, 0)
         prefix.extend(PROMPT[4:8])
-        assert [bytes(part) for [part] in prefix.read([1, 3])] == names(PROMPT)[1:4:2]
-        assert prefix.count_resident() == 4
+        assert prefix.read([Block(0, 4), Block(0, 8)]) == 2
+        assert bytes(remote.block_cache.staging[64:73]) == names(PROMPT)[3]
+        assert prefix.look_up(8) == (8, 8, 0)
         del prefix
-        assert remote.block_cache.new_prefix("", PROMPT[:2]).count_resident() == 1
+        assert remote.block_cache.new_prefix("", PROMPT[:2]).look_up(2) == (2, 2, 0)
         assert [item.tokens for item in engine.prefixes] == [list(PROMPT[:2])]

@@ -68,11 +68,11 @@ def test_a_frame_may_exceed_the_sockets_buffer_and_a_cut_one_is_an_error():
 
     def send():
         with theirs:
-            Channel(theirs).send_bytes(memoryview(data)[:7], memoryview(data)[7:])
+            Channel(theirs).send(data)
             theirs.sendall(encode_frame("a message")[:-1])
 
     threading.Thread(target=send).start()
     with ours:
-        assert Channel(ours).receive_bytes() == data
+        assert Channel(ours).receive(bytes) == data
         with pytest.raises(ConnectionError):
             Channel(ours).receive(str)

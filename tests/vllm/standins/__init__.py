@@ -24,6 +24,21 @@ def install():
     torch.ops._C.prepack_moe_weight = lambda weight, output, isa: output.copy_(weight)
     torch.ops._C.cpu_fused_moe = experts.apply
     torch.ops._C.static_scaled_fp8_quant = lambda output, values, scale, group_shape: output.copy_(values / scale)
+    _keep_prefix_caching()
+
+
+def _keep_prefix_caching():
+    """The CPU platform turns it off for MLA, although its backend can prefill after a context, as a GPU's does."""
+    from vllm.platforms.cpu import CpuPlatform
+
+    update = CpuPlatform.check_and_update_config
+
+    def check_and_update_config(config):
+        is_enabled = config.cache_config.enable_prefix_caching
+        update(config)
+        config.cache_config.enable_prefix_caching = is_enabled
+
+    CpuPlatform.check_and_update_config = staticmethod(check_and_update_config)
 
 
 def _on_worker_start(memory_nodes):

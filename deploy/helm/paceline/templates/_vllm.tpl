@@ -27,8 +27,9 @@
 {{ divf (dig "cache" "memory_bytes" 1073741824 .values.config) 1073741824 | ceil | add 2 (mul 4 .devices) }}
 {{- end }}
 
+{{/* That, 1 GiB for the buffers of the cache tiers, and 8 GiB per GPU for context features. */}}
 {{- define "paceline.vllm.advisedGib" -}}
-{{ include "paceline.vllm.minGib" . | add (mul 8 .devices) }}
+{{ include "paceline.vllm.minGib" . | add 1 (mul 8 .devices) }}
 {{- end }}
 
 {{/* Replaces the default memory, in which vLLM cannot start. */}}

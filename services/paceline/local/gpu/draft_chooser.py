@@ -53,16 +53,8 @@ class VllmDraftChooser:
             return own
         if not self._drafts.is_memory_known:
             return lookups_only(self._spec, "it is not known whether the GPU has room for a draft model")
-        return self._fastest(heads=heads and not self._rules_out_published_heads(), draft_models=draft_models)
-
-    def _rules_out_published_heads(self) -> bool:
-        """The user has settings for a draft model, or for the cache tiers that a verifier with a head lacks."""
-        configs = Configurations(self._spec)
-        return (
-            configs.overrides("draft", "engine.device")
-            or configs.overrides("cache", "redis", "folder")
-            or configs.overrides("verifier", "cache.redis", "cache.folder", "cache.memory_bytes")
-        )
+        wants_draft_model = Configurations(self._spec).overrides("draft", "engine.device")
+        return self._fastest(heads=heads and not wants_draft_model, draft_models=draft_models)
 
     def _fastest(self, *, heads: bool, draft_models: bool) -> DraftChoice:
         configs = Configurations(replace(self._spec, draft_model=resolver.DEMO))  # all get the same settings

@@ -9,8 +9,8 @@ from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.messages import StepReport
-from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.process.client import RemoteEngine
+from paceline.verifier.delegating.tiers.connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
@@ -33,7 +33,7 @@ class DelegatingExecutor(Executor):
         wake: Callable[[], None],
     ) -> None:
         kv_connector = None
-        if tiers is not None and engine.block_cache is not None and not engine.block_cache.unsupported:
+        if tiers is not None and engine.block_cache is not None and not engine.block_cache.layout.unsupported:
             kv_connector = DelegatingKvConnector(
                 verifier, engine.info, engine.block_cache, thread, tiers, cost_curve=engine.cost_curve(), wake=wake
             )
@@ -43,13 +43,13 @@ class DelegatingExecutor(Executor):
     def take_update(self, now: float) -> BatchUpdate | None:
         update = self.verifier.take_update(now)
         if update is not None and self._kv_connector is not None:
-            self._kv_connector.on_update(update)
+            self._kv_connector.saver.on_update(update)
         return update
 
     def complete(self, result: BatchResult | None, now: float) -> tuple[StepOutput, StepReport]:
         completed = self.verifier.complete(result, now)
         if result is not None and self._kv_connector is not None:
-            self._kv_connector.on_step(result)
+            self._kv_connector.saver.on_step(result)
         self.wake()
         return completed
 

@@ -7,7 +7,8 @@ for the session's next one.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -15,7 +16,7 @@ from paceline.engine.interface import EngineInfo, Scores, SliceResult
 from paceline.engine.round_engine import NO_SCORES, BatchResult, BatchUpdate, Grant, NewRequest, StepFeatures
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain, TreeRow
 from paceline.text.output_processor import Detokenizer
-from paceline.types.messages import Resync, StepReport, Verdict, VerifyResult, VerifyTask
+from paceline.types.messages import Resync, SessionOpen, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.delegating.outputs import RequestOutput, judge, outputs_of
 from paceline.verifier.feeds import FeatureRange
@@ -52,6 +53,7 @@ class DelegatingVerifier(Verifier):
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
         self._pending: set[VerifierSession] = set()  # sessions with a round
         self._loading_kv: set[str] = set()  # ids of sessions whose rounds are kept out of ``_pending``
+        self._num_without_room = 0  # of those
         self._requests: dict[VerifierSession, _Request] = {}
         self._by_id: dict[int, _Request] = {}
         self._next_request_id = count()
@@ -74,7 +76,7 @@ class DelegatingVerifier(Verifier):
 
     @property
     def num_waiting_rounds(self) -> int:
-        return max(0, len(self._pending) - len(self._last_result.request_ids))
+        return max(0, len(self._pending) - len(self._last_result.request_ids)) + self._num_without_room
 
     @property
     def has_answerable_rounds(self) -> bool:
@@ -91,9 +93,25 @@ class DelegatingVerifier(Verifier):
         if session is not None and session.round is not None:
             self._on_round(session)
 
+    @contextmanager
+    def waiting_for_room(self) -> Iterator[None]:
+        """Count a session whose load waits for KV space like one that the engine has blocked."""
+        self._num_without_room += 1
+        try:
+            yield
+        finally:
+            self._num_without_room -= 1
+
+    def awaits_output(self, opening: SessionOpen) -> bool:
+        """Whether the session is still open, and has committed nothing since."""
+        session = self._table.get(opening.session_id)
+        if session is None or session.ledger.opening.lease_epoch != opening.lease_epoch:
+            return False
+        return len(session.ledger.tokens) == len(opening.tokens)
+
     def take_update(self, now: float) -> BatchUpdate | None:
         """Return what the engine has not been told yet. A new request's tokens grow with later commits."""
-        if self._may_preempt and self._pending:
+        if self._may_preempt and (self._pending or self._num_without_room):
             self._preempt_longest_idle(now)
         if not (self._closed or self._new_credit or self._new_trees):
             return None
@@ -214,7 +232,7 @@ class DelegatingVerifier(Verifier):
 
     def _receive(self, result: BatchResult) -> None:
         self._last_result = result
-        self._may_preempt = result.num_blocked > 0
+        self._may_preempt = result.num_blocked + self._num_without_room > 0
         self._curve.observe(result.num_decode_rows, result.duration_s)
         for request_id, output in outputs_of(result):
             request = self._by_id.get(request_id)
@@ -315,7 +333,7 @@ class DelegatingVerifier(Verifier):
             sessions=num_rounds,
             tokens=num_rows,
             duration_us=to_us(result.duration_s),
-            waiting=totals.num_blocked,
+            waiting=totals.num_blocked + self._num_without_room,
             preemptions=totals.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=totals.num_recomputed_tokens,
             ended_us=to_us(self._step_ended_s),

@@ -7,48 +7,56 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 
-from paceline.engine.kv_cache.block_cache import BlockCache, CachedPrefix
-from paceline.verifier.delegating.process.channel import BlockLayout, Channel, Sockets
+import numpy as np
+
+from paceline.engine.kv_cache.block_cache import Block, BlockCache, BlockLayout, CachedPrefix
+from paceline.verifier.delegating.process.channel import Channel, Sockets
 
 T = TypeVar("T")
-Method = Literal["count_resident", "read", "begin_load", "write", "finish_load"]
+Method = Literal["look_up", "checkpoints", "read", "begin_load", "write", "finish_load", "checkpoint_requests"]
 
 
 class _Call(NamedTuple):
-    """A frame follows for each block that it writes."""
-
     method: Method
-    numbers: Sequence[int]  # the arguments; for a write, the number of blocks
-    prefix_id: int
-    cache_scope: str
-    start: int  # the position of ``tokens``, which the engine may lack
-    tokens: Sequence[int]
-    dropped: Sequence[int]  # ids of prefixes that will not be used again
+    numbers: Sequence[int] = ()
+    blocks: Sequence[Block] = ()
+    prefix_id: int = 0
+    cache_scope: str = ""
+    start: int = 0  # the position of ``tokens``, which the engine may lack
+    tokens: Sequence[int] = ()
+    dropped: Sequence[int] = ()  # ids of prefixes that will not be used again
 
 
 class _Reply(NamedTuple):
-    """A frame follows for each block that was read."""
-
-    value: int = 0  # the result; for a read, the number of blocks
+    values: Sequence[int] = ()
     error: str = ""
 
 
+class Residence(NamedTuple):
+    """The three counts of a ``CachedPrefix``."""
+
+    num_resident: int
+    num_resumable: int
+    num_in_use: int
+
+
 class RemoteBlockCache:
-    """Implements ``BlockCache``. Only ``new_prefix`` and ``extend`` never block. Any thread may use it."""
+    """Only ``new_prefix`` and ``extend`` never block. Any thread may use it, but only one may copy."""
 
     def __init__(self, layout: BlockLayout, sockets: Sockets) -> None:
-        self.unsupported = layout.unsupported
-        self.block_tokens = layout.block_tokens
-        self.block_bytes = layout.block_bytes
-        self.layout_digest = layout.layout_digest
+        self.layout = layout
         self._lookups = Channel(sockets.lookups), threading.Lock()
         self._copies = Channel(sockets.copies), threading.Lock()
         self._prefix_ids = count()
         self._dropped: deque[int] = deque()
+
+    @cached_property
+    def staging(self) -> np.ndarray[Any, Any]:
+        return np.asarray(np.memmap(self.layout.staging_path, np.uint8, "r+"))
 
     def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> RemotePrefix:
         prefix_id = next(self._prefix_ids)
@@ -56,26 +64,25 @@ class RemoteBlockCache:
         weakref.finalize(prefix, self._dropped.append, prefix_id)
         return prefix
 
-    def call(self, call: _Call, blocks: Sequence[memoryview]) -> tuple[int, list[memoryview]]:
-        """Return the method's result, and any blocks that it read."""
-        channel, lock = self._lookups if call.method == "count_resident" else self._copies
+    def checkpoint_requests(self) -> None:
+        self.call(_Call("checkpoint_requests"))
+
+    def call(self, call: _Call) -> Sequence[int]:
+        channel, lock = self._lookups if call.method == "look_up" else self._copies
         dropped = []
         with suppress(IndexError):
             while True:
                 dropped.append(self._dropped.popleft())
         with lock:
             channel.send(call._replace(dropped=dropped))
-            for block in blocks:
-                channel.send_bytes(block)
             reply = channel.receive(_Reply)
-            read = [channel.receive_bytes() for _ in range(reply.value if call.method == "read" else 0)]
         if reply.error:
             raise RuntimeError(f"the engine's {call.method} failed with {reply.error}")
-        return reply.value, read
+        return reply.values
 
 
 class RemotePrefix:
-    """Implements ``CachedPrefix``. New tokens travel with the next call."""
+    """Like ``CachedPrefix``, but it waits for its copies. New tokens travel with the next call."""
 
     def __init__(self, cache: RemoteBlockCache, prefix_id: int, cache_scope: str, tokens: Sequence[int]) -> None:
         self._cache = cache
@@ -83,33 +90,39 @@ class RemotePrefix:
         self._cache_scope = cache_scope
         self._tokens = list(tokens)
         self._num_sent = 0
+        self._num_written = 0  # blocks of the current load
 
     def extend(self, tokens: Sequence[int]) -> None:
         self._tokens += tokens
 
-    def count_resident(self) -> int:
-        return self._call("count_resident")[0]
+    def look_up(self, limit: int) -> Residence:
+        """It does not wait for a step."""
+        return Residence(*self._call("look_up", [limit]))
 
-    def read(self, indices: Sequence[int]) -> list[Sequence[memoryview]]:
-        return [[block] for block in self._call("read", list(indices))[1]]
+    def checkpoints(self, limits: Sequence[int]) -> Sequence[int]:
+        """Return ``count_resumable`` for each limit, once the engine has applied the updates that were sent."""
+        return self._call("checkpoints", limits)
 
-    def begin_load(self, start: int, end: int) -> bool:
-        return bool(self._call("begin_load", [start, end])[0])
+    def read(self, blocks: Sequence[Block]) -> int:
+        return self._call("read", blocks=blocks)[0]
 
-    def write(self, payloads: Sequence[memoryview]) -> None:
-        self._call("write", [len(payloads)], payloads)
+    def begin_load(self, blocks: Sequence[Block]) -> bool:
+        self._num_written = 0
+        return bool(self._call("begin_load", blocks=blocks)[0])
+
+    def write(self, num_blocks: int) -> None:
+        self._call("write", [num_blocks])
+        self._num_written += num_blocks
 
     def finish_load(self) -> None:
-        self._call("finish_load")
+        self._call("finish_load", [self._num_written])
 
-    def _call(
-        self, method: Method, numbers: Sequence[int] = (), blocks: Sequence[memoryview] = ()
-    ) -> tuple[int, list[memoryview]]:
+    def _call(self, method: Method, numbers: Sequence[int] = (), blocks: Sequence[Block] = ()) -> Sequence[int]:
         start = self._num_sent
         tokens = self._tokens[start:]
-        answer = self._cache.call(_Call(method, numbers, self._prefix_id, self._cache_scope, start, tokens, ()), blocks)
+        values = self._cache.call(_Call(method, numbers, blocks, self._prefix_id, self._cache_scope, start, tokens))
         self._num_sent = start + len(tokens)
-        return answer
+        return values
 
 
 class BetweenSteps(Protocol):
@@ -133,42 +146,44 @@ class BlockCacheServer:
     def _serve(self, channel: Channel) -> None:
         with suppress(OSError):  # the verifier has ended
             while True:
-                self._answer(channel)
+                channel.send(self._answer(channel.receive(_Call)))
 
-    def _answer(self, channel: Channel) -> None:
-        call = channel.receive(_Call)
-        written = [channel.receive_bytes() for _ in range(call.numbers[0] if call.method == "write" else 0)]
-        read: list[Sequence[memoryview]] = []
-        try:
-            prefix = self._prefix(call)
-            reply = _Reply(self._run(call, prefix, written, read))
-        except Exception as error:  # noqa: BLE001  # the verifier computes the blocks instead
-            reply = _Reply(error=repr(error))
-        channel.send(reply)
-        for parts in read:
-            channel.send_bytes(*parts)
-
-    def _run(
-        self, call: _Call, prefix: CachedPrefix, written: list[memoryview], read: list[Sequence[memoryview]]
-    ) -> int:
-        match call.method:
-            case "count_resident":
-                return prefix.count_resident()
-            case "read":
-                read += self._between_steps(partial(prefix.read, call.numbers))
-                return len(read)
-            case "begin_load":
-                return int(self._between_steps(partial(prefix.begin_load, *call.numbers)))
-            case "write":
-                self._between_steps(partial(prefix.write, written))
-            case "finish_load":
-                self._between_steps(prefix.finish_load)
-        return 0
-
-    def _prefix(self, call: _Call) -> CachedPrefix:
+    def _answer(self, call: _Call) -> _Reply:
         with self._lock:
             for prefix_id in call.dropped:
                 self._prefixes.pop(prefix_id, None)
+        try:
+            if call.method == "checkpoint_requests":
+                self._between_steps(self._cache.checkpoint_requests)
+                return _Reply()
+            return _Reply(self._run(call, self._prefix(call)))
+        except Exception as error:  # noqa: BLE001  # the verifier computes the blocks instead
+            return _Reply(error=repr(error))
+
+    def _run(self, call: _Call, prefix: CachedPrefix) -> Sequence[int]:
+        match call.method:
+            case "look_up":
+                num_resident = prefix.count_resident(*call.numbers)
+                has_checkpoints = self._cache.layout.has_checkpoints
+                num_resumable = prefix.count_resumable(num_resident) if has_checkpoints else num_resident
+                return num_resident, num_resumable, prefix.count_in_use(num_resident)
+            case "checkpoints":
+                return self._between_steps(lambda: list(map(prefix.count_resumable, call.numbers)))
+            case "read":
+                num_read = self._between_steps(partial(prefix.read, call.blocks))
+                self._cache.wait_for_copy()
+                return [num_read]
+            case "begin_load":
+                return [int(self._between_steps(partial(prefix.begin_load, call.blocks)))]
+            case "write":
+                self._between_steps(partial(prefix.write, *call.numbers))
+                self._cache.wait_for_copy()
+            case "finish_load":
+                self._between_steps(partial(prefix.finish_load, *call.numbers))
+        return ()
+
+    def _prefix(self, call: _Call) -> CachedPrefix:
+        with self._lock:
             if call.prefix_id in self._prefixes:
                 prefix, length = self._prefixes[call.prefix_id]
                 if new_tokens := call.tokens[length - call.start :]:

@@ -1,4 +1,4 @@
-"""The socket pairs between a verifier and its engine. A frame is a length and then MessagePack or raw bytes."""
+"""The socket pairs between a verifier and its engine. A frame is a length and then MessagePack."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from struct import Struct
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-import numpy as np
 
 from paceline.engine.interface import EngineInfo
+from paceline.engine.kv_cache.block_cache import BlockLayout
 from paceline.engine.round_engine import BatchResult
 
 T = TypeVar("T")
@@ -34,16 +34,6 @@ class Sockets(NamedTuple):
     def close(self) -> None:
         for end in self:
             end.close()
-
-
-@dataclass(frozen=True, slots=True)
-class BlockLayout:
-    """The attributes of a ``BlockCache``."""
-
-    unsupported: str
-    block_tokens: int
-    block_bytes: int
-    layout_digest: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,20 +89,11 @@ class Channel:
         self._socket.sendall(encode_frame(message))
 
     def receive(self, kind: type[T]) -> T:
-        return decode(self.receive_bytes(), kind)
-
-    def send_bytes(self, *parts: memoryview) -> None:
-        """Send one frame without copying its parts, which would hold the GIL."""
-        self._socket.sendall(HEADER.pack(sum(part.nbytes for part in parts)))
-        for part in parts:
-            self._socket.sendall(part)
-
-    def receive_bytes(self) -> memoryview:
         [size] = HEADER.unpack(self._read(HEADER.size))
-        return self._read(size)
+        return decode(self._read(size), kind)
 
     def _read(self, size: int) -> memoryview:
-        data = np.empty(size, np.uint8).data
+        data = memoryview(bytearray(size))
         num_read = 0
         while num_read < size:
             count = self._socket.recv_into(data[num_read:], 0, socket.MSG_WAITALL)

@@ -16,7 +16,6 @@ from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import BatchResult, BatchUpdate, RoundEngine
 from paceline.verifier.delegating.process.block_cache import BlockCacheServer
 from paceline.verifier.delegating.process.channel import (
-    BlockLayout,
     Channel,
     EngineDescription,
     Loading,
@@ -43,10 +42,9 @@ class EngineServer:
     def run(self, tokenizer_files: dict[str, bytes]) -> None:
         """Announce the engine, and serve until the verifier ends. Raises EngineFailed."""
         engine, cache = self._engine, self._block_cache
-        blocks = None
         if cache is not None:
-            blocks = BlockLayout(cache.unsupported, cache.block_tokens, cache.block_bytes, cache.layout_digest)
             BlockCacheServer(cache, self._between_steps).start(self._sockets)
+        blocks = None if cache is None else cache.layout
         description = EngineDescription(
             engine.info, engine.max_draft_tokens, engine.cost_curve(), tokenizer_files, blocks
         )
@@ -73,15 +71,15 @@ class EngineServer:
                 self._steps.send(SentResult(result, now))
 
     def _wait_for_work(self, timeout_s: float) -> None:
-        """Apply all updates, and run one job, so that a step follows each copy."""
+        """Apply all updates, and then run a job, which may expect the requests that they close to be freed."""
         readable, _, _ = select.select([self._sockets.steps, self._job_signal], [], [], max(0.0, timeout_s))
-        if self._job_signal in readable:
-            self._job_signal.recv(1)
-            self._jobs.popleft()()
         if readable:
             for _ in range(MAX_UPDATES):
                 if not self._apply_update(0.0):
                     break
+        if self._job_signal in readable:
+            self._job_signal.recv(1)
+            self._jobs.popleft()()
 
     def _wait_for_trees(self, duration_s: float) -> None:
         deadline_s = time.monotonic() + duration_s

@@ -1,0 +1,168 @@
+"""Decides which of an engine's blocks are copied to the cache tiers, and when.
+
+A request is saved when its prefill ends and when it is closed. Only a policy that needs every block saves in between.
+Saves lag behind the steps, and skip blocks that were evicted in the meantime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from paceline.engine.kv_cache.block_cache import STAGING_BYTES, BlockLayout
+from paceline.engine.round_engine import BatchResult, BatchUpdate, NewRequest
+from paceline.prefix_cache.tiers import TieredCache, WritePolicy
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.verifier.delegating.tiers.chain import Chain, KeyedBlock, keys_of
+from paceline.verifier.delegating.tiers.copies import Copies, batches
+from paceline.verifier.delegating.tiers.reuse import Reuse
+from paceline.verifier.kv_connector import MAX_RECENT_PROMPTS
+
+log = logging.getLogger(__name__)
+
+MAX_QUEUED_SAVES = 1024  # requests; further ones are not saved
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    chain: Chain
+    num_given: int  # tokens, when the engine was given it
+    num_cached: int = 0  # tokens that were prefix cache hits
+    saved_end: int = 0
+
+
+class Saver:
+    """``outlasts_engine`` is whether the memory tier holds more tokens than the engine."""
+
+    def __init__(
+        self,
+        layout: BlockLayout,
+        tiers: TieredCache,
+        copies: Copies,
+        new_chain: Callable[[NewRequest], Chain],
+        *,
+        outlasts_engine: bool,
+    ) -> None:
+        self.recent: deque[Chain] = deque(maxlen=MAX_RECENT_PROMPTS)  # of closed requests, newest first
+        self.reuse = Reuse(layout.alignment)
+        self._layout = layout
+        self._tiers = tiers
+        self._copies = copies
+        self._new_chain = new_chain
+        self._copies_all = tiers.write_policy is not WritePolicy.SELECTIVE or outlasts_engine
+        self._requests: dict[int, _Request] = {}  # by id
+        self._watched: dict[int, _Request] = {}  # those for which a step may start a save
+        self._queue: dict[_Request, None] = {}
+        self._has_saves = asyncio.Event()
+        self._warn = RateLimitedLogger(log)
+
+    @property
+    def chains(self) -> list[Chain]:
+        return [request.chain for request in self._requests.values()]
+
+    async def run(self) -> None:
+        while True:
+            await self._has_saves.wait()
+            self._has_saves.clear()
+            while self._queue:
+                del self._queue[request := next(iter(self._queue))]
+                await self._save(request)
+
+    def on_update(self, update: BatchUpdate) -> None:
+        for request_id in update.closed:
+            self._watched.pop(request_id, None)
+            if (request := self._requests.pop(request_id, None)) is not None:
+                self._enqueue(request)
+                self.recent.appendleft(request.chain)
+        for source in update.added:
+            request = _Request(self._new_chain(source), len(source.tokens))
+            self._requests[source.request_id] = self._watched[source.request_id] = request
+
+    def on_step(self, result: BatchResult) -> None:
+        """Queue the requests whose prefill has ended. Call it after the step's tokens are committed."""
+        for request_id, request in list(self._watched.items()):
+            if not request.saved_end and (details := result.details.get(request_id)) is not None:
+                request.num_cached = max(request.num_cached, details.num_cached_tokens or 0)
+            if len(request.chain.tokens) > request.num_given and request.chain.cacheable_end > request.saved_end:
+                self._enqueue(request)
+                if not self._copies_all:  # its output is saved when it is closed
+                    del self._watched[request_id]
+
+    async def store(self, chain: Chain) -> None:
+        """Write a text to the stores whatever the policy, with its last checkpoint and its prompt's."""
+        try:
+            chain.update()
+            if chain.end:
+                await self._store(chain, chain.end, [chain.prompt_len])
+        except Exception as error:  # noqa: BLE001  # only a later cache hit is lost
+            self._warn("failed to save KV blocks: %r", error, cause=error)
+
+    def _enqueue(self, request: _Request) -> None:
+        if request.chain.cacheable_end and len(self._queue) < MAX_QUEUED_SAVES:
+            self._queue[request] = None
+            self._has_saves.set()
+
+    async def _save(self, request: _Request) -> None:
+        chain = request.chain
+        try:
+            chain.update()
+            is_first = not request.saved_end
+            start, request.saved_end = request.saved_end, chain.end
+            num_seen = chain.align(max(request.num_cached, self.reuse.record_use(chain))) if is_first else start
+            stores_new = self.reuse.record_new(chain, num_seen)
+            # A hybrid model also has a checkpoint where the prompt left an earlier text, such as a system prompt.
+            ends = (num_seen, request.num_given) if is_first else ()
+            policy = self._tiers.write_policy
+            stored_end = chain.end if stores_new or policy is WritePolicy.THROUGH else num_seen
+            if policy is WritePolicy.BACK or not self._tiers.tiers:
+                stored_end = 0
+            if stored_end > start:
+                await self._store(chain, stored_end, ends, start=start)
+            if self._copies_all and stored_end < chain.end:
+                await self._keep(chain, max(start, stored_end), ends)
+        except Exception as error:  # noqa: BLE001  # only a later cache hit is lost
+            self._warn("failed to save KV blocks: %r", error, cause=error)
+
+    async def _parts(self, chain: Chain, start: int, end: int, ends: Sequence[int]) -> list[list[KeyedBlock]]:
+        """Return the full blocks in a range, and the engine's checkpoints. Each is useless after a missing block."""
+        parts = [chain.full_blocks(start, end)]
+        if self._layout.has_checkpoints:
+            limits = [chain.align(min(limit, end)) for limit in (*ends, end)]
+            positions = await self._copies.run(lambda: chain.prefix.checkpoints(limits))
+            parts += map(chain.checkpoint, sorted(set(positions)))
+        return parts
+
+    async def _keep(self, chain: Chain, start: int, ends: Sequence[int]) -> None:
+        """Copy new blocks to the memory tier."""
+        for blocks in await self._parts(chain, start, chain.end, ends):
+            missing = [block for block in blocks if block.keys[-1].key not in self._tiers.memory]
+            for batch in batches(missing, STAGING_BYTES):
+                if not await self._copy(chain, batch, write_through=False):
+                    break
+
+    async def _store(self, chain: Chain, end: int, ends: Sequence[int], *, start: int = 0) -> None:
+        tiers = self._tiers
+
+        def is_wanted(block: KeyedBlock) -> bool:
+            return any(map(tiers.stores_want, block.keys))
+
+        for blocks in await self._parts(chain, start, end, ends):
+            await tiers.check(keys_of(blocks))
+            await tiers.write_out(
+                [key for key in keys_of(blocks) if key.key in tiers.memory and tiers.stores_want(key)]
+            )
+            for batch in batches(list(filter(is_wanted, blocks)), STAGING_BYTES):
+                if not (any(map(is_wanted, batch)) and await self._copy(chain, batch, write_through=True)):
+                    break
+                await tiers.wait_for_writes()  # or the stores' queues would overflow
+
+    async def _copy(self, chain: Chain, blocks: Sequence[KeyedBlock], *, write_through: bool) -> bool:
+        """Return whether the engine had all of them."""
+        keys = keys_of(blocks)
+        records = await self._copies.read(chain, blocks)
+        for key, record in zip(keys, records, strict=False):
+            self._tiers.put(key, record, chain.tenant, write_through=write_through)
+        return len(records) == len(keys)
