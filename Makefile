@@ -62,6 +62,7 @@ NEEDS_quantised := bench-extra
 NEEDS_sdk := .tools/grpcurl .tools/node
 NEEDS_start := bench-extra
 NEEDS_traces := .tools/jaeger demo-model
+NEEDS_vllm_cache := $(VLLM_STAMP)
 NEEDS_vllm_pace := $(VLLM_STAMP)
 NEEDS_vllm_runner := $(VLLM_STAMP)
 NEEDS_wheel := demo-model
@@ -69,8 +70,10 @@ NEEDS_wheel := demo-model
 RUNNER_gpu := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench
 RUNNER_interchange := PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench
 RUNNER_vllm_pace := $(VLLM_PYTHON) -m tests.vllm.on_cpu
+RUNNER_vllm_cache := $(RUNNER_vllm_pace)
 RUNNER_vllm_runner := $(RUNNER_vllm_pace)
 OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+OPTIONS_vllm_cache := $(FOLDER)
 OPTIONS_vocabularies := $(FOLDER)
 
 MAKEFLAGS += --no-print-directory
@@ -342,6 +345,9 @@ interchange:
 
 vllm-bench:
 	$(MAKE) bench NAME=vllm_pace
+
+vllm-cache:
+	$(MAKE) bench NAME=vllm_cache
 
 vllm-runner:
 	$(MAKE) bench NAME=vllm_runner

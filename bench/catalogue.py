@@ -57,6 +57,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     "vLLM engine": {
         "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
         "gpu_steps": Run("bench.vllm_engine.steps", "Estimated step times on GPUs, against published measurements"),
+        "vllm_cache": Run("bench.vllm_engine.shared_cache", "The shared cache on simulated GPUs", "vllm-cache"),
         "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", "vllm-bench"),
         "vllm_runner": Run("bench.vllm_engine.runner_cost", "Host time of vLLM's model runner", "vllm-runner"),
     },

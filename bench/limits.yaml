@@ -502,6 +502,9 @@ tool_scaling:
 traces_load:
   "speed, *": 0.9
 
+vllm_cache:
+  "agents, 8 KiB per token, *": 1.3
+
 vllm_pace:
   "1 at a time, *": 0.94
   "16 at a time, *": 0.92

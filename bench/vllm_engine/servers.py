@@ -86,6 +86,16 @@ async def complete(http: httpx.AsyncClient, prompt: Sequence[int], **options: An
     return response.json()
 
 
+async def usage_of(url: str, prompt: Sequence[int], **options: Any) -> Any:
+    """Unlike httpx, aiohttp makes a new client cheaply."""
+    async with (
+        aiohttp.ClientSession(url) as http,
+        http.post("/v1/completions", json=_body(prompt, **options)) as response,
+    ):
+        response.raise_for_status()
+        return (await response.json())["usage"]
+
+
 class Sample(NamedTuple):
     tokens_per_s: float
     texts: list[str]

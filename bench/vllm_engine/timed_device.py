@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,6 +61,20 @@ class Panel:
     @property
     def usage(self) -> Usage:
         return Usage(*self._values[1:].tolist())
+
+    @property
+    def prefilled_tokens(self) -> int:
+        """Of all devices that share this panel."""
+        with self.path.with_suffix(".prefills").open("a+") as file:
+            file.seek(0)
+            return sum(map(int, file))
+
+    def record_prefill(self, num_tokens: int) -> None:
+        os.write(self._prefills, b"%d\n" % num_tokens)
+
+    @cached_property
+    def _prefills(self) -> int:
+        return os.open(self.path.with_suffix(".prefills"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
     def record_step(self, device_s: float, runner_s: float, process_cpu_s: float) -> None:
         usage = self.usage

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
-from concurrent.futures import Future
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,10 @@ RUNNER_S = 2.7e-3
 RUNNER_S_PER_REQUEST = 2.8e-6
 INJECTION_S = 0.5e-3  # Paceline's worker alone, in a step with drafts that are not a head's
 INJECTION_S_PER_REQUEST = 2.5e-6
+# A copy of KV pages. NVIDIA's H100 datasheet gives 64 GB/s each way for PCIe 5, and 3.35 TB/s for the SXM's memory.
+COPY_BYTES_PER_S = 32e9  # half of PCIe's rate
+GATHER_BYTES_PER_S = 3.35e12 / 8  # a gather and a concatenation each read and write, at half of the memory's rate
+COPY_LAUNCH_S = 0.5e-3  # assumed host time, for a kernel in each of 36 layers
 
 
 class _PendingOutput(Future[Any]):
@@ -35,6 +41,32 @@ class _PendingOutput(Future[Any]):
         if (remaining_s := self._ready_at_s - time.monotonic()) > 0:
             time.sleep(remaining_s)
         return self._output
+
+
+class _TimedCopier:
+    """Stands in for ``PageCopier``. Only its copy between the staging file and pinned memory is real."""
+
+    def __init__(self, queue: StepQueue, page_bytes: int, staging_path: str, pipe_path: str) -> None:
+        self._queue = queue
+        self._page_bytes = page_bytes
+        self._staging = np.asarray(np.memmap(staging_path, np.uint8, "r+"))
+        self._pinned = np.zeros_like(self._staging)
+        self._pipe = os.open(pipe_path, os.O_WRONLY)
+        self._thread = ThreadPoolExecutor(1)
+
+    def start(self, groups: Sequence[Any], *, to_device: bool) -> None:
+        num_bytes = self._page_bytes * sum(len(group.page_ids) for group in groups)
+        _compute_for(COPY_LAUNCH_S)
+        gathered_s = self._queue.submit(time.monotonic(), num_bytes / GATHER_BYTES_PER_S)
+        self._thread.submit(self._run, num_bytes, gathered_s + num_bytes / COPY_BYTES_PER_S, to_device=to_device)
+
+    def _run(self, num_bytes: int, done_s: float, *, to_device: bool) -> None:
+        if to_device:
+            self._pinned[:num_bytes] = self._staging[:num_bytes]
+        time.sleep(max(0.0, done_s - time.monotonic()))
+        if not to_device:
+            self._staging[:num_bytes] = self._pinned[:num_bytes]
+        os.write(self._pipe, b"+")
 
 
 class TimedExecutor(UniProcExecutor):
@@ -55,6 +87,13 @@ class TimedExecutor(UniProcExecutor):
         if method == "graph_widths":  # a GPU would have captured these, so Paceline pads its batches to them
             schedule = self.speculative_config.num_speculative_tokens_per_batch_size
             return [{width: largest for _, largest, width in schedule}]
+        if method == "connect_copier":
+            [layout] = self.driver_worker.copier.layouts
+            self._copier = _TimedCopier(self._queue, layout.num_bytes, *kwargs["args"])
+            return [""]
+        if method == "copy_pages":
+            self._copier.start(*kwargs["args"], **kwargs["kwargs"])
+            return _PendingOutput(None)
         return super().collective_rpc(method, *args, **kwargs)
 
     def execute_model(self, step: SchedulerOutput, non_block: bool = False) -> Any:
@@ -85,6 +124,7 @@ class TimedExecutor(UniProcExecutor):
         for request in step.scheduled_new_reqs:
             self._texts[request.req_id] = HashedText(request.prefill_token_ids)
             self._num_prefill_tokens[request.req_id] = len(request.prefill_token_ids) - request.num_computed_tokens
+            self._panel.record_prefill(self._num_prefill_tokens[request.req_id])
             if request.sampling_params.logprobs is not None:
                 self._with_logprobs.add(request.req_id)
 

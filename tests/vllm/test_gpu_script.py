@@ -7,14 +7,14 @@ import sys
 from paceline.advisor.gpu_costs import read_gpu_report
 
 from tests.e2e.hosting import PATIENT
-from tests.vllm.head_kit import save_dspark
+from tests.vllm.head_kit import save_dspark, save_hybrid_mtp
 from tests.waiting import PATIENCE_S
 
 
 def run_script(*options):
     command = [sys.executable, "-m", "tests.vllm.on_cpu", "gpu", "--quick", "--check", "--draft-device=cpu"]
     command += [f"--set={setting}" for setting in (*PATIENT, f"draft.hidden.wait_ms={1e3 * PATIENCE_S}")]
-    command += ["--min-share=0", "--tolerance=0.001", *options]
+    command += ["--min-share=0", "--tolerance=0.001", "--hybrid-model=", *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -37,6 +37,8 @@ def test_lookups_a_draft_model_and_full_memory(tmp_path):
     assert [sessions for sessions, _ in read_gpu_report(tmp_path / "report.txt").draft_steps] == [1, 2]
 
 
-def test_the_shipped_drafter_on_a_draft_worker_and_as_a_head():
-    output = run_script("--requests=1", "--drafters", "hidden", "head")
+def test_the_shipped_drafter_on_a_draft_worker_and_as_a_head_and_a_hybrid_model(tmp_path):
+    hybrid = f"--hybrid-model={save_hybrid_mtp(tmp_path).folder}"
+    output = run_script("--requests=1", "--drafters", "hidden", "head", hybrid)
+    assert re.findall(r"bar: (\w+): share of a prompt loaded", output) == ["head", "hybrid"]
     assert compared_servers(output) == {"Paceline with dspark", "Paceline with head", "vLLM with dspark"}

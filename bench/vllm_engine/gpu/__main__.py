@@ -7,7 +7,8 @@ The draft model's steps are timed alone too, as a waiting round runs them and as
 
 Correctness, which --check requires: with each drafter, plain vLLM finds every greedy and seeded token to be its own
 sample up to rounding, drafts are accepted, a grammar is obeyed, and no process crashes. Requests that overfill the KV
-cache complete. Speed, which --check-speed requires: without drafts, Paceline has at least 0.95 of plain vLLM's
+cache complete. With a head, and with a hybrid model, a restarted verifier loads a prompt from the cache tiers.
+Speed, which --check-speed requires: without drafts, Paceline has at least 0.95 of plain vLLM's
 throughput in every case. `paceline advise --gpu-report` reads the output.
 """
 
@@ -28,6 +29,8 @@ from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.local.cluster import LocalCluster
 from paceline.text.codec import TextCodec
+from paceline.types.messages import HEAD
+from paceline.types.workers import AUTO
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib.arguments import SampleSize, base_parser
@@ -35,7 +38,18 @@ from bench.lib.report import benchmark_run
 from bench.vllm_engine import servers
 from bench.vllm_engine.gpu import checks, draft_paths
 from bench.vllm_engine.gpu.preflight import require_gpu
-from bench.vllm_engine.gpu.setups import KINDS, LOOKUP, MODEL, NUM_DRAFT_TOKENS, Setup, make_setups, vllm_args
+from bench.vllm_engine.gpu.setups import (
+    KINDS,
+    LOOKUP,
+    MODEL,
+    NUM_DRAFT_TOKENS,
+    Setup,
+    base_spec,
+    make_setups,
+    vllm_args,
+    with_redis,
+)
+from bench.vllm_engine.gpu.shared_cache import check_restart
 from bench.vllm_engine.gpu.timing import NO_DRAFTS, PLAIN, Rates, Workload, compare
 from bench.vllm_engine.gpu.verdicts import Verdicts, conclude
 
@@ -79,7 +93,10 @@ class Comparison:
                 met &= await checks.check_full_memory(cluster, client, arguments.burst, arguments.max_tokens)
             elif drafter == MODEL:
                 print((await self._step_costs(client, fixed)).line, flush=True)
-            return checks.check_no_restarts(cluster, drafter) and met
+            met &= checks.check_no_restarts(cluster, drafter)
+            if drafter == HEAD:
+                met &= await check_restart(drafter, cluster, client, arguments.tolerance)
+            return met
 
     async def _step_costs(self, client: AsyncClient, drafting: Speculation) -> GpuReport:
         draft_steps = await self._workload.draft_steps(client, drafting)
@@ -116,6 +133,16 @@ class Comparison:
             print(f"{name} was not measured: {error}")
 
 
+async def check_hybrid(arguments: Namespace) -> Verdicts:
+    """The model is served with the head that `serve` chooses."""
+    print(f"starting {arguments.hybrid_model}", flush=True)
+    spec = replace(
+        with_redis(base_spec(arguments)), model=arguments.hybrid_model, draft_model=AUTO, drafter_checkpoint=None
+    )
+    async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
+        return Verdicts(correct=await check_restart("hybrid", cluster, client, arguments.tolerance), fast=None)
+
+
 def device_name() -> str:
     return torch.cuda.get_device_name() if torch.cuda.is_available() else "none"
 
@@ -144,6 +171,7 @@ def make_parser() -> ArgumentParser:
         help="the target's hidden-state drafter (default: the demo model with its own)",
     )
     add("--head", type=speculative_config, metavar="JSON", help="vLLM's --speculative-config (default: that drafter)")
+    add("--hybrid-model", default="Qwen/Qwen3.5-0.8B", help="for the cache tiers, or empty (default: %(default)s)")
     add("--draft-device", default="cuda", help="device of Paceline's draft worker (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
@@ -176,6 +204,8 @@ def main() -> int:
             print(f"logs are in {logs}", file=sys.stderr)
             comparison = Comparison(arguments, resolver.fetch(model, print), logs)
             verdicts.append(asyncio.run(comparison.run([setup for setup in setups if setup.spec.model == model])))
+        if arguments.hybrid_model:
+            verdicts.append(asyncio.run(check_hybrid(arguments)))
         return conclude(verdicts, check=arguments.check, check_speed=arguments.check_speed)
 
 

@@ -35,9 +35,8 @@ def vllm_args(arguments: Namespace) -> tuple[str, ...]:
     return CONTEXT, *arguments.vllm_arg
 
 
-def make_setups(arguments: Namespace, scratch: Path) -> list[Setup]:
-    """Fetch the models and export the drafter for vLLM. Blocks."""
-    base = ClusterSpec(
+def base_spec(arguments: Namespace) -> ClusterSpec:
+    return ClusterSpec(
         model=arguments.model,
         drafter_checkpoint=NO_MODEL,
         engine="vllm",
@@ -49,6 +48,11 @@ def make_setups(arguments: Namespace, scratch: Path) -> list[Setup]:
             *arguments.set,
         ),
     )
+
+
+def make_setups(arguments: Namespace, scratch: Path) -> list[Setup]:
+    """Fetch the models and export the drafter for vLLM. Blocks."""
+    base = base_spec(arguments)
     setups = []
     if LOOKUP in arguments.drafters:
         setups.append(Setup(LOOKUP, base, _speculation("ngram_gpu", prompt_lookup_min=2, prompt_lookup_max=5)))
@@ -76,6 +80,10 @@ def make_setups(arguments: Namespace, scratch: Path) -> list[Setup]:
     return setups
 
 
+def with_redis(spec: ClusterSpec) -> ClusterSpec:
+    return replace(spec, settings=("cache.redis=own", *spec.settings))
+
+
 def _speculation(method: str, **options: object) -> str:
     return json.dumps({"method": method, "num_speculative_tokens": NUM_DRAFT_TOKENS, **options})
 
@@ -85,7 +93,7 @@ def _drafting_on(device: str, section: str, spec: ClusterSpec) -> ClusterSpec:
 
 
 def _with_head(spec: ClusterSpec, config: str) -> Setup:
-    return Setup(HEAD, replace(spec, engine_args=(*spec.engine_args, f"--speculative-config={config}")), config)
+    return Setup(HEAD, with_redis(spec).with_engine_args(f"--speculative-config={config}"), config)
 
 
 def _export(checkpoint: Path, kind: str, model: str, folder: Path) -> str:
