@@ -49,7 +49,7 @@ ANSWER_TOKENS = 32
 NUM_AGENTS = 4  # with a request at the same time
 MAX_PREFILL_RATIO = 1.2
 NUM_STREAMS = 64
-STREAM_KV_TOKENS = 65536
+STREAM_KV_TOKENS = 65536  # room for the streams and a few other prompts
 MOVED_TOKENS = 4096  # stored every second, and as many loaded
 MIN_SHARE = 0.95
 REDIS = ("cache.redis=own", "cache.redis_bytes=12000000000")
@@ -231,7 +231,7 @@ async def measure_decoding(setup: Setup, arguments: Namespace) -> bool:
         for turn in range(arguments.pairs):
             for name in stats.alternating(turn, sides):
                 rates[name].append(await sides[name].tokens_per_s(arguments.max_tokens))
-                await asyncio.sleep(0.5)  # for the last writes
+                await asyncio.sleep(2.0)  # for the writes of the streams' own blocks
     for name, side in sides.items():
         loaded = side.num_cached / side.num_repeated
         print(f"decoding, {name}: tokens/s {stats.spread(rates[name])}; {loaded:.0%} of the old prompts were cached")
@@ -254,7 +254,7 @@ def main() -> int:
         default=SampleSize(9, quick=stats.MIN_REPEATS),
         help="timings of decoding (default: %(default)s)",
     )
-    add("--max-tokens", type=int, default=SampleSize(1024, quick=32), help="per stream (default: %(default)s)")
+    add("--max-tokens", type=int, default=SampleSize(512, quick=32), help="per stream (default: %(default)s)")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
     add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:

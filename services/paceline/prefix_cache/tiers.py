@@ -137,6 +137,7 @@ class Tier:
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
         self._max_tracked_keys = max_tracked_keys
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None means delete
+        self._writing = b""  # the key that has left the queue for the store
         self._queued_bytes = 0
         self._max_queued_bytes = max_queued_bytes
         self._work = asyncio.Event()
@@ -162,8 +163,8 @@ class Tier:
 
     async def check(self, keys: Sequence[bytes]) -> None:
         """Learn which of these records the store has. It may have lost ours, or been given them by another verifier."""
-        await self.idle.wait()
-        known = [key for key in keys if key in self._written]
+        queued = {link.key for link, _ in self._queue} | {self._writing}
+        known = [key for key in keys if key in self._written and key not in queued]
         stride = len(known) // CHECKED_KEYS + 1
         self._num_checks += 1  # so that each check samples other keys
         sample = known[self._num_checks % stride :: stride]
@@ -243,6 +244,10 @@ class Tier:
         self.idle.clear()
         self._work.set()
 
+    async def wait_for_room(self, num_bytes: int) -> None:
+        if self._queued_bytes + num_bytes > self._max_queued_bytes:
+            await self.idle.wait()
+
     async def write(self) -> None:
         """Drain the write queue until cancelled."""
         # A store's first lookup starts its discovery and always misses, so spend it on a dummy key.
@@ -253,6 +258,7 @@ class Tier:
                 if record is None:
                     await self._guarded(self._store.delete([link.key]), None)
                     continue
+                self._writing = link.key
                 if await self._guarded(self._store.put(link.key, (record,), link.parent), False):
                     self.counts.written += 1
                 else:
@@ -260,6 +266,7 @@ class Tier:
                     self._refused_at = self._clock()
                     self._was_down = bool(self.state().trouble)
                     self.mark_absent([link.key])
+                self._writing = b""
                 self._queued_bytes -= len(record)
             self._work.clear()
             self.idle.set()
@@ -467,6 +474,11 @@ class TieredCache:
     async def wait_for_writes(self) -> None:
         for tier in self.tiers:
             await tier.idle.wait()
+
+    async def wait_for_room(self, num_bytes: int) -> None:
+        """Return once the stores' queues can take this much, or are empty."""
+        for tier in self.tiers:
+            await tier.wait_for_room(num_bytes)
 
     async def check(self, links: Sequence[ChainedKey]) -> None:
         """Make ``stores_want`` true for those of these blocks that a store has lost."""

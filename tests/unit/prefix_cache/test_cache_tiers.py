@@ -376,6 +376,7 @@ async def test_a_store_that_is_back_is_written_to_without_waiting_for_the_retry(
     store = Down()
     async with tiers(store=store, clock=Clock()) as cache:
         cache.put(LINKS[0], RECORDS[0], "tenant", write_through=True)
+        await cache.wait_for_writes()
         await cache.check(LINKS)
         assert not cache.stores_want(LINKS[0])
         store.trouble = ""

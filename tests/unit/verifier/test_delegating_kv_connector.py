@@ -23,6 +23,7 @@ from paceline.types.wire.columns import to_verdicts
 from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.result_loop import ResultLoop
+from paceline.verifier.delegating.tiers.copies import LOAD_BYTES
 from paceline.verifier.delegating.tiers.reuse import Reuse
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
@@ -267,7 +268,7 @@ async def test_a_salted_session_stores_blocks_of_its_own(store):
 
 
 async def test_a_failed_copy_keeps_the_earlier_blocks_and_resumes_the_session():
-    store, layout, prompt = Store(), BlockLayout((LayerGroup(2, STAGING_BYTES // 2),), 2), PROMPT[:7]
+    store, layout, prompt = Store(), BlockLayout((LayerGroup(2, LOAD_BYTES // 2),), 2), PROMPT[:7]
     async with running(store, Engine(layout=layout)) as first:
         await first.prefill(opening("s1", prompt))
         await until(lambda: len(store.records) == 3)

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-STAGING_BYTES = 32 << 20  # or one block, if that is larger
+# Or one block, if that is larger. A copy may wait for two steps, which are long while prompts are prefilled.
+STAGING_BYTES = 128 << 20
 
 
 class LayerGroup(NamedTuple):

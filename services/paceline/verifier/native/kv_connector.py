@@ -114,6 +114,7 @@ class KvConnector(KvConnectorBase):
         batch_bytes = min(SAVE_BYTES, self._tiers.max_queued_bytes // 2)  # or the stores' queues would overflow
         batch_size = max(1, batch_bytes // self._block_bytes)
         try:
+            await self._tiers.wait_for_writes()
             await self._tiers.check(keys)
             await self._tiers.write_out(list(filter(self._tiers.stores_want, keys)))
             for start in range(0, len(keys), batch_size):

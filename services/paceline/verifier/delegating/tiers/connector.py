@@ -75,6 +75,7 @@ class DelegatingKvConnector(KvConnectorBase):
                     await self._copies.run(self._cache.checkpoint_requests)
                 for chain in self.saver.chains:
                     await self.saver.store(chain)
+                await self._tiers.wait_for_writes()
 
     async def _save_recent(self) -> None:
         while self.saver.recent:

@@ -19,6 +19,7 @@ from paceline.verifier.delegating.process.block_cache import RemoteBlockCache, R
 from paceline.verifier.delegating.tiers.chain import Chain, KeyedBlock, keys_of
 from paceline.verifier.executor import STEP_TIMEOUT_S
 
+LOAD_BYTES = STAGING_BYTES // 2  # in one batch
 MAX_READING_LOADS = 4  # each holds two batches in memory, and the pages that it will fill
 
 T = TypeVar("T")
@@ -71,7 +72,7 @@ class Copies:
         payloads: list[memoryview] = []
         write: asyncio.Future[None] | None = None
         async with aclosing(self._tiers.read(found, chain.tenant)) as reading:
-            for batch in batches(blocks, STAGING_BYTES):
+            for batch in batches(blocks, LOAD_BYTES):
                 while len(payloads) < len(keys_of(batch)) and (more := await anext(reading, None)):
                     payloads += [payload for (payload,) in more if payload is not None]
                 if write is not None:

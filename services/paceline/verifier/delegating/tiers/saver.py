@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from paceline.engine.kv_cache.block_cache import STAGING_BYTES, BlockLayout
 from paceline.engine.round_engine import BatchResult, BatchUpdate, NewRequest
+from paceline.prefix_cache.blocks import HEADER_BYTES
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.verifier.delegating.tiers.chain import Chain, KeyedBlock, keys_of
@@ -155,9 +156,9 @@ class Saver:
                 [key for key in keys_of(blocks) if key.key in tiers.memory and tiers.stores_want(key)]
             )
             for batch in batches(list(filter(is_wanted, blocks)), STAGING_BYTES):
+                await tiers.wait_for_room(sum(block.num_bytes + HEADER_BYTES * len(block.keys) for block in batch))
                 if not (any(map(is_wanted, batch)) and await self._copy(chain, batch, write_through=True)):
                     break
-                await tiers.wait_for_writes()  # or the stores' queues would overflow
 
     async def _copy(self, chain: Chain, blocks: Sequence[KeyedBlock], *, write_through: bool) -> bool:
         """Return whether the engine had all of them."""
