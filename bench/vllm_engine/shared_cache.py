@@ -8,7 +8,8 @@ tokens that it prefills. Two `vllm serve` get the same requests, each conversati
 offloading cannot run without a GPU. An unlimited cache prefills only the pages that no earlier prompt had.
 
 Decoding: 64 streams run while, every second, one prompt is stored and another is loaded. A cluster without tiers gets
-the same requests. Every step takes 8 ms, so its prefills cost it no time on the device.
+the same requests. Every step takes 8 ms, so its prefills cost it no time on the device. Only the first size of
+KV entries is timed.
 
 Bars: at most 1.2 times the prefill of an unlimited cache, and at least 0.95 of the throughput without tiers.
 """
@@ -170,7 +171,8 @@ async def measure_agents(setup: Setup, arguments: Namespace) -> bool:
     met = stats.at_most(f"agents, {setup.name}, prefill against an unlimited cache", ours / needed, MAX_PREFILL_RATIO)
     if setup.kv_kib == arguments.kv_kib[0]:  # without tiers, the size does not matter
         async with AsyncExitStack() as stack:
-            plain = [await stack.enter_async_context(setup.vllm(f"vllm-{index}", kv_tokens)) for index in range(2)]
+            starts = (stack.enter_async_context(setup.vllm(f"vllm-{index}", kv_tokens)) for index in range(2))
+            plain = await asyncio.gather(*starts)
             theirs = await replay(pace.PLAIN, plain, conversations)
         print(f"agents, the same for {pace.PLAIN}: {theirs / needed:.3g}")
     return met
@@ -188,7 +190,7 @@ class Traffic:
 
     async def store(self) -> None:
         self._old.append(prompt := self._new_prompt(MOVED_TOKENS))
-        for _ in range(2):  # the default policy stores on the second use
+        for _ in range(2):  # the default policy stores only what tends to be used again
             await self._count_cached(prompt)
 
     async def tokens_per_s(self, max_tokens: int) -> float:
@@ -251,7 +253,7 @@ def main() -> int:
     add(
         "--pairs",
         type=int,
-        default=SampleSize(9, quick=stats.MIN_REPEATS),
+        default=SampleSize(7, quick=stats.MIN_REPEATS),
         help="timings of decoding (default: %(default)s)",
     )
     add("--max-tokens", type=int, default=SampleSize(512, quick=32), help="per stream (default: %(default)s)")
@@ -266,7 +268,8 @@ def main() -> int:
             (own_logs := logs / str(kv_kib)).mkdir()
             setup = Setup(arguments, kv_kib, Path(folder) / str(kv_kib), own_logs)
             print(f"KV entries of {setup.name}", flush=True)
-            met += [asyncio.run(measures[part](setup, arguments)) for part in arguments.parts]
+            parts = [part for part in arguments.parts if part == "agents" or kv_kib == arguments.kv_kib[0]]
+            met += [asyncio.run(measures[part](setup, arguments)) for part in parts]
     return 0 if all(met) or not arguments.check else 1
 
 

@@ -114,7 +114,8 @@ async def test_a_stopped_redis_costs_only_the_hit(target, redis, stored):
 async def test_a_hot_prefix_returns_to_a_redis_that_restarted_empty(target, redis):
     source, expected = target.request(max_tokens=1)
     async with new_verifier(target, redis=redis.url, write="selective", memory_bytes=1 << 20) as verifier:
-        await verifier.generate(source, expected)
+        for name in ("first", "second"):
+            await verifier.generate(replace(source, session_id=name), expected)
         await verifier.until_written("redis", 3)
         redis.kill_now()
         await redis.ended()
@@ -144,11 +145,13 @@ async def test_sessions_with_one_prefix_load_it_once(target, redis, stored):
     assert (counters["redis"]["read"], counters["memory"]["hits"], counters["engine"]["hits"]) == (3, 0, 3)
 
 
-async def test_by_default_a_prompt_that_exceeds_the_memory_tier_reaches_the_folder(target, tmp_path):
+async def test_by_default_a_short_prompt_is_copied_to_the_folder_only_on_its_second_use(target, tmp_path):
     source, expected = target.request(max_tokens=1)
     cache = {"folder": str(tmp_path), "write": "selective", "memory_bytes": 2 << 20}  # holds one block of the three
     async with new_verifier(target, **cache) as first:
         assert await first.generate(source, expected) == (expected, 0)
+        assert first.tiers.counters()["memory"]["kept"] == 0
+        assert await first.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
         await first.until_written("folder", 3)
     source, expected = target.request()
     async with new_verifier(target, **cache) as second:
@@ -162,7 +165,7 @@ async def test_a_drain_stores_the_committed_output_for_the_verifier_that_takes_o
     cache = {"redis": redis.url, "write": "selective", "memory_bytes": 8 << 20}
     async with new_verifier(target, **cache) as first:
         committed, _ = await first.generate(source, expected_drafts, num_rounds=4)
-        await first.until_written("redis", 1)
+        assert first.tiers.counters()["redis"]["written"] == 0
         await first.drain()
         await first.until_written("redis", 2)
     moved = replace(source, tokens=(*source.tokens, *committed), lease_epoch=2)

@@ -55,8 +55,8 @@ class CacheConfig(StrictConfig):
     """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
     write: Literal["selective", "through", "back"] = "selective"
     """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
-    from memory (`back`). On vLLM, `selective` writes on first use as long as a quarter of new blocks get a second.
-    A verifier that drains also writes its latest prompts."""
+    from memory (`back`). On vLLM, `selective` writes long prompts on first use as long as a quarter of them get a
+    second. A verifier that drains also writes its latest prompts."""
     tracked_blocks: int = Field(TRACKED_BLOCKS, ge=1)
     """Number of blocks that are remembered as written to Redis, and to disk, so that they are not written again. Each
     takes about 200 bytes."""

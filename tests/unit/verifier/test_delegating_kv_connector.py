@@ -24,7 +24,7 @@ from paceline.v1.verifier_pb2 import VerdictColumns
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.result_loop import ResultLoop
 from paceline.verifier.delegating.tiers.copies import LOAD_BYTES
-from paceline.verifier.delegating.tiers.reuse import Reuse
+from paceline.verifier.delegating.tiers.reuse import MIN_PROMPT_TOKENS, Reuse
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.sessions import VerifierLimits
 
@@ -173,7 +173,6 @@ class Rig:
             self.verifier, remote, self.thread, connect=OPEN.channel, tiers=self.tiers, wake=self._wake
         )
         self.connector = self.executor.runners[-1]
-        self.connector.saver.reuse = Reuse(2, allowance_tokens=0)
         self.loop = ResultLoop(
             self.executor, remote, deliver=self._deliver, observe=None, clock=time.monotonic, timeout_s=PATIENCE_S
         )
@@ -322,7 +321,7 @@ async def test_a_hot_prefix_returns_to_a_store_that_lost_it():
             await until(lambda: len(store.records) == 5)
 
 
-async def test_without_an_allowance_a_prompt_is_stored_on_its_second_use_even_if_the_engine_has_lost_it():
+async def test_a_short_prompt_is_stored_on_its_second_use_even_if_the_engine_has_lost_it():
     store = Store()
     async with running(store, write=WritePolicy.SELECTIVE) as rig:
         await rig.finish("first", PROMPT)
@@ -338,7 +337,9 @@ def test_first_uses_are_stored_while_a_quarter_of_them_get_a_second(reused_of_fi
     """All prompts share a first token, which earns only once."""
     reuse, is_stored = Reuse(alignment=1, allowance_tokens=100), []
     for number in range(200):
-        chain = SimpleNamespace(end=11, hash_at=lambda end, number=number: (number * (end > 1), end))
+        chain = SimpleNamespace(
+            prompt_len=MIN_PROMPT_TOKENS, end=11, hash_at=lambda end, number=number: (number * (end > 1), end)
+        )
         is_stored.append(reuse.record_new(chain, reuse.record_use(chain)))
         if number % 5 < reused_of_five:
             assert reuse.record_use(chain) == chain.end

@@ -12,6 +12,7 @@ from paceline.types.table_sizes import TRACKED_BLOCKS
 from paceline.verifier.delegating.tiers.chain import Chain
 
 MAX_ALLOWANCE_TOKENS = 1 << 20
+MIN_PROMPT_TOKENS = 512  # a shorter one is cheap to compute again, and is stored only on its second use
 REWARD = 4  # so first uses are stored for as long as a quarter of them get a second
 
 
@@ -38,6 +39,8 @@ class Reuse:
             self._was_reused.setdefault(chain.hash_at(end), False)
         while len(self._was_reused) > TRACKED_BLOCKS:
             self._was_reused.popitem(last=False)
+        if chain.prompt_len < MIN_PROMPT_TOKENS:
+            return False
         is_allowed = self._allowance_tokens > 0
         self._allowance_tokens = max(0, self._allowance_tokens - (chain.end - start))
         return is_allowed

@@ -48,7 +48,7 @@ class Saver:
         outlasts_engine: bool,
     ) -> None:
         self.recent: deque[Chain] = deque(maxlen=MAX_RECENT_PROMPTS)  # of closed requests, newest first
-        self.reuse = Reuse(layout.alignment)
+        self._reuse = Reuse(layout.alignment)
         self._layout = layout
         self._tiers = tiers
         self._copies = copies
@@ -112,8 +112,8 @@ class Saver:
             chain.update()
             is_first = not request.saved_end
             start, request.saved_end = request.saved_end, chain.end
-            num_seen = chain.align(max(request.num_cached, self.reuse.record_use(chain))) if is_first else start
-            stores_new = self.reuse.record_new(chain, num_seen)
+            num_seen = chain.align(max(request.num_cached, self._reuse.record_use(chain))) if is_first else start
+            stores_new = self._reuse.record_new(chain, num_seen)
             # A hybrid model also has a checkpoint where the prompt left an earlier text, such as a system prompt.
             ends = (num_seen, request.num_given) if is_first else ()
             policy = self._tiers.write_policy
