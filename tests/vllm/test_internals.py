@@ -80,7 +80,8 @@ INTERNALS = {
         _insert_block_hash cache_full_blocks free_blocks get_cached_block get_new_blocks get_num_free_blocks
         hash_block_size num_hash_lookahead_tokens touch""",
     "v1.core.kv_cache_utils:KVCacheBlock": "block_hash block_id ref_cnt",
-    "v1.kv_cache_interface:KVCacheGroup": "block_size layer_names manager_cls prefix_cacheable sliding_window_reach",
+    "v1.kv_cache_interface:KVCacheGroup": """
+        block_size kv_cache_specs layer_names manager_cls manager_config prefix_cacheable""",
 }
 
 

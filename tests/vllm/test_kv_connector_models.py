@@ -6,12 +6,14 @@ from dataclasses import dataclass, field, replace
 import pytest
 import transformers
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
+from paceline.verifier.delegating.tiers.chain import keys_of
 
 from tests.redis_servers import redis_server
 from tests.unit.verifier.verifier_kit import opening
 from tests.vllm.cache_kit import new_verifier, start_saved, start_target, store_records, stored_records, tokens_of
 from tests.vllm.head_kit import TinyHead, save_eagle3, save_hybrid_mtp, save_mtp
 from tests.vllm.kit import TINY, save_tiny
+from tests.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # imported for vLLM's heads
 
@@ -155,6 +157,25 @@ async def test_a_heads_block_needs_the_same_next_token(conversation, redis):
     async with new_verifier(conversation.target, redis=redis.url) as second:
         [verdict] = await second.rounds(other)
     assert verdict.cached == end - conversation.layout.alignment * conversation.has_head
+
+
+async def test_the_end_of_a_closed_response_is_stored_too(conversation):
+    end = 2 * conversation.layout.alignment
+    source = opening(tokens=conversation.next_turn.tokens[: end - 3], max_tokens=40)
+    async with redis_server() as redis:
+        async with new_verifier(conversation.target, redis=redis.url) as first:
+            verdicts = await first.rounds(source, is_enough=lambda verdicts: len(tokens_of(verdicts)) > 6)
+            source = opening(tokens=[*source.tokens, *tokens_of(verdicts), 5], max_tokens=1)
+            await first.rounds(replace(opening(tokens=[1], max_tokens=1), lease_epoch=2))  # closes the first
+            chain = first.chain(source)
+            keys = [link.key for link in keys_of([*chain.full_blocks(0, end), *chain.checkpoint(end)])]
+
+            async def are_stored():
+                return all(await first.tiers.tiers[0].contains(keys))
+
+            await until(are_stored)
+        async with new_verifier(conversation.target, redis=redis.url) as second:
+            assert (await second.rounds(source))[0].cached == end
 
 
 async def test_without_vllms_prefix_cache_the_verifier_says_why_it_has_no_tiers(tmp_path):

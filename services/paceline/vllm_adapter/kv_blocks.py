@@ -15,6 +15,7 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, MambaManager, SlidingWindowManager
 from vllm.v1.engine.core import EngineCore
+from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.request import Request
 
 from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
@@ -40,6 +41,12 @@ def why_unsupported(core: EngineCore) -> str:
     if parallel.nnodes > 1 or parallel.use_ray:
         return "cache tiers need all ranks in one container"
     return ""
+
+
+def _reach(group: Any) -> int:
+    if group.manager_cls is SlidingWindowManager:
+        return int(group.manager_config.params.sliding_window) - 1
+    return int(group.manager_cls is MambaManager)
 
 
 class VllmBlockCache:
@@ -105,14 +112,20 @@ class VllmBlockCache:
     def _connect(self, vllm_groups: Sequence[Any], head: Sequence[object]) -> BlockLayout:
         executor = self.core.model_executor
         by_rank = executor.collective_rpc("describe_pages", args=(self.group_ids,))
+        if not all(by_rank):
+            return BlockLayout(unsupported="cache tiers cannot copy this model's KV pages; see the verifier's log")
         page_bytes = [sum(layout.num_bytes for layout in shares) for shares in zip(*by_rank, strict=True)]
-        reaches = [1 if group.manager_cls is MambaManager else group.sliding_window_reach for group in vllm_groups]
+        reaches = list(map(_reach, vllm_groups))
         # Checkpoints lie at the ends of pages, so only a plain model's small pages can be joined.
         num_pages = block_pages(page_bytes[0]) if reaches == [0] else 1
         sizes = zip(self.page_tokens, page_bytes, reaches, strict=True)
         groups = tuple(LayerGroup(num_pages * tokens, num_pages * size, reach) for tokens, size, reach in sizes)
         page_tokens = self.core.scheduler.block_size
-        facts = (*chain.from_iterable(by_rank), *head, *(() if reaches == [0] else groups))
+        facts = [*chain.from_iterable(by_rank), *head]
+        if reaches != [0]:
+            specs = (spec for group in vllm_groups for spec in group.kv_cache_specs.values())
+            states = [(spec.shapes, spec.dtypes) for spec in specs if isinstance(spec, MambaSpec)]  # pages of raw bytes
+            facts += groups, states
 
         staging = os.memfd_create("paceline-kv")  # unlike /dev/shm, it is not limited to 64 MB in a container
         os.ftruncate(staging, max(STAGING_BYTES, *(group.block_bytes for group in groups)))

@@ -46,15 +46,19 @@ class PageCopier:
     """``runner`` is vLLM's model runner. Each copy ends by writing COPIED or FAILED to a pipe."""
 
     def __init__(self, runner: Any, rank: int, group_ids: Sequence[int]) -> None:
-        self.layouts: list[PageLayout] = []
+        self.layouts: list[PageLayout] = []  # by group; empty if the pages cannot be copied
         self._rank = rank
         self._device = runner.device
         self._backend: Any = torch.get_device_module(runner.device)
         self._stream = self._backend.Stream()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="kv-copies")
         self._layers: dict[int, list[Tensor]] = {}  # by group: byte views, indexed by page id
-        for group_id in group_ids:
-            self._add_group(runner, group_id)
+        try:
+            for group_id in group_ids:
+                self._add_group(runner, group_id)
+        except Exception:  # the model must still start
+            log.exception("rank %d: cannot copy this model's KV pages", rank)
+            self.layouts = []
 
     def connect(self, staging_path: str, pipe_path: str) -> None:
         self._staging = np.asarray(np.memmap(staging_path, np.uint8, "r+"))
@@ -80,6 +84,8 @@ class PageCopier:
         views = {}  # by address, since layers may share their KV cache
         facts = []
         for name in config.kv_cache_groups[group_id].layer_names:
+            if runner.kv_caches_by_layer[name].dim() == 1:
+                raise ValueError(f"{name} has the whole KV cache, instead of a view of its own pages")
             cache = group_kernel_blocks(runner.kv_caches_by_layer[name], config.num_blocks)
             views[cache.data_ptr()] = cache.view(torch.uint8)
             facts.append((modules[name].get_attn_backend().get_name(), str(cache.dtype), tuple(cache.shape[1:])))

@@ -46,9 +46,9 @@ class Copies:
         self._tiers = tiers
         self._loading = asyncio.Semaphore(MAX_READING_LOADS)
 
-    async def run(self, call: Callable[[], T]) -> T:
-        """Make a blocking call to the engine."""
-        return await self._start(call)
+    def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        """Queue a blocking call to the engine."""
+        return self._thread.start(call, limit_s=STEP_TIMEOUT_S)
 
     async def read(self, chain: Chain, blocks: Sequence[KeyedBlock]) -> list[memoryview]:
         """Return the records of the leading blocks that the engine has. Together they must fit the staging file."""
@@ -80,7 +80,7 @@ class Copies:
                 arrived = _complete(batch, len(payloads))
                 count = len(keys_of(arrived))
                 if arrived:
-                    write = self._start(partial(self._write, chain.prefix, arrived, payloads[:count]))
+                    write = self.run(partial(self._write, chain.prefix, arrived, payloads[:count]))
                     del payloads[:count]
                 if len(arrived) < len(batch):
                     break
@@ -88,9 +88,6 @@ class Copies:
                 pass
         if write is not None:
             await write
-
-    def _start(self, call: Callable[[], T]) -> asyncio.Future[T]:
-        return self._thread.start(call, limit_s=STEP_TIMEOUT_S)
 
     def _write(self, prefix: RemotePrefix, blocks: Sequence[KeyedBlock], payloads: Sequence[memoryview]) -> None:
         """NumPy copies without the GIL, which the event loop needs. It raises if the sizes differ."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from paceline.engine.kv_cache.block_cache import STAGING_BYTES, BlockLayout
@@ -33,6 +34,7 @@ class _Request:
     num_given: int  # tokens, when the engine was given it
     num_cached: int = 0  # tokens that were prefix cache hits
     saved_end: int = 0
+    stores_all: bool = False  # decided at the first save
 
 
 class Saver:
@@ -70,7 +72,8 @@ class Saver:
             self._has_saves.clear()
             while self._queue:
                 del self._queue[request := next(iter(self._queue))]
-                await self._save(request)
+                with self._losing_only_hits():
+                    await self._save(request)
 
     def on_update(self, update: BatchUpdate) -> None:
         for request_id in update.closed:
@@ -94,12 +97,10 @@ class Saver:
 
     async def store(self, chain: Chain) -> None:
         """Write a text to the stores whatever the policy, with its last checkpoint and its prompt's."""
-        try:
+        with self._losing_only_hits():
             chain.update()
             if chain.end:
                 await self._store(chain, chain.end, [chain.prompt_len])
-        except Exception as error:  # noqa: BLE001  # only a later cache hit is lost
-            self._warn("failed to save KV blocks: %r", error, cause=error)
 
     def _enqueue(self, request: _Request) -> None:
         if request.chain.cacheable_end and len(self._queue) < MAX_QUEUED_SAVES:
@@ -108,23 +109,33 @@ class Saver:
 
     async def _save(self, request: _Request) -> None:
         chain = request.chain
-        try:
-            chain.update()
-            is_first = not request.saved_end
-            start, request.saved_end = request.saved_end, chain.end
-            num_seen = chain.align(max(request.num_cached, self._reuse.record_use(chain))) if is_first else start
-            stores_new = self._reuse.record_new(chain, num_seen)
+        chain.update()
+        start, request.saved_end = request.saved_end, chain.end
+        policy = self._tiers.write_policy
+        may_store = bool(self._tiers.tiers) and policy is not WritePolicy.BACK
+        ends: tuple[int, ...] = ()
+        if start:
+            num_seen = start
+            self._reuse.record_new(chain, start)
+        else:
+            num_seen = chain.align(max(request.num_cached, self._reuse.record_use(chain)))
+            is_worth_it = self._reuse.record_new(chain, num_seen)
+            request.stores_all = may_store and (is_worth_it or policy is WritePolicy.THROUGH)
             # A hybrid model also has a checkpoint where the prompt left an earlier text, such as a system prompt.
-            ends = (num_seen, request.num_given) if is_first else ()
-            policy = self._tiers.write_policy
-            stored_end = chain.end if stores_new or policy is WritePolicy.THROUGH else num_seen
-            if policy is WritePolicy.BACK or not self._tiers.tiers:
-                stored_end = 0
-            if stored_end > start:
-                await self._store(chain, stored_end, ends, start=start)
-            if self._copies_all and stored_end < chain.end:
-                await self._keep(chain, max(start, stored_end), ends)
-        except Exception as error:  # noqa: BLE001  # only a later cache hit is lost
+            ends = (num_seen, request.num_given)
+        if request.stores_all:
+            await self._store(chain, chain.end, ends, start=start)
+            return
+        if may_store and num_seen > start:
+            await self._store(chain, num_seen, ends)
+        if self._copies_all:
+            await self._keep(chain, num_seen if may_store else start, ends)
+
+    @contextmanager
+    def _losing_only_hits(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  # logged
             self._warn("failed to save KV blocks: %r", error, cause=error)
 
     async def _parts(self, chain: Chain, start: int, end: int, ends: Sequence[int]) -> list[list[KeyedBlock]]:
