@@ -11,7 +11,8 @@ from paceline.prefix_cache.blocks import HEADER_BYTES, KEY_BYTES, seal
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
-from tests.redis_servers import redis_server
+from tests.acceptance.cache_faults.faults import RedisUnderTest
+from tests.redis_servers import MAX_BYTES, redis_server
 from tests.unit.runtime.main_kit import start, stop_worker
 from tests.vllm.cache_kit import ARGS, WIDE, Client, new_verifier, start_target, store_records, stored_records
 from tests.vllm.cpu_settings import CPU_ARGS
@@ -111,19 +112,19 @@ async def test_a_stopped_redis_costs_only_the_hit(target, redis, stored):
         await until(lambda: second.tiers.states()[1].trouble, "the status to report Redis")
 
 
-async def test_a_hot_prefix_returns_to_a_redis_that_restarted_empty(target, redis):
+async def test_a_hot_prefix_returns_to_a_redis_that_restarted_empty(target):
     source, expected = target.request(max_tokens=1)
-    async with new_verifier(target, redis=redis.url, write="selective", memory_bytes=1 << 20) as verifier:
+    cache = {"write": "selective", "memory_bytes": 1 << 20}
+    async with RedisUnderTest(MAX_BYTES) as redis, new_verifier(target, redis=redis.url, **cache) as verifier:
         for name in ("first", "second"):
             await verifier.generate(replace(source, session_id=name), expected)
         await verifier.until_written("redis", 3)
-        redis.kill_now()
-        await redis.ended()
-        await redis.launch()
+        await redis.stop()
+        await redis.start()
         await until(lambda: verifier.tiers.tiers[0]._store.put(bytes(KEY_BYTES), (b"back",), None), "a reconnection")
         assert await verifier.generate(replace(source, session_id="again"), expected) == (expected, 3 * BLOCK)
         await verifier.until_written("redis", 6)
-    assert len(await stored_records(redis.url)) == 1 + 3
+        assert len(await stored_records(redis.url)) == 1 + 3
 
 
 async def test_another_tenant_and_prompt_logprobs_load_nothing(target, redis, stored):

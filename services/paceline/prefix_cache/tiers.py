@@ -137,7 +137,7 @@ class Tier:
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
         self._max_tracked_keys = max_tracked_keys
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None means delete
-        self._writing = b""  # the key that has left the queue for the store
+        self._writing = b""  # the key that has left the queue, and is being written or deleted
         self._queued_bytes = 0
         self._max_queued_bytes = max_queued_bytes
         self._work = asyncio.Event()
@@ -164,7 +164,8 @@ class Tier:
     async def check(self, keys: Sequence[bytes]) -> None:
         """Learn which of these records the store has. It may have lost ours, or been given them by another verifier."""
         queued = {link.key for link, _ in self._queue} | {self._writing}
-        known = [key for key in keys if key in self._written and key not in queued]
+        keys = [key for key in keys if key not in queued]
+        known = [key for key in keys if key in self._written]
         stride = len(known) // CHECKED_KEYS + 1
         self._num_checks += 1  # so that each check samples other keys
         sample = known[self._num_checks % stride :: stride]
@@ -255,10 +256,10 @@ class Tier:
         while True:
             while self._queue:
                 link, record = self._queue.popleft()
+                self._writing = link.key
                 if record is None:
                     await self._guarded(self._store.delete([link.key]), None)
                     continue
-                self._writing = link.key
                 if await self._guarded(self._store.put(link.key, (record,), link.parent), False):
                     self.counts.written += 1
                 else:
@@ -266,8 +267,8 @@ class Tier:
                     self._refused_at = self._clock()
                     self._was_down = bool(self.state().trouble)
                     self.mark_absent([link.key])
-                self._writing = b""
                 self._queued_bytes -= len(record)
+            self._writing = b""
             self._work.clear()
             self.idle.set()
             await self._work.wait()

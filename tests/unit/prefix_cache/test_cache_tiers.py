@@ -393,3 +393,10 @@ def test_one_short_delay_barely_moves_an_estimate_and_a_lasting_one_does():
     for _ in range(40):
         latency.record_fetch(1e6, 0.03)
     assert latency.seconds(1e6) > 0.025
+
+
+async def test_a_check_does_not_take_a_corrupt_record_that_awaits_deletion_for_a_stored_one():
+    cache = TieredCache(MemoryTier(1), {"store": DictStore(2)})
+    cache.tiers[0].enqueue_delete(KEYS[:1])
+    await cache.check(LINKS[:2])
+    assert list(map(cache.stores_want, LINKS[:2])) == [True, False]
