@@ -504,6 +504,8 @@ traces_load:
 
 vllm_cache:
   "agents, 8 KiB per token, *": 1.3
+  "agents, 32 KiB per token, *": 5.7
+  "decoding, *, share of the throughput without tiers": 0.72
 
 vllm_pace:
   "1 at a time, *": 0.94
