@@ -9,7 +9,7 @@ from unittest.mock import Mock
 from opentelemetry.trace import NoOpTracer
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.router.metrics import RouterMetrics
 from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig

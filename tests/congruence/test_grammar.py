@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.grammar import GrammarLimits, Grammars, make_grammars

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 from paceline.drafters.interface import Drafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import (

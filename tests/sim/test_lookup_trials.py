@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import replace
 
 from paceline.drafters.choice import create_auto_drafter
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock
 from paceline.round_simulator.replay import ReplayTarget

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 
 from paceline.drafters.choice import create_auto_drafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import CPU_WINDOW_TOKENS
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock

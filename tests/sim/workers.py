@@ -13,9 +13,9 @@ from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter, FeatureDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.prediction import PredictionDrafter
 from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult

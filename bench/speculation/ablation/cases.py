@@ -6,8 +6,8 @@ from statistics import fmean
 from typing import NamedTuple
 
 from paceline.drafters.choice import create_auto_drafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS
-from paceline.drafters.ngram import NgramDrafter
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock
 from paceline.round_simulator.recording import Exchange, Prediction, Recording

@@ -10,8 +10,8 @@ from functools import partial
 from statistics import geometric_mean
 
 from paceline.drafters.choice import create_auto_drafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock
 from paceline.round_simulator.recording import Recording

@@ -65,7 +65,7 @@ class ContinuationConfig(StrictConfig):
     """The store of earlier completions that the `continuation` drafter searches."""
 
     tokens: int = Field(262_144, ge=1024)
-    """Tokens stored per tenant, at 8 bytes each. The oldest completions are evicted first."""
+    """Tokens stored per tenant, at about 24 bytes each. The oldest completions are evicted first."""
     tenants: int = Field(32, ge=1)
     """Maximum number of tenants in the store. The least recently active is evicted first."""
     ttl_s: float = Field(86_400.0, gt=0)
@@ -113,10 +113,10 @@ class DraftConfig(WorkerConfig):
     max_ahead_outcomes: int = Field(16, ge=0, le=64)
     """Maximum number of branches in a request's tree when a draft model drafts ahead. The actual number adapts to
     its step time. With 0, only drafters without a draft model draft ahead."""
-    ngram_min: int = Field(2, ge=1)
+    ngram_min: int = Field(1, ge=1)
     """Shortest suffix the ngram drafter matches."""
     ngram_max: int = Field(5, ge=1)
-    """Longest suffix the ngram drafter matches."""
+    """Longest suffix that the ngram drafter searches for. Among its latest occurrences, it prefers longer matches."""
     continuation: ContinuationConfig = ContinuationConfig()
     """Settings of the `continuation` drafter."""
 
@@ -148,7 +148,7 @@ class DraftConfig(WorkerConfig):
     @property
     def host_cache_bytes(self) -> int:
         """Host memory that stored completions may grow to."""
-        return 8 * self.continuation.tokens * self.continuation.tenants
+        return 24 * self.continuation.tokens * self.continuation.tenants
 
     @property
     def loaded_engine(self) -> DraftEngineConfig | None:

@@ -14,11 +14,11 @@ from paceline.config.draft import DraftConfig
 from paceline.draft.lanes import serves_standing_requests
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
-from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.hidden.mtp import config as mtp
 from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
-from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.prediction import PredictionDrafter
+from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
+from paceline.drafters.lookups.history import CompletionHistory
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.selection import (
     auto_model,
     default_draft_weights,
@@ -162,13 +162,13 @@ def _served_names(drafter: Drafter) -> Iterator[str]:
 def _lookups(config: DraftConfig, offered: list[OfferedDrafter]) -> list[LookupDrafter]:
     """Create the lookups of an ``auto``. Each drafter runs in its own thread, so only the history is shared."""
     histories = [entry.drafter.history for entry in offered if isinstance(entry.drafter, ContinuationDrafter)]
-    return [NgramDrafter(config.ngram_min, config.ngram_max), *map(ContinuationDrafter, histories), PredictionDrafter()]
+    return [NgramDrafter(config.ngram_min, config.ngram_max, history=next(iter(histories), None)), PredictionDrafter()]
 
 
 def _with_auto(config: DraftConfig, offered: list[OfferedDrafter]) -> list[OfferedDrafter]:
     """Add ``auto``, which combines the lookups with at most one model."""
     lookups_only = create_auto_drafter(None, *_lookups(config, offered))
-    models = [entry for entry in offered if not isinstance(entry.drafter, NgramDrafter | ContinuationDrafter)]
+    models = [entry for entry in offered if not isinstance(entry.drafter, NgramDrafter)]
     if models:
         best = next(entry for entry in models if entry.drafter.name == auto_model(config))
         auto = replace(best, drafter=create_auto_drafter(best.drafter, *_lookups(config, offered)))

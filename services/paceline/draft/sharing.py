@@ -53,7 +53,7 @@ class SharingCounts:
 
 
 class RedisHistory:
-    """Implements ``drafters.continuation.RemoteHistory``. Jobs execute on the event loop that awaits ``run``.
+    """Implements ``drafters.lookups.history.RemoteHistory``. Jobs execute on the event loop that awaits ``run``.
 
     Args:
         url: the Redis server; see ``redis_client.address``.

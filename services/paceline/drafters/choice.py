@@ -11,7 +11,6 @@ drafters separately, and the others then compete without it.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
@@ -34,14 +33,12 @@ from paceline.drafters.interface import (
     PrefillReport,
     TreeRows,
 )
+from paceline.drafters.lookups.ranking import GRADE_PRIORS
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.speculation.guesses import better, max_tokens_of, model_request
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
-_MATCH_EDGES = (3, 4, 6, 9, 17, 32, 64, 128)  # between buckets of a lookup's match length
-_MATCH_BUCKETS = bytes(bisect_right(_MATCH_EDGES, length) for length in range(_MATCH_EDGES[-1] + 1))
-_MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92, 0.975, 0.99, 0.997)
 
 
 @dataclass(slots=True)
@@ -68,7 +65,7 @@ class ChoiceDrafter:
         self._deferring = model if isinstance(model, DeferringDrafter) else None
         self._ahead = model if isinstance(model, AheadDrafter) and model.drafts_ahead else None
         self.drafts_ahead = self._ahead is not None
-        self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
+        self._tables = tuple(AcceptanceTable(GRADE_PRIORS) for _ in lookups)
         self._sessions: dict[str, _Session] = {}
         self._lookup_paths = LookupPaths(self._search_paths)
         self.model_id = (model or lookups[0]).model_id
@@ -184,10 +181,9 @@ def _score(request: DraftRequest, lookup: Lookup, acceptance: SessionAcceptance)
         max_tokens = min(max_tokens, dict(request.proposer_limits).get(proposal.proposer_model_id, max_tokens))
     if len(proposal.tokens) > max_tokens:
         proposal = proposal.prefix(max_tokens)
-    # Every accepted token makes the match one longer.
-    buckets = _MATCH_BUCKETS[min(lookup.match_len, _MATCH_EDGES[-1]) :][: len(proposal.tokens)]
-    confidence = acceptance.add_all(proposal.tokens, buckets.ljust(len(proposal.tokens), _MATCH_BUCKETS[-1:]))
-    return Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence))
+    confidence = acceptance.add_all(proposal.tokens, lookup.grades[: len(proposal.tokens)])
+    scored = Proposal(proposal.tokens, proposal.drafter, proposal.proposer_model_id, confidence, proposal.distributions)
+    return Guess(scored, *request.prices.best_prefix(confidence))
 
 
 class FeatureChoiceDrafter(ChoiceDrafter):

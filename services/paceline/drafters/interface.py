@@ -54,6 +54,7 @@ class DraftSession:
     continuations: bool = True  # see SpeculationParams
     tokenizer: str = ""  # fingerprint of the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects
+    rewritten_prompt: tuple[int, ...] = ()  # see SessionOpen
     defer_prefill: bool = False  # see SessionOpen
     grammar: CompiledGrammar | None = None  # until the drafter takes it; without one, the drafter compiles its own
     cache_salt: str = ""  # see ``digest_cache_salt``
@@ -83,6 +84,7 @@ class DraftSession:
             continuations=opening.continuations,
             tokenizer=opening.tokenizer_fingerprint,
             prediction=opening.prediction,
+            rewritten_prompt=opening.rewritten_prompt,
             defer_prefill=opening.defer_prefill,
         )
 
@@ -193,17 +195,16 @@ class Drafter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """A lookup's proposal and the length of the match it is based on (0 if there is none)."""
-
     proposal: Proposal
-    match_len: int
+    match_len: int  # that it is based on, or 0
+    grades: bytes = b""  # for each token, an index into ``lookups.ranking.GRADE_PRIORS``
 
 
 class LookupDrafter(Drafter, Protocol):
     """A nearly free drafter that copies earlier text instead of running a model."""
 
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
-        """Like ``propose``, but also return the match lengths."""
+        """Like ``propose``, but return the match lengths and grades instead of confidences."""
         ...
 
 

@@ -33,10 +33,12 @@ from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
+from paceline.types.cache_salt import cache_scope
 from paceline.types.capabilities import FORCED_IDS
 from paceline.types.deadline import Deadline
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
 from paceline.types.messages import Finish
+from paceline.types.params import SpeculationMode
 from paceline.types.requests import Model, Quota, Request
 from paceline.types.workers import VerifierInfo
 
@@ -163,6 +165,9 @@ class Preparation:
         plan = partial(ChatTurn, request, chat_format_of(model.model_id, codec, config), config.reasoning_format)
         turn = await offload(request.tenant, plan, num_bytes=_planned_bytes(request))
         texts = texts_to_encode(turn, codec)
+        if texts.messages is not None:
+            rewrites = request.speculation.mode is not SpeculationMode.OFF
+            texts = replace(texts, cache_scope=cache_scope(request.tenant, request.cache_salt), rewrites=rewrites)
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
         if (limit := request.prompt_options.max_tokens(model.context_length)) is not None and request.resume is None:
             max_work = Work(min(max_work.prompt_tokens, limit), max_work.output_tokens)

@@ -182,6 +182,7 @@ def resolve(
         tenant=request.tenant,
         domain=request.domain,
         prediction=encoded.prediction,
+        rewritten_prompt=encoded.rewritten_prompt,
         special_stops=_special_stops(sampling, model, codec),
         cache_salt=request.cache_salt,
     )

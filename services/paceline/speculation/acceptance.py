@@ -62,6 +62,9 @@ class SessionAcceptance:
     def begin_round(self, text: Sequence[int], base_len: int) -> None:
         """Score the previous round's drafts against ``text[:base_len]``, up to the first mismatch."""
         self._offset *= OFFSET_DECAY
+        if not self._drafts:
+            self._base_len = base_len
+            return
         buckets = []
         is_accepted = True
         for (token, bucket), committed in zip(self._drafts, text[self._base_len : base_len], strict=False):
@@ -105,8 +108,9 @@ class SessionAcceptance:
     def add_all(self, tokens: Sequence[int], buckets: Sequence[int]) -> tuple[float, ...]:
         """Like ``add`` for each token."""
         self._drafts += zip(tokens, buckets, strict=True)
-        by_bucket = {bucket: self.probability(bucket) for bucket in set(buckets)}
-        return tuple([by_bucket[bucket] for bucket in buckets])
+        odds = math.exp(-self._offset)
+        by_bucket = {bucket: (rate := self._table.rate(bucket)) / (rate + (1 - rate) * odds) for bucket in set(buckets)}
+        return tuple(map(by_bucket.__getitem__, buckets))
 
     def retract(self, length: int) -> None:
         """Forget this round's draft tokens after the first ``length``."""

@@ -45,7 +45,9 @@ class DraftRequest:
 
     def lookup_length(self, match_len: int) -> int:
         """Return the limit after a match of this length. Scoring a long draft after a short match would waste time."""
-        return max(self.max_tokens, min(self.max_lookup_tokens, 2 * match_len))
+        if self.prices.token_s:
+            return min(self.lookup_limit, 1 + 3 * match_len)
+        return max(self.max_tokens, min(self.max_lookup_tokens, 8 * match_len))  # a path, or a fixed K
 
 
 class Guess(NamedTuple):

@@ -29,6 +29,7 @@ from paceline.types.requests import Toolbox
 from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
+_TAIL_CHARACTERS = 256  # hold the tokens with which a chat template begins an answer
 _UNMERGED_CHARACTER = "\x01"  # vocabularies do not join it to the text that follows
 
 
@@ -49,6 +50,7 @@ class TextCodec:
         self.fingerprint = fingerprint(files)
         self.files = files
         self._tokens_by_suffix: dict[int, list[int]] = {}
+        self._unambiguous: dict[str, bool] = {}  # by special token
 
     @cached_property
     def characters_per_token(self) -> int | None:
@@ -78,6 +80,27 @@ class TextCodec:
         """Tokenize text. ``special`` adds tokens such as BOS; special tokens in the text are always parsed."""
         with panics_as_errors():
             return list(self._tokenizer.encode(text, add_special_tokens=special).ids)
+
+    def last_cut_marker(self, text: str) -> str:
+        """Return the last special token near the end of a text before which a cut changes no token, or nothing."""
+        tail = text[-_TAIL_CHARACTERS:]
+        found = [(tail.rfind(marker), marker) for marker in self._special_markers if marker in tail]
+        return next((marker for _, marker in sorted(found, reverse=True) if self._is_always_a_token(marker)), "")
+
+    @cached_property
+    def _special_markers(self) -> list[str]:
+        """A tokenizer first splits its input at these, and then treats each part by itself."""
+        added = self._tokenizer.get_added_tokens_decoder().values()
+        exact = (token for token in added if not (token.normalized or token.lstrip or token.single_word))
+        return [token.content for token in exact if token.special]
+
+    def _is_always_a_token(self, marker: str) -> bool:
+        """Whether no added token can begin before an occurrence of the marker, and end within or after it."""
+        if marker not in self._unambiguous:
+            added = (token.content for token in self._tokenizer.get_added_tokens_decoder().values())
+            rests = (content[start:] for content in added for start in range(1, len(content)))
+            self._unambiguous[marker] = not any(rest.startswith(marker) or marker.startswith(rest) for rest in rests)
+        return self._unambiguous[marker]
 
     def encode_continuation(self, text: str) -> list[int]:
         """Tokenize text without the space that SentencePiece tokenizers put before a document."""

@@ -6,11 +6,16 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 from paceline.text.infill import encode_infill
 from paceline.text.reasoning import ReasoningMarkers
+from paceline.text.rewriting import encode_rewritten
+from paceline.text.token_cache import TokenCache
+from paceline.text.tools.formats import FORMATS, JSON
 from paceline.types.chat import CONTEXT_LIMIT
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
 from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
@@ -30,6 +35,8 @@ class RequestTexts:
     prediction: str = ""
     truncate_prediction: bool = False  # if it is too long, instead of rejecting it
     options: PromptOptions = DEFAULT_PROMPT_OPTIONS
+    cache_scope: str = ""
+    rewrites: bool = False  # also encode the messages as a tool call would quote them, if there are tools
 
     @property
     def characters(self) -> int:
@@ -57,15 +64,17 @@ class EncodedTexts:
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
     prediction: tuple[int, ...] = ()  # see PREDICTION_SEPARATOR
+    rewritten_prompt: tuple[int, ...] = ()
 
 
-def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
+def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: TokenCache | None = None) -> EncodedTexts:
     """Encode a request's texts.
 
     Raises:
         InvalidRequest: the prompt or the prediction is too long, or the chat template rejects the messages.
         Unsupported: the model has no chat template.
     """
+    cache = cache or TokenCache()
     prompt: Sequence[int] = ()
     if texts.prompt is not None:
         special = texts.options.add_special_tokens is not False
@@ -76,13 +85,26 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
         if texts.close_reasoning is not None:
             text = texts.close_reasoning.close(text)
         special = bool(texts.options.add_special_tokens)  # the template writes special tokens itself
-        prompt = _encode_prompt(codec, text, texts.options, context_length, "messages", special=special)
+        if special or texts.options.suffix or texts.options.max_tokens(context_length) is not None:
+            prompt = _encode_prompt(codec, text, texts.options, context_length, "messages", special=special)
+        else:
+            require_text_fits(codec, text, context_length, "messages")
+            prompt = cache.encode_chat(codec, text, texts.cache_scope)
     if texts.prompt is not None or texts.messages is not None:
         # Fail before passing on an oversized token list.
         require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
     words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
-    return EncodedTexts(tuple(prompt), words, prediction)
+    return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache))
+
+
+def _rewrite(codec: TextCodec, texts: RequestTexts, cache: TokenCache) -> tuple[int, ...]:
+    if not texts.rewrites or texts.tools is None:
+        return ()
+    read = (content for role, content in reversed(texts.messages or ()) if role in {"user", "tool"})
+    escapes = FORMATS[texts.tools.form or JSON].escapes_strings
+    encode_text = partial(cache.encode, codec, scope=texts.cache_scope)
+    return encode_rewritten(chain.from_iterable(map(_texts_in, read)), encode_text, escapes=escapes)
 
 
 def _encode_prompt(

@@ -65,8 +65,8 @@ class TextPool:
             return self._encode(int(self._clock()), codec, texts, context_length)
         lengths, tokens = await self._encode_in_process(codec, texts, context_length, tenant)
         bounds = pairwise(accumulate(lengths, initial=0))
-        prompt, *words, prediction = (tuple(tokens[start:end]) for start, end in bounds)
-        return EncodedTexts(prompt, tuple(words), prediction)
+        prompt, *words, prediction, rewritten = (tuple(tokens[start:end]) for start, end in bounds)
+        return EncodedTexts(prompt, tuple(words), prediction, rewritten)
 
     async def tokenize(self, codec: TextCodec, texts: RequestTexts, max_tokens: int, tenant: str) -> Sequence[int]:
         """Return all tokens of ``encode`` in one buffer, because there may be too many to make an object of each."""

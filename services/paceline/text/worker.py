@@ -21,6 +21,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
 from paceline.text.media import without_media
 from paceline.text.reasoning import ReasoningMarkers
+from paceline.text.token_cache import TokenCache
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
 from paceline.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
 
@@ -32,20 +33,21 @@ class Jobs:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._codecs: dict[int, TextCodec] = {}
+        self._cache = TokenCache()
         self.payload = b""  # of the next response
 
     def load_codec(self, codec_id: int, names: Sequence[str]) -> None:
         self._codecs[codec_id] = TextCodec({name: self._connection.recv_bytes() for name in names})
 
     def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[int]:
-        """Return the lengths of the prompt, each word and the prediction. Their tokens are the payload."""
+        """Return the lengths of the parts of ``EncodedTexts``, and of each word. Their tokens are the payload."""
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
         markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
         restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
-        encoded = encode(self._codecs[codec_id], request_texts, context_length)
-        parts = (encoded.prompt, *encoded.words, encoded.prediction)
+        encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
+        parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt)
         self.payload = array("I", chain(*parts)).tobytes()
         return list(map(len, parts))
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from paceline.types.messages import NO_PROPOSER, Proposal, Proposer
 from paceline.types.params import MAX_DRAFT_TOKENS
 
-MAX_PATH_TOKENS = MAX_DRAFT_TOKENS
+MAX_PATH_TOKENS = 2 * MAX_DRAFT_TOKENS  # a path spans the rounds that run while it is on its way
 TOKEN_BYTES = 4
 SEPARATOR = b"\xff" * TOKEN_BYTES
 _ONE = 255
@@ -38,7 +38,7 @@ class Paths(NamedTuple):
     confidences: bytes  # a packed fraction for each token and separator
 
     @classmethod
-    def of(cls, proposal: Proposal, max_draft_tokens: int = MAX_PATH_TOKENS) -> Paths:
+    def of(cls, proposal: Proposal, max_draft_tokens: int = MAX_DRAFT_TOKENS) -> Paths:
         """The proposal must have confidences."""
         tokens, confidences = join_paths([array("I", proposal.tokens)], [pack_fractions(proposal.confidence)])
         return cls(proposal.drafter, proposal.proposer_model_id, max_draft_tokens, tokens, confidences)

@@ -184,6 +184,8 @@ class SessionOpen:
     prediction: tuple[int, ...] = ()  # the expected output, for draft workers only; see PREDICTION_SEPARATOR
     defer_prefill: bool = False  # a draft model must not prefill before a task asks for drafts
     cache_salt: str = ""  # see ``digest_cache_salt``
+    rewritten_prompt: tuple[int, ...] = ()  # parts of it as a tool call would quote them, for draft workers only
+    has_fixed_k: bool = False  # a verifier's head drafts for it whatever that costs
 
     @property
     def cache_scope(self) -> str:

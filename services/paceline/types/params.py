@@ -23,6 +23,7 @@ MAX_PREDICTION_TOKENS = 65_536  # bounds the time of a search in a predicted out
 # vocabulary, separates these variants.
 PREDICTION_SEPARATOR = 0x10FFFF
 MAX_PREDICTION_VARIANTS = 3
+MAX_REWRITTEN_TOKENS = 32_768  # bounds the time of a search in a rewritten prompt
 MIN_TEMPERATURE = 1e-5  # lower values mean greedy: only logit rounding could select another token
 # Lower penalties are raised to this. The distribution has long stopped changing, and logit / penalty / temperature
 # must stay finite in float32.

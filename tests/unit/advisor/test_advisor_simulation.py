@@ -122,9 +122,9 @@ def test_a_shared_prompt_prefix_is_prefilled_once():
 def test_lookups_are_scored_as_whole_drafts():
     exchange = Exchange("all", (1, 2, 3, 4, 5, 6, 9), SamplingParams(0.0), (1, 2, 3, 4, 5, 8, 8))
     recording = Recording([exchange], [score_block_drafter(ngram_drafter(), exchange)], is_autoregressive=False)
-    # After 1 2, the lookup proposes 3 4 5 6, of which three are accepted.
-    assert recording.count_rounds(0, 4) == (3, 4)
-    assert recording.count_rounds(0, 1) == (4, 2)
+    # After 1, the lookup proposes 2 3 4 5, which are all accepted.
+    assert recording.count_rounds(0, 4) == (2, 4)
+    assert recording.count_rounds(0, 1) == (4, 3)
 
 
 @pytest.mark.parametrize(("is_right", "low", "high"), [(True, 3.0, 5.0), (False, 0.9, 1.0)])

@@ -9,7 +9,7 @@ from paceline.config.common import RedisRegistry
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterRegistry
 from paceline.discovery.heartbeats import HeartbeatRegistry, announce
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.telemetry.registry import MetricRegistry

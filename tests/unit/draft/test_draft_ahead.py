@@ -6,8 +6,8 @@ import pytest
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.worker import AHEAD_TTL_S, DraftWorker
 from paceline.drafters.choice import ChoiceDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import IDLE_S, STEP_TOKENS, ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeOptions
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.telemetry.exposition import parse_samples

@@ -106,7 +106,7 @@ def test_a_worker_serves_until_it_is_signalled(number: signal.Signals) -> None:
             return await stub.Describe(common.DescribeRequest(), timeout=PATIENCE_S)
 
     assert asyncio.run(describe()).incarnation == ready.incarnation
-    assert "drafter ngram: suffixes of 2 to 5 tokens" in stop_worker(child, number)
+    assert "drafter ngram: suffixes of 1 to 5 tokens" in stop_worker(child, number)
 
 
 @pytest.mark.parametrize("end", ["its last session has gone", "its grace is over", "a second signal comes"])

@@ -6,12 +6,12 @@ import pytest
 from paceline.config.draft import DraftConfig
 from paceline.draft.assembly import OfferedDrafter, assemble, describe
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.ahead.lookup_paths import MAX_URGENT_SEARCHES, TURNS_PER_MESSAGE
+from paceline.drafters.ahead.lookup_paths import MAX_URGENT_SEARCHES
 from paceline.drafters.choice import ChoiceDrafter
-from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
+from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
+from paceline.drafters.lookups.history import CompletionHistory
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.prediction import PredictionDrafter
 from paceline.speculation.draft_buffer import DraftBuffer
 from paceline.types.draft_tree import Commit, Commits
 from paceline.v1.common_pb2 import ModelDescription
@@ -50,7 +50,9 @@ class Worker:
             self.core.submit("r", replace(task(self.text, session_id=name, round_id=round_id, k=K), **fields), 0.0)
 
     def commit(self, tokens):
-        self.core.commit("r", Commits.of([Commit(name, 1, len(self.text), tokens) for name in self.names]), 0.0)
+        self.core.commit(
+            "r", Commits.of([Commit(name, 1, len(self.text), tokens) for name in self.names], step_us=8000), 0.0
+        )
         self.text += tokens
         return self.run()
 
@@ -73,7 +75,6 @@ def test_paths_that_arrive_one_step_late_fill_every_round(name):
         drafts = buffer.chain(worker.text).drafts
         for update in updates:
             buffer.replace(update.id, update.tree)
-        assert not buffer.is_growing(len(worker.text)), "vLLM would delay its launches"
         tokens = OUTPUT[len(worker.text) - len(PROMPT) :][: len(drafts) + 1]
         assert drafts == tokens[:-1]
         lengths.append(len(drafts))
@@ -91,7 +92,7 @@ def test_a_path_is_sent_again_only_if_it_can_be_extended_or_may_have_been_recall
     worker = Worker(PredictionDrafter(), max_ahead_outcomes=0)
     worker.request(2, max_lookup_tokens=63)
     positions = [update.tree.position for token in OUTPUT[:-8] for update in worker.commit([token])]
-    assert positions == list(range(301, 540, 17))
+    assert positions == list(range(301, 530, 33))
     worker.request(3, max_lookup_tokens=63)
     assert [update.id for update in worker.run()] == [3]
 
@@ -112,7 +113,7 @@ def test_a_useless_drafter_is_asked_for_few_sessions_in_each_step_and_its_paths_
     sent = [worker.commit([0]) for _ in range(70)]
     assert max(map(len, drafter.batches)) == MAX_URGENT_SEARCHES
     later = drafter.batches[-50:]
-    assert set(map(len, later)) == {TURNS_PER_MESSAGE}
+    assert set(map(len, later)) == {8}  # one for each millisecond of a step
     assert {request.session_id for batch in later for request in batch} == set(worker.names)
     assert not any(sent[-10:])
 

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from paceline.draft.intake import WINDOW_BYTES
 from paceline.draft.service import DraftStream, DraftStreams
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftRun

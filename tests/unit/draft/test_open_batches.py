@@ -6,7 +6,7 @@ import grpc
 import pytest
 from paceline.discovery.links import error_of
 from paceline.discovery.open_batches import MAX_SESSIONS, OpenBatcher
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.types import wire
 from paceline.types.errors import Unavailable
 

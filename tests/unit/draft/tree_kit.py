@@ -54,7 +54,8 @@ class Trees:
         self.requests = {}
         self.latest = {}
         self.now = 0.0
-        self.tick_s = 1e-3  # a draft step; the verifier's takes a second
+        self.tick_s = 1e-3  # a draft step
+        self.step_s = 1.0  # the verifier's
 
     def request(self, state, *, k=4, max_branches=6, **limits):
         limits = DraftRequest(state.session_id, len(state.tokens), k, **limits)
@@ -68,7 +69,7 @@ class Trees:
         """Run one pass, after which every tree that has changed is due."""
         self.now += 10.0
         for request in self.requests.values():
-            request.schedule = TreeSchedule(self.now, 1.0)
+            request.schedule = TreeSchedule(self.now, self.step_s)
         self.drafter.prefill()
         result = self.drafter.draft_ahead(list(self.requests.values()), self._clock, lambda: True)
         self.latest |= {request.limits.session_id: tree for request, tree in result.trees}

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from paceline.drafters.choice import create_auto_drafter
-from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.prediction import PredictionDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock
 from paceline.round_simulator.recording import Exchange

@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 import torch
-from paceline.drafters.ahead.lookup_paths import TURNS_PER_MESSAGE
+from paceline.drafters.ahead.lookup_paths import MIN_TURNS
 from paceline.drafters.choice import create_auto_drafter
-from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, TreeRows
+from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
+from paceline.drafters.lookups.history import CompletionHistory
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.prediction import PredictionDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import Grammars
@@ -448,6 +448,7 @@ class CountingNgrams(NgramDrafter):
 def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
     ngrams = CountingNgrams()
     bench = Bench(lookups=[ngrams])
+    bench.step_s = 0.002
     states = [bench.open(str(index), range(60)) for index in range(12)]
     *others, copier = states
     for state in states:
@@ -461,7 +462,7 @@ def test_sessions_take_turns_to_search_and_one_that_copies_keeps_its_path():
             state.tokens += bench.text(1)
         before = ngrams.num_searches
         tree = bench.grow(1)[copier.session_id]
-        assert ngrams.num_searches - before <= TURNS_PER_MESSAGE + 1
+        assert ngrams.num_searches - before <= MIN_TURNS + 1
         if token >= 12:
             assert lookup_drafts(tree, copier.tokens) == tuple(range(token + 1, token + 5))
     copier.tokens.append(OPTIONS.eos_token_id)  # which occurs nowhere else

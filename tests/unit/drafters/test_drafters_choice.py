@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
-from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
+from paceline.drafters.lookups.history import CompletionHistory
 from paceline.speculation.length import LengthPolicy
 from paceline.speculation.pricing import Prices
 from paceline.types.messages import Proposal

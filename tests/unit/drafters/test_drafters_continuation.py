@@ -8,9 +8,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from paceline.drafters.completion_index import CompletionIndex
-from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession
+from paceline.drafters.lookups.completion_index import CompletionIndex
+from paceline.drafters.lookups.drafter import ContinuationDrafter
+from paceline.drafters.lookups.history import CompletionHistory
+from paceline.drafters.lookups.occurrences import Suffix
 from paceline.prefix_cache.continuations import Continuation, ContinuationScope, make_context_digests
 from paceline.types.params import SamplingParams, VerificationMode
 
@@ -215,26 +217,25 @@ def test_the_ring_buffer_never_matches_overwritten_tokens() -> None:
     """Completions use a tiny vocabulary, so that n-grams repeat everywhere and the ring buffer wraps many times."""
     rng = random.Random(4)
     passages = CompletionIndex(300)
+    num_checked = 0
     for number in range(300):
         completion = [rng.randrange(6) for _ in range(rng.randrange(4, 70))]
         assert isinstance(passages.add(_continuation(number, completion), float(number)), bool)
         passages.expire(number - 5.0)
         query = [rng.randrange(6) for _ in range(40)]
-        place, agreed = passages.find(query, 40)
-        held = [_tokens(passages, kept.start, kept.end) for kept in passages._entries]
+        held = [list(passages.tokens[kept.start : kept.end]) for kept in passages._entries]
         assert sum(map(len, held)) + len(held) < 300
-        if place:
-            following = passages.tokens_at(place, 5)
-            found = [*query[40 - min(agreed, 32) :], *following]
+        suffix = Suffix.of(query, 40)
+        places = sorted(passages.find(suffix))
+        for place, agreed in zip(places, suffix.match_lengths(passages.tokens, places), strict=True):
+            found = [*query[40 - agreed :], *array("I", passages.following(place, 5))]
             assert any(_contains(entry, found) for entry in held)
+            num_checked += 1
+    assert num_checked > 300
 
 
 def _continuation(number: int, completion: list[int]) -> Continuation:
     return Continuation((number.to_bytes(8, "little"),), array("I", [1, *completion]), 1)
-
-
-def _tokens(passages: CompletionIndex, start: int, end: int) -> list[int]:
-    return list(passages._tokens[start:end])
 
 
 def _contains(whole: list[int], part: list[int]) -> bool:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.drafters.interface import DraftRequest
-from paceline.drafters.prediction import CATCH_UP_TOKENS, PredictionDrafter
+from paceline.drafters.lookups.prediction import CATCH_UP_TOKENS, PredictionDrafter
 from paceline.speculation.prediction import MAX_SUFFIX_TOKENS, Alignment, PredictionUsage, PredictionWatch
 from paceline.types.params import SamplingParams, VerificationMode
 

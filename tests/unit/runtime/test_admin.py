@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import httpx
 import pytest
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.runtime.rpc.trust import OPEN, Trust
 from paceline.runtime.worker.admin import admin_app
 

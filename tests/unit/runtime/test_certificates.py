@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.cli.operations.drain import drain, load_trust
 from paceline.config.common import ClusterTls
 from paceline.draft.service import add_to
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.machine.ports import shared_socket

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 from paceline.draft.intake import MIN_CREDIT_BYTES, WINDOW_BYTES
-from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.runtime.rpc.calls import readable
 from paceline.runtime.rpc.server import CHANNEL_OPTIONS
 from paceline.types import wire

@@ -11,8 +11,8 @@ from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter
 from paceline.drafters.kv_cache import RESERVE_TOKENS
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import DEVICE_STEP_TOKENS, STEP_TOKENS, ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.round_simulator.cluster import VirtualCluster
 from paceline.round_simulator.events import StepClock
 from paceline.round_simulator.recording import MAX_DRAFT_TOKENS, Exchange, Recording

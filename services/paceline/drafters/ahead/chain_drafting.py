@@ -21,8 +21,9 @@ from paceline.engine.interface import DraftStepper, PagedEngine
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
-from paceline.types.draft_tree import MAX_PATH_TOKENS, Paths
+from paceline.types.draft_tree import Paths
 from paceline.types.messages import EMPTY_PROPOSAL, NO_PROPOSER, Proposer
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 Clock = Callable[[], float]
 MIN_SURVIVAL = 0.03  # a chain rests while the text is less likely than this to reach its end
@@ -109,7 +110,7 @@ class _Chain:
     def _start(self) -> None:
         session = self.state.session
         num_remaining = session.prompt_len + session.sampling.max_tokens - self._text_len
-        max_tokens = min(MAX_PATH_TOKENS, num_remaining - 1)  # the last token needs no draft
+        max_tokens = min(MAX_DRAFT_TOKENS, num_remaining - 1)  # the last token needs no draft
         if max_tokens <= 0 or self._host.is_prefilling(session.session_id):
             return
         self.draft = self._host.start(DraftRequest(session.session_id, self._text_len, max_tokens))

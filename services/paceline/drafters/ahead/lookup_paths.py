@@ -13,10 +13,12 @@ from itertools import takewhile
 from operator import attrgetter, eq
 
 from paceline.drafters.interface import AheadRequest, DraftRequest, DraftSession, TreeRow
+from paceline.speculation.pricing import FREE
 from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, Paths
 from paceline.types.messages import Proposal, Proposer
 
-TURNS_PER_MESSAGE = 2
+MIN_TURNS = 2  # per message
+TURN_INTERVAL_S = 0.001  # a search takes up to a tenth of this, and a step has a turn for each
 MAX_URGENT_SEARCHES = 64  # per message
 MIN_COPIED_TOKENS = 6  # a session whose text has followed this much of its paths is copying
 EDIT_TOKENS = 16  # and it counts as copying for this many more
@@ -151,7 +153,9 @@ class LookupPaths:
         """Search for the sessions whose turn it is, and return them."""
         self._num_messages += 1
         sessions = nsmallest(MAX_URGENT_SEARCHES, urgent, _SEARCHED_AT)
-        sessions += nsmallest(TURNS_PER_MESSAGE, waiting, _SEARCHED_AT)
+        if waiting:
+            num_turns = max(MIN_TURNS, int(waiting[0].request.schedule.interval_s / TURN_INTERVAL_S))
+            sessions += nsmallest(num_turns, waiting, _SEARCHED_AT)
         if sessions:
             proposals = self._search([_for_two_rounds(session) for session in sessions])
             for session, proposal in zip(sessions, proposals, strict=True):
@@ -170,6 +174,7 @@ def _for_two_rounds(session: _Session) -> DraftRequest:
     return replace(
         limits,
         base_len=session.text_len,
-        max_lookup_tokens=path_length(limits.lookup_limit),
+        prices=FREE,  # the verifier applies them, once it knows how much of the path the text has confirmed
+        max_lookup_tokens=path_length(path_length(limits.lookup_limit)),  # so that a copy survives a late tree
         proposer_limits=tuple((model_id, path_length(limit)) for model_id, limit in limits.proposer_limits),
     )

@@ -10,7 +10,6 @@ from paceline.drafters.ahead.lookup_paths import LookupPaths, path_length
 from paceline.drafters.interface import AheadRequest, AheadResult, Drafter, DraftRequest, DraftSession, TreeRows
 from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
-from paceline.speculation.pricing import FREE
 from paceline.types.draft_tree import MAX_PATH_TOKENS
 from paceline.types.messages import Proposal
 
@@ -66,11 +65,10 @@ class ProposalPaths:
         return proposals
 
     def _for_whole_path(self, request: DraftRequest) -> DraftRequest:
-        """The verifier applies the prices, once it knows how much of the path the text has confirmed."""
         session = self._sessions[request.session_id].session
         num_remaining = session.prompt_len + session.sampling.max_tokens - request.base_len
         max_tokens = min(path_length(request.max_tokens), num_remaining - 1)
-        return replace(request, max_tokens=max(1, max_tokens), prices=FREE)
+        return replace(request, max_tokens=max(1, max_tokens))
 
     def _with_confidences(self, request: DraftRequest, proposal: Proposal) -> Proposal:
         assert len(proposal.tokens) <= request.lookup_limit, (proposal, request)

@@ -19,6 +19,7 @@ from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
 from paceline.types.errors import PacelineError
 from paceline.types.messages import SessionOpen
+from paceline.types.params import SpeculationMode
 from paceline.types.workers import Release, Side
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ class Leasing:
             continuations=spec.speculation.continuations,
             tokenizer_fingerprint=self._state.model_of(session).tokenizer_fingerprint if side is Side.DRAFT else "",
             prediction=spec.prediction if side is Side.DRAFT else (),
+            rewritten_prompt=spec.rewritten_prompt if side is Side.DRAFT else (),
+            has_fixed_k=spec.speculation.mode is SpeculationMode.FIXED,
         )
         worker.sessions.add(spec.session_id)
         self._state.counters.opened(side)

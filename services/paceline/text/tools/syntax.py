@@ -216,6 +216,7 @@ class Format:
         self.framing = framing
         self.openers = tuple(dict.fromkeys(layout.trigger for layout in layouts if layout.is_marked))
         """The markers with which calls begin."""
+        self.escapes_strings = not isinstance(layouts[0].arguments, Tags | BareKeys)
         self._signatures = signatures
         self._unless = unless
         fields = (value for layout in layouts for part in (layout, layout.arguments) for value in vars(part).values())

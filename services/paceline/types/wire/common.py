@@ -29,6 +29,7 @@ from paceline.types.messages import (
 from paceline.types.params import (
     MAX_PREDICTION_TOKENS,
     MAX_PREDICTION_VARIANTS,
+    MAX_REWRITTEN_TOKENS,
     PREDICTION_SEPARATOR,
     Grammar,
     GrammarKind,
@@ -261,6 +262,7 @@ def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
         tokens=opening.tokens,
         prediction=prediction[:num_given],
         prediction_variants=prediction[num_given:],
+        rewritten_prompt=opening.rewritten_prompt,
         sampling=to_sampling(opening.sampling),
         trace=to_trace(opening.trace),
         without_continuations=not opening.continuations,
@@ -282,6 +284,7 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
         trace=from_trace(message.trace),
         continuations=not message.without_continuations,
         prediction=(*message.prediction, *message.prediction_variants),
+        rewritten_prompt=tuple(message.rewritten_prompt[:MAX_REWRITTEN_TOKENS]),
     )
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.drafters.choice import ChoiceDrafter
-from paceline.drafters.prediction import PredictionDrafter
+from paceline.drafters.lookups.prediction import PredictionDrafter
 from paceline.drafters.translation.drafter import TranslatingDrafter
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.fake.engine import FakeOptions

@@ -70,6 +70,7 @@ class SessionSpec:
     cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
     domain: str = ""
     prediction: tuple[int, ...] = ()  # the output that the client expects
+    rewritten_prompt: tuple[int, ...] = ()  # see SessionOpen
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
+from paceline.drafters.lookups.ranking import grade
 from paceline.speculation.prediction import Alignment
 from paceline.types.messages import PREDICTION, Proposal
 
 CATCH_UP_TOKENS = 128  # aligned per round; any before them are skipped
 MATCH_WEIGHT = 2  # a match in the expected output is as good evidence as one this many times as long in other text
 START_CREDIT = 4  # tokens added to a match that begins where the prediction does
+_MATCH_EDGES = (3, 4, 6, 9, 17, 32, 64, 128)  # between buckets of a match's length
+_MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92, 0.975, 0.99, 0.997)
+_GRADES = bytes(grade(_MATCH_PRIORS[bisect_right(_MATCH_EDGES, length)]) for length in range(_MATCH_EDGES[-1] + 1))
 _NO_MATCH = Lookup(Proposal((), PREDICTION, PREDICTION), 0)
 
 
@@ -63,4 +68,5 @@ def _draft(session: DraftSession, alignment: Alignment, max_tokens: int) -> Look
         return _NO_MATCH
     draft = session.prediction[alignment.next_span(max_tokens)]
     evidence = MATCH_WEIGHT * match_len + (START_CREDIT if match_len == position else 0)
-    return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence)
+    grades = _GRADES[evidence : evidence + len(draft)].ljust(len(draft), _GRADES[-1:])  # each token adds to the match
+    return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence, grades)

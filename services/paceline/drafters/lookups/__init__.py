@@ -1,0 +1,1 @@
+"""Drafters that copy earlier text instead of running a model."""
