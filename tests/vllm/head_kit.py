@@ -116,6 +116,16 @@ def save_dspark(root):
     return TinyHead(root / "target", target, _save_head(root, "dspark", config, weights), "dspark-head", 2, mix=0.0)
 
 
+def save_dflash(root):
+    """Every draft is the token that the embedding of its mask token, 0, leads to."""
+    target = _save_target(root / "target", transformers.LlamaConfig(**ONE_HEAD))
+    norms = ("layers.0.self_attn.q_norm", "layers.0.self_attn.k_norm", "hidden_norm")
+    config = {"model_type": "qwen3", "architectures": ["DFlashDraftModel"]}
+    config |= {"dflash_config": {"mask_token_id": 0, "target_layer_ids": [-1, 0, 1]}}
+    args = _save_head(root, "dflash", config, _idle_network(target) | dict.fromkeys(norms, ONES))
+    return TinyHead(root / "target", target, args, "dflash-head", 2, mix=0.0)
+
+
 def _norm(state):
     return torch.nn.functional.rms_norm(state, (WIDTH,), eps=1e-6)
 

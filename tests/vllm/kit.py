@@ -8,6 +8,7 @@ from paceline.engine.loader.resolver import resolve
 from paceline.engine.loader.tokenizer import served_files
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.sampler import Row, sample
+from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.types.params import Grammar, GrammarKind
 from paceline.verifier.assembly import LoadedRoundEngine, build_grammar_compiler
 from paceline.verifier.model_files import read_projectors
@@ -42,9 +43,14 @@ def save_tiny(folder, config=None, auto=transformers.AutoModelForCausalLM):
     return model
 
 
-def verifier_config(model, *args, max_padded_rows=None, **settings):
+def verifier_config(model, *args, max_padded_rows=None, max_lookup_tokens=0, **settings):
     """``args`` are vLLM's, and override the defaults for the CPU."""
-    vllm = VllmConfig(args=(*CPU_ARGS, *args), num_speculative_tokens=K, max_padded_rows=max_padded_rows)
+    vllm = VllmConfig(
+        args=(*CPU_ARGS, *args),
+        num_speculative_tokens=K,
+        max_padded_rows=max_padded_rows,
+        max_lookup_tokens=max_lookup_tokens,
+    )
     return VerifierConfig(engine=TargetEngineConfig(name="vllm", model=str(model), vllm=vllm), **settings)
 
 
@@ -73,6 +79,7 @@ def load_here(config):
     model = resolve(config.engine.model)
     engine = loading.start(config, model, read_projectors(config), compile_grammar=compile_grammar)
     loading.probe(engine, lambda line: None)
+    engine.prices = StepPrices(StepProfile())  # every draft pays, whatever the interpreter's speed
     loaded = LoadedRoundEngine(engine, served_files(model))
     grammars = build_grammar_compiler(loaded)
     return loaded

@@ -51,7 +51,9 @@ def vllm_config(folder, shape, args):
     register()
     (folder / "config.json").write_text(json.dumps(shape | {"dtype": "bfloat16"}))
     engine = TargetEngineConfig(name="vllm", vllm=VllmConfig(args=args))
-    config = arguments.build(VerifierConfig(engine=engine), folder).create_engine_config()
+    built = arguments.build(VerifierConfig(engine=engine), folder)
+    built.max_num_batched_tokens = 2**18  # a CPU does not chunk the prefills of an MLA model
+    config = arguments.with_widths(built, 0).create_engine_config()
     config.scheduler_config.async_scheduling = True
     config.scheduler_config.max_num_batched_tokens = H100_STEP_TOKENS
     return config

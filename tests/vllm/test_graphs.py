@@ -7,8 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.config.verifier import LOOKUP_TOKENS, TargetEngineConfig, VerifierConfig, VllmConfig
 from paceline.engine.loader.resolver import LocalModel
+from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate
 from paceline.types.messages import Proposal
 from paceline.verifier.delegating.verifier import DelegatingVerifier
@@ -53,7 +54,8 @@ def verifier_config(*args):
 
 
 def batch_sizes(*args):
-    return arguments.build(verifier_config(*args), Path()).compilation_config.decode_cudagraph_capture_request_sizes
+    built = arguments.with_widths(arguments.build(verifier_config(*args), Path()), LOOKUP_TOKENS)
+    return built.compilation_config.decode_cudagraph_capture_request_sizes
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +68,7 @@ def engine(tmp_path_factory):
     save_tiny(folder := tmp_path_factory.mktemp("tiny"))
     config = verifier_config(*CPU_ARGS, "--max-num-seqs=256", "--block-size=32")
     with closing(loading.start(config, LocalModel(folder, "tiny"))) as engine:
+        engine.prices = StepPrices(StepProfile(H100_CURVE))
         executor = engine.core.model_executor
         yield engine
         engine.core.model_executor = executor
@@ -101,7 +104,7 @@ def record(engine, num_requests, credit, draft_share):
 @pytest.mark.parametrize("draft_share", [0, 0.3, 1])
 def test_every_decode_and_verify_batch_gets_a_full_graph(engine, dispatcher, credit, draft_share):
     engine.widths.captured = captured_widths(dispatcher)
-    assert engine.widths.captured == {0: 257, 1: 256, 3: 128, 7: 64}
+    assert engine.widths.captured == {0: 257, 1: 256, 3: 128, 5: 85, 7: 64, 15: 32, 31: 16}
     for num_requests in (1, 2, 16, 17, 64, 65, 128, 129, 256):
         batches = record(engine, num_requests, credit, draft_share)
         assert max(map(len, batches)) == num_requests
@@ -118,6 +121,6 @@ def test_ragged_batches_would_not(engine, dispatcher):
 def test_few_graphs_are_captured_unless_the_user_sizes_them(engine, dispatcher):
     default = h100_dispatcher(engine.core.vllm_config)
     ours, vllms = (len(set().union(*one._decode_descs.values())) for one in (dispatcher, default))
-    assert ours == 51 < vllms / 4
+    assert ours == 79 < vllms / 4
     assert batch_sizes("--max-cudagraph-capture-size=64") is None
     assert batch_sizes('--compilation-config={"decode_cudagraph_capture_request_sizes":[3]}') == [3]

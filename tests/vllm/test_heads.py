@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from paceline.types.messages import GRAMMAR, HEAD
+from paceline.types.messages import HEAD
 from paceline.types.params import Grammar, GrammarKind
 from paceline.vllm_adapter.widths import captured_batch_sizes
 
@@ -19,6 +19,7 @@ CREDIT = 64
 KV_TOKENS = 256
 SEEDED = {"temperature": 0.3, "seed": 5}  # a head drafts its argmax, which a hot sample would rarely equal
 REMOTE = ""
+LONG = 3 * K  # drafts of a lookup
 
 
 @pytest.fixture(scope="module", params=[save_mtp, save_eagle3, save_dspark], ids=["mtp", "eagle3", "dspark"])
@@ -38,6 +39,7 @@ def target(head):
         f"--num-gpu-blocks-override={KV_TOKENS // block_size + 1}",
         f"--max-num-batched-tokens={step_tokens}",
         max_padded_rows=2 * (K + 1),
+        max_lookup_tokens=LONG,
     )
     loaded = load_here(config)
     yield config, loaded, head.target
@@ -51,7 +53,7 @@ def harness(target):
     harness.close()
 
 
-def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0):
+def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0, has_trees=False):
     """Finish sessions, given as (session, head drafts), and check each round. Return accepted tokens by drafter."""
     rng, offered, accepted = harness.rng, set(), Counter()
     for _ in range(MAX_STEPS):
@@ -75,7 +77,7 @@ def run(harness, head, limits, *, credit=CREDIT, remote_share=0.0):
                 text = [*session.opening.tokens, *session.tokens[:start]]
                 assert 0 < verdict.verify_len <= limit
                 assert verdict.accepted == head.num_accepted(text, session.expected[start:], verdict.verify_len)
-            elif verdict.drafter == REMOTE:
+            elif verdict.drafter == REMOTE and not has_trees:
                 assert {(id(session), *p) for p in enumerate(verdict.tokens[: verdict.accepted], start)} <= offered
             accepted[verdict.drafter] += verdict.accepted
             start += len(verdict.tokens)
@@ -95,7 +97,7 @@ def test_every_round_verifies_the_heads_drafts_up_to_its_limit(harness, head, cr
 
 
 def test_late_remote_drafts_take_the_heads_place_also_under_preemption(harness, head):
-    limits = [(harness.open(random_prompt(seed, 112), params(max_tokens=40)), K) for seed in (10, 11)]
+    limits = [(harness.open(random_prompt(seed, 96), params(max_tokens=48)), K) for seed in (10, 11)]
     accepted = run(harness, head, limits, remote_share=0.25)
     assert min(accepted[HEAD], accepted[REMOTE]) > 3
     assert harness.reports[-1].preemptions > harness.reports[0].preemptions
@@ -109,7 +111,44 @@ def test_a_doubtful_path_does_not_displace_the_head(harness, head):
     assert {verdict.drafter for verdict in session.verdicts[1:-1]} == {HEAD}
 
 
-def test_a_stop_string_ends_an_accepted_run_and_a_grammar_gets_no_head_drafts(harness, head):
+def test_a_long_lookup_is_verified_beside_the_short_head_while_steps_run_ahead(harness, head):
+    copying = harness.open(random_prompt(14), params(max_tokens=3 * LONG + 2 * K + 8))
+    other = harness.open(random_prompt(15), params(max_tokens=16))
+    for session in (copying, other):
+        harness.submit(session, credit=CREDIT, max_head_drafts=LONG)
+    harness.step()
+    send_tree(harness, copying, copying.true_drafts(3 * LONG), max_draft_tokens=LONG)
+    run(harness, head, [(copying, K), (other, K)], has_trees=True)
+    drafts = [(verdict.drafter, verdict.accepted) for verdict in copying.verdicts]
+    assert drafts[2:4] == [(REMOTE, LONG)] * 2
+    assert drafts[-2][0] == HEAD
+    assert {verdict.drafter for verdict in other.verdicts[1:-1]} == {HEAD}
+
+
+def test_drafts_beyond_the_limit_do_not_count_as_accepted(harness, head):
+    longer = harness.expected(prompt := random_prompt(16), params(max_tokens=2 * LONG))
+    session = harness.open(prompt, params(max_tokens=LONG))
+    harness.submit(session, credit=CREDIT, max_head_drafts=K)
+    harness.step()
+    send_tree(harness, session, longer[len(session.tokens) :], max_draft_tokens=LONG)
+    run(harness, head, [(session, K)], has_trees=True)
+    last = session.verdicts[-1]
+    assert (last.drafter, last.accepted) == (REMOTE, len(last.tokens) - 1)
+
+
+@pytest.mark.parametrize("credit", [1, CREDIT])
+def test_requests_with_masks_use_the_head_in_every_step(harness, head, credit):
+    strict = Grammar(GrammarKind.REGEX, "[a-f]{2}-xyz-[0-9]{20}")
+    options = ({"grammar": Grammar(GrammarKind.REGEX, "[^a-m]{99}")}, {"grammar": strict, **SEEDED}, {"min_tokens": 12})
+    sessions = [harness.open(random_prompt(seed), params(max_tokens=16, **one)) for seed, one in enumerate(options)]
+    first_step = len(harness.reports)
+    accepted = run(harness, head, [(session, K) for session in sessions], credit=credit)
+    assert accepted[HEAD] > 3
+    assert all(session.verdicts[1].drafter == HEAD for session in sessions)
+    assert len(harness.reports) - first_step <= 1 + max(len(session.verdicts) for session in sessions)
+
+
+def test_a_stop_string_ends_an_accepted_run(harness, head):
     prompt, tokens = next(
         (prompt, tokens)
         for prompt in map(random_prompt, range(20, 400))
@@ -118,11 +157,9 @@ def test_a_stop_string_ends_an_accepted_run_and_a_grammar_gets_no_head_drafts(ha
         and head.drafts([*prompt, tokens[0]], 2) == tokens[1:]
     )
     stopped = harness.open(prompt, params(stop=(chr(tokens[1]),)))
-    guided = harness.open(prompt, params(max_tokens=8, grammar=Grammar(GrammarKind.REGEX, "[a-f]{2}-xyz-[0-9]{20}")))
     free = harness.open(random_prompt(12), params(frequency_penalty=1.0))
-    run(harness, head, [(stopped, K), (guided, K), (free, K)])
+    run(harness, head, [(stopped, K), (free, K)])
     assert (stopped.text, stopped.tokens, stopped.verdicts[-1].drafter) == (chr(tokens[0]), tokens[:2], HEAD)
-    assert {verdict.drafter for verdict in guided.verdicts if verdict.verify_len} == {GRAMMAR}
 
 
 def test_the_heads_own_steps_get_full_graphs_under_the_width_schedule(target):
@@ -134,5 +171,5 @@ def test_the_heads_own_steps_get_full_graphs_under_the_width_schedule(target):
     assert dispatchers
     for dispatcher in dispatchers:
         assert min(dispatcher.decode_max_reqs) >= 1
-        for num_requests in schedule[0][:2]:
+        for num_requests in (1, min(schedule[0][1], 2 * STEP_TOKENS // (LONG + 1))):
             assert gets_full_graph(dispatcher, [dispatcher.decode_query_len] * num_requests)

@@ -17,8 +17,10 @@ pytestmark = pytest.mark.quick
 # The members that we read, assign, call or override, by class.
 INTERNALS = {
     "config:CompilationConfig": "static_forward_context",
-    "config:SchedulerConfig": "async_scheduling",
-    "config:SpeculativeConfig": "draft_model_config num_speculative_tokens_per_batch_size speculator_options",
+    "config:SchedulerConfig": "async_scheduling max_num_active_seqs",
+    "config:SpeculativeConfig": """
+        draft_model_config num_speculative_tokens_per_batch_size speculator_config speculator_options
+        use_multi_module_mtp""",
     "engine.arg_utils:EngineArgs": """
         create_engine_config create_model_config device_ids disable_hybrid_kv_cache_manager enable_prefix_caching
         gpu_memory_utilization kv_cache_memory_bytes kv_transfer_config language_model_only logits_processors
@@ -44,10 +46,10 @@ INTERNALS = {
     "v1.outputs:AsyncModelRunnerOutput": "get_kv_connector_output get_output",
     "v1.outputs:LogprobsLists": "logprob_token_ids logprobs sampled_token_ranks slice_request",
     # Workers.
-    "v1.worker.gpu_worker:Worker": "execute_model model_runner sample_tokens",
+    "v1.worker.gpu_worker:Worker": "execute_model load_model model_runner sample_tokens",
     "v1.worker.gpu.model_runner:GPUModelRunner": """
         add_requests attn_groups cudagraph_manager execute_model_state extensible_kv_cache kv_cache_config
-        kv_caches_by_layer model model_state req_states sampler speculator""",
+        kv_caches_by_layer model model_state num_speculative_steps req_states sampler speculator""",
     "v1.worker.gpu.model_runner:ExecuteModelState": "hidden_states input_batch",
     "v1.worker.gpu.model_states.interface:ModelState": "compute_sample_logits",
     "v1.worker.utils:AttentionGroup": "metadata_builders",
@@ -70,7 +72,7 @@ INTERNALS = {
     "v1.worker.gpu.spec_decode.speculator:BaseSpeculator": """
         add_request capture init_cudagraph_manager on_requests_finished propose shutdown""",
     "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig": """
-        apply_options configure speculator_class supported_options uses_aux_hidden_states""",
+        apply_options configure parallel_drafting speculator_class supported_options uses_aux_hidden_states""",
     # Cache tiers.
     "v1.core.kv_cache_manager:KVCacheManager": "block_pool coordinator",
     "v1.core.kv_cache_coordinator:KVCacheCoordinator": "find_longest_cache_hit single_type_managers",

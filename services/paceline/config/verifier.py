@@ -68,22 +68,34 @@ class CacheConfig(StrictConfig):
         return self.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)
 
 
+LOOKUP_TOKENS = 31
+
+
 class VllmConfig(StrictConfig):
     """Settings of the vLLM engine."""
 
     args: tuple[str, ...] = ()
     """vLLM's own engine arguments, such as [--tensor-parallel-size=2, --max-model-len=8192]. With
-    --spec-method=mtp or --speculative-config, an MTP, EAGLE-3 or DSpark head drafts inside the verifier."""
+    --spec-method=mtp or --speculative-config, a head such as MTP, EAGLE-3 or DFlash drafts inside the verifier."""
     num_speculative_tokens: int = Field(7, ge=1, le=64)
-    """Maximum number of draft tokens per round. vLLM captures CUDA graphs and reserves recurrent state for it."""
+    """Maximum number of tokens that a head drafts per round. Steps can always verify as many, from any drafter."""
+    max_lookup_tokens: int | None = Field(None, ge=0, le=64)
+    """Maximum number of draft tokens per round, if that is more than `num_speculative_tokens`. By default, `serve` and
+    pods take as many up to 31 as memory allows. Otherwise it is 31, or 0 for a model with recurrent layers, where each
+    request reserves a state for each token."""
     max_padded_rows: int | None = Field(None, ge=0)
-    """Pad a step's drafts to one length, which full CUDA graphs need, only if `num_speculative_tokens` drafts for each
-    request make at most this many rows. By default, every step that a full graph can take is padded."""
+    """Pad a step's drafts to one length, which full CUDA graphs need, only if that makes at most this many rows. By
+    default, a step is padded if a full graph can take it and that is expected to be faster."""
     head: Literal["required", "optional", "off"] = "required"
     """What to do with a head that `args` name. With `optional`, a verifier starts again without it if vLLM fails, or
     if it leaves less than 4,096 tokens of context. Pods set that for a head that they chose."""
     context_limit: int | None = Field(None, ge=1)
     """An upper limit on the context length. Unlike --max-model-len, it lets a verifier start with less."""
+
+    def lookup_tokens(self, *, has_states: bool) -> int:
+        if self.max_lookup_tokens is not None:
+            return self.max_lookup_tokens
+        return 0 if has_states else LOOKUP_TOKENS
 
 
 # The native engine's settings that vLLM cannot honour, with their replacements.

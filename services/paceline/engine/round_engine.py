@@ -18,10 +18,9 @@ from typing import NamedTuple, Protocol
 
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.speculation.draft_buffer import TreeRow
-from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.types.draft_tree import MAX_PATH_TOKENS
+from paceline.speculation.step_shape import RowOffer
 from paceline.types.messages import NO_PROPOSER, Proposer
-from paceline.types.params import SamplingParams
+from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams
 
 NO_SCORES = Scores()
 
@@ -38,7 +37,8 @@ class NewRequest(NamedTuple):
     choice: int = 0
     tenant: str = ""
     cache_scope: str = ""
-    max_draft_tokens: int = MAX_PATH_TOKENS
+    max_draft_tokens: int = MAX_DRAFT_TOKENS
+    has_fixed_k: bool = False  # its head drafts as many tokens as it may, whatever they cost
 
 
 class Grant(NamedTuple):
@@ -46,7 +46,7 @@ class Grant(NamedTuple):
 
     request_id: int
     max_outputs: int  # counted from the request's first
-    max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts and no masks
+    max_head_drafts: int = 0  # of the engine's own speculator; verified if there are no other drafts
     position: int = 0  # the length of the text that ``drafts`` continue
     drafts: tuple[int, ...] = ()  # they take precedence over the request's tree
     confidence: Sequence[float] = ()  # of the drafts, if they may be trimmed
@@ -59,7 +59,6 @@ class BatchUpdate(NamedTuple):
     added: Sequence[NewRequest] = ()
     grants: Sequence[Grant] = ()
     trees: Sequence[tuple[int, Sequence[TreeRow]]] = ()  # with their request ids
-    cost_curve: Sequence[tuple[int, float]] = ()  # (rows, seconds per step), if it has changed
 
 
 class ChosenDrafts(NamedTuple):
@@ -110,8 +109,8 @@ class BatchResult:
     tree_lead_s: float = 0.0  # how long before the end of this step the next one took its trees
 
 
-# Returns each decode's rows of drafts and fillers. If there are widths, all get the same one of them.
-SelectDrafts = Callable[[Sequence[DraftOffer], Sequence[int]], Sequence[int]]
+# Returns each decode's rows of drafts and fillers, given the widths that full graphs take.
+SelectDrafts = Callable[[Sequence[RowOffer], Sequence[int]], Sequence[int]]
 
 
 class RoundEngine(Protocol):
@@ -134,7 +133,7 @@ class RoundEngine(Protocol):
 
         Args:
             wait: Passes that many seconds, before a launch that newer trees would improve. It may call ``update``.
-            select: Replaces the choice of widths by the cost curve.
+            select: Replaces the choice of widths by their prices.
         """
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:

@@ -1,4 +1,4 @@
-"""Start-up checks and timings of a ``RoundEngine``.
+"""Start-up checks of a ``RoundEngine``.
 
 A broken injection of drafts changes no text: the engine only stops accepting them. The probe therefore decodes without
 drafts, and then requires that the same tokens are accepted as drafts.
@@ -7,7 +7,6 @@ drafts, and then requires that the same tokens are accepted as drafts.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
@@ -23,7 +22,7 @@ from paceline.engine.round_engine import (
     SelectDrafts,
 )
 from paceline.speculation.draft_buffer import TreeRow
-from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.speculation.step_shape import RowOffer
 from paceline.types.draft_tree import Paths
 from paceline.types.messages import NO_PROPOSER, Proposal, TokenLogprobs
 from paceline.types.params import MAX_LOGPROBS, SamplingParams
@@ -33,9 +32,7 @@ PROMPT_TOKENS = 12
 NOISY_TEMPERATURE = 100.0
 NUM_SEEDS = 3
 MAX_PREFILL_STEPS = 64
-TIMING_BUDGET_S = 3.0  # larger batches are skipped once it is spent; the router learns their cost while serving
-TIMED_BATCH_SIZES = (4, 16, 64)
-TIMED_STEPS = 3  # the fastest counts, since the first may compile a kernel
+MAX_PROBED_DRAFTS = 7  # each costs a plain step
 AHEAD_STEPS = 4
 MAX_LOGPROB_ERROR = 0.1  # both runs have the same shapes, so they hardly differ in rounding
 MAX_ROUNDING_RATIO = 4.0  # of a step's logprob error to the largest in the step before
@@ -43,7 +40,7 @@ MAX_ROUNDING_RATIO = 4.0  # of a step's logprob error to the largest in the step
 _request_ids = count(-1, -1)  # a verifier's ids are not negative
 
 
-class _Session:
+class ProbeSession:
     """``samples`` has the logprobs of the tokens that the engine has added."""
 
     def __init__(
@@ -56,14 +53,16 @@ class _Session:
         self.max_len = len(prompt) + params.max_tokens
         scope = f"\0{self.request_id}"  # so that none reuses another's KV cache
         params = replace(params, ignore_eos=True)
-        request = NewRequest(self.request_id, self.tokens, len(prompt), params, cache_scope=scope)
+        request = NewRequest(self.request_id, self.tokens, len(prompt), params, cache_scope=scope, has_fixed_k=True)
         engine.update(BatchUpdate(added=[request]))
 
     def grant(self, drafts: Sequence[int] = (), num_outputs: int = 1) -> Grant:
         return Grant(self.request_id, self.num_outputs + num_outputs, position=len(self.tokens), drafts=tuple(drafts))
 
 
-def _step(engine: RoundEngine, sessions: Sequence[_Session], select: SelectDrafts | None = None) -> BatchResult:
+def probe_step(
+    engine: RoundEngine, sessions: Sequence[ProbeSession], select: SelectDrafts | None = None
+) -> BatchResult:
     step = engine.step(select=select)
     for failure in step.failures.values():
         raise EngineFailed(f"a request of the start-up probe failed with {failure}")
@@ -77,13 +76,13 @@ def _step(engine: RoundEngine, sessions: Sequence[_Session], select: SelectDraft
     return step
 
 
-def _run_round(engine: RoundEngine, session: _Session, drafts: Sequence[int] = ()) -> None:
+def _run_round(engine: RoundEngine, session: ProbeSession, drafts: Sequence[int] = ()) -> None:
     if len(session.tokens) == session.max_len:
         return
     grant = session.grant(drafts)
     engine.update(BatchUpdate(grants=[grant]))
     for _ in range(MAX_PREFILL_STEPS):
-        _step(engine, [session])
+        probe_step(engine, [session])
         if session.num_outputs == grant.max_outputs:
             return
     raise EngineFailed(f"a request of the start-up probe did not run within {MAX_PREFILL_STEPS} steps")
@@ -91,21 +90,21 @@ def _run_round(engine: RoundEngine, session: _Session, drafts: Sequence[int] = (
 
 def _decode(
     engine: RoundEngine, params: SamplingParams, prompt: Sequence[int], rounds: Sequence[Sequence[int]]
-) -> _Session:
+) -> ProbeSession:
     """Run a request for one round with each of these drafts."""
-    session = _Session(engine, params, prompt)
+    session = ProbeSession(engine, params, prompt)
     for drafts in rounds:
         _run_round(engine, session, drafts)
-    _close(engine, [session])
+    close_sessions(engine, [session])
     return session
 
 
-def _close(engine: RoundEngine, sessions: Sequence[_Session]) -> None:
+def close_sessions(engine: RoundEngine, sessions: Sequence[ProbeSession]) -> None:
     engine.update(BatchUpdate(closed=[session.request_id for session in sessions]))
     engine.step()
 
 
-def _prompt(engine: RoundEngine, seed: int) -> list[int]:
+def random_prompt(engine: RoundEngine, seed: int) -> list[int]:
     return random.Random(seed).choices(range(engine.info.vocab_size), k=PROMPT_TOKENS)  # noqa: S311
 
 
@@ -114,17 +113,17 @@ def probe(engine: RoundEngine) -> bool:
 
     Raises EngineFailed if correct drafts are not accepted.
     """
-    num_drafts = min(engine.max_draft_tokens, engine.info.context_length - PROMPT_TOKENS - 2)
+    num_drafts = min(engine.max_draft_tokens, MAX_PROBED_DRAFTS, engine.info.context_length - PROMPT_TOKENS - 2)
     for seed in range(NUM_SEEDS):
         params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 2, logprobs=MAX_LOGPROBS)
-        prompt = _prompt(engine, seed)
+        prompt = random_prompt(engine, seed)
         plain = _decode(engine, params, prompt, [()] * params.max_tokens)
         output = plain.tokens[len(prompt) :]
         drafted = _decode(engine, params, prompt, [(), output[1:-1]])
         if drafted.tokens == plain.tokens:
-            resumed = _Session(engine, params, prompt, output[:-1])
+            resumed = ProbeSession(engine, params, prompt, output[:-1])
             _run_round(engine, resumed)
-            _close(engine, [resumed])
+            close_sessions(engine, [resumed])
             return drafted.samples[1:] == plain.samples[1:] and resumed.samples == plain.samples[-1:]
     raise EngineFailed(
         f"the engine accepted {len(drafted.samples) - 2} of {num_drafts} correct drafts in the start-up probe, "
@@ -148,7 +147,7 @@ def check_state_after_drafts(engine: RoundEngine) -> None:
 def _keeps_state(engine: RoundEngine, num_drafts: int, seed: int) -> bool:
     """The two runs have different shapes, so the verified rows show how much of an error is rounding."""
     params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 3, logprobs=MAX_LOGPROBS)
-    prompt = _prompt(engine, seed)
+    prompt = random_prompt(engine, seed)
     plain = _decode(engine, params, prompt, [()] * params.max_tokens)
     drafted = _decode(engine, params, prompt, [(), plain.tokens[PROMPT_TOKENS + 1 : -2], ()])
     if drafted.tokens != plain.tokens:
@@ -172,45 +171,23 @@ def runs_ahead_correctly(engine: RoundEngine) -> bool:
 def _logprobs_after_rejections(engine: RoundEngine, continues: bool) -> list[float]:
     """Two requests verify different numbers of wrong drafts."""
     params = SamplingParams(NOISY_TEMPERATURE, max_tokens=engine.info.context_length - PROMPT_TOKENS, logprobs=0)
-    sessions = [_Session(engine, params, _prompt(engine, seed)) for seed in range(2)]
+    sessions = [ProbeSession(engine, params, random_prompt(engine, seed)) for seed in range(2)]
     counts = (engine.max_draft_tokens, 1)
     for _ in range(AHEAD_STEPS):
         grants = [item.grant((0,) * count, 1 + continues) for item, count in zip(sessions, counts, strict=True)]
         trees = [(item.request_id, [_zeros(item, count)]) for item, count in zip(sessions, counts, strict=True)]
         engine.update(BatchUpdate(grants=grants, trees=trees))
-        _step(engine, sessions, _longest_then_one)
-    _close(engine, sessions)
+        probe_step(engine, sessions, _longest_then_one)
+    close_sessions(engine, sessions)
     return [sample.logprob for session in sessions for sample in session.samples[:AHEAD_STEPS]]
 
 
-def _zeros(session: _Session, num_drafts: int) -> TreeRow:
+def _zeros(session: ProbeSession, num_drafts: int) -> TreeRow:
     """Return a path with as many drafts again for the next round."""
     length = 2 * num_drafts + 1
     path = Paths.of(Proposal((0,) * length, confidence=(1.0,) * length))
     return TreeRow(1, len(session.tokens), NO_PROPOSER, num_drafts, path.tokens, path.confidences)
 
 
-def _longest_then_one(offers: Sequence[DraftOffer], widths: Sequence[int]) -> list[int]:
+def _longest_then_one(offers: Sequence[RowOffer], widths: Sequence[int]) -> list[int]:
     return [1 if index else offer.num_tokens for index, offer in enumerate(offers)]
-
-
-def measure_costs(engine: RoundEngine, budget_s: float = TIMING_BUDGET_S) -> tuple[tuple[int, float], ...]:
-    """Time greedy steps: one request without drafts, and batches with K drafts per request."""
-    deadline_s = time.monotonic() + budget_s
-    num_rows = engine.max_draft_tokens + 1
-    max_len = PROMPT_TOKENS + 2 + TIMED_STEPS * num_rows
-    params = SamplingParams(0.0, max_tokens=max_len - PROMPT_TOKENS)
-    costs: dict[int, float] = {}
-    for num_requests, num_drafts in ((1, 0), (1, num_rows - 1), *((size, num_rows - 1) for size in TIMED_BATCH_SIZES)):
-        if max_len > engine.info.context_length or (num_requests > 1 and time.monotonic() > deadline_s):
-            break
-        sessions = [_Session(engine, params, _prompt(engine, index)) for index in range(num_requests)]
-        engine.update(BatchUpdate(grants=[session.grant() for session in sessions]))
-        fits = sum(map(bool, _step(engine, sessions).tokens)) == num_requests
-        for _ in range(TIMED_STEPS if fits else 0):
-            engine.update(BatchUpdate(grants=[item.grant(item.tokens[:1] * num_drafts) for item in sessions]))
-            step = _step(engine, sessions)
-            if rows := step.num_decode_rows:
-                costs[rows] = min(step.duration_s, costs.get(rows, step.duration_s))
-        _close(engine, sessions)
-    return tuple(sorted(costs.items()))

@@ -11,7 +11,6 @@ from paceline.engine.round_engine import BatchUpdate, ChosenDrafts, Grant, NewRe
 from paceline.runtime.threads.failure_isolation import as_error
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
-from paceline.speculation.cost import CostCurve
 from paceline.speculation.draft_buffer import Chain, DraftBuffer
 from paceline.speculation.head import HeadAcceptance, shared_acceptance
 from paceline.types.draft_tree import FRACTIONS
@@ -61,7 +60,9 @@ class RoundRequest:
             confidence = [FRACTIONS[value] for value in chain.confidences]
             return NextDrafts(drafts, confidence, chosen_from(chain, drafts, chain.confidences))
         if self.masks is not None and (forced := tuple(self.masks.forced(())[:limit])):
-            return NextDrafts(forced, (), ChosenDrafts(forced, from_grammar=True))
+            certain = (1.0,) * len(forced)
+            if self.buffer.head is None or not self.buffer.head.beats(certain):
+                return NextDrafts(forced, certain, ChosenDrafts(forced, from_grammar=True))
         return NO_DRAFTS
 
 
@@ -80,7 +81,6 @@ class RoundRequests(Generic[RequestT]):
     ) -> None:
         self.by_id: dict[int, RequestT] = {}
         self.runnable: dict[RequestT, None] = {}  # their grants allow another output
-        self.curve = CostCurve()
         self._kind = kind
         self._info = info
         self._compile_grammar = compile_grammar
@@ -105,8 +105,6 @@ class RoundRequests(Generic[RequestT]):
         for request_id, rows in update.trees:
             if (request := self.by_id.get(request_id)) is not None:
                 request.buffer.replace_rows(rows)
-        if update.cost_curve:
-            self.curve = CostCurve(update.cost_curve)
 
     def admit_compiled(self) -> None:
         """Let the requests run whose grammars have been compiled."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from paceline.speculation.head import HeadAcceptance
 from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, DraftTree, Trees, TreeUpdate, find_path
 from paceline.types.messages import NO_PROPOSER, Proposer
+from paceline.types.params import MAX_DRAFT_TOKENS
 from paceline.types.static_frozen import static_frozen_dataclass
 
 _UNPACK = [Struct(f"{length}I").unpack_from for length in range(MAX_PATH_TOKENS + 1)]
@@ -68,7 +69,7 @@ class DraftBuffer:
 
     def __init__(self, *, max_drafts: int, vocab_size: int) -> None:
         self.head: HeadAcceptance | None = None  # set while a head drafts the rounds that have no chain
-        self.max_drafts = min(max_drafts, MAX_PATH_TOKENS)
+        self.max_drafts = min(max_drafts, MAX_DRAFT_TOKENS)
         self._vocab_size = vocab_size
         self.rows: Sequence[TreeRow] = (NO_CHAIN.row,)
         self._exhausted: Sequence[TreeRow] = self.rows  # the text has left all of their paths
@@ -81,10 +82,26 @@ class DraftBuffer:
         [rows] = rows_by_lease(Trees.of([TreeUpdate("", 0, tree_id, tree)])).values()
         self.replace_rows(rows)
 
-    def is_growing(self, text_len: int) -> bool:
-        """Whether a draft model is extending the tree, so that a newer one arrives in every step."""
+    def is_recent(self, text_len: int) -> bool:
+        """Whether a drafter has found something lately, so that another tree may be on its way."""
         row = self.rows[0]
-        return row.draft_step_us > 0 and 0 <= text_len - row.position < MAX_PATH_TOKENS
+        return bool(row.tokens) and 0 <= text_len - row.position < MAX_DRAFT_TOKENS
+
+    def continuations(self, text: Sequence[int]) -> list[Chain]:
+        """Return each proposer's whole path after ``text``, whatever it costs. The chains have only confidences."""
+        rows = self.rows
+        if rows is self._exhausted or not 0 <= len(text) - rows[0].position < MAX_PATH_TOKENS:
+            return []
+        committed = text[rows[0].position :]
+        spans = [find_path(row.tokens, committed) for row in rows]
+        chains = [
+            Chain((), row.confidences[start:end], row, index)
+            for index, (row, (start, end)) in enumerate(zip(rows, spans, strict=True))
+            if start < end
+        ]
+        if not chains:
+            self._exhausted = rows
+        return chains
 
     def loses_to_head(self, confidences: bytes) -> bool:
         head = self.head

@@ -9,6 +9,9 @@ from paceline.types.moving_average import Ema
 
 INITIAL_ACCEPTED = 1.0  # tokens per round
 SESSION_SMOOTHING, SHARED_SMOOTHING = 0.1, 0.01
+PRIOR_RATE = 0.7
+PRIOR_TOKENS = 8.0
+STEP_DECAY = 0.995  # of all counts, so that a head that is no longer verified is tried again
 
 
 def shared_acceptance() -> Ema:
@@ -37,3 +40,30 @@ class HeadAcceptance:
     def beats(self, confidence: Sequence[float]) -> bool:
         """Whether more of its drafts are expected to be accepted than of those with these confidences."""
         return self.mean >= FREE.best_prefix(confidence)[1]
+
+
+class HeadRates:
+    """How often a head's first draft is accepted, and how often a later one, over all requests."""
+
+    def __init__(self) -> None:
+        self._first_accepted = self._first_seen = 0.0
+        self._later_accepted = self._later_seen = 0.0
+
+    def observe(self, num_verified: int, num_accepted: int) -> None:
+        self._first_seen += 1
+        if num_accepted:
+            self._first_accepted += 1
+            self._later_accepted += num_accepted - 1
+            self._later_seen += num_accepted - (num_accepted == num_verified)
+
+    def end_step(self) -> None:
+        self._first_accepted *= STEP_DECAY
+        self._first_seen *= STEP_DECAY
+        self._later_accepted *= STEP_DECAY
+        self._later_seen *= STEP_DECAY
+
+    def survival(self, depth: int) -> tuple[float, ...]:
+        """Return each draft's chance to be accepted with all before it."""
+        first = (self._first_accepted + PRIOR_TOKENS * PRIOR_RATE) / (self._first_seen + PRIOR_TOKENS)
+        later = (self._later_accepted + PRIOR_TOKENS * first) / (self._later_seen + PRIOR_TOKENS)
+        return tuple([first * later**position for position in range(depth)])

@@ -17,6 +17,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import head
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
 from paceline.vllm_adapter.speculator import speculator_options
+from paceline.vllm_adapter.step_inputs import HEAD_DEPTH_KEY
 from paceline.vllm_adapter.widths import captured_batch_sizes, width_schedule
 
 FIELD = "engine.vllm.args"
@@ -67,7 +68,7 @@ def parse(arguments: Sequence[str], folder: Path) -> EngineArgs:
 
 
 def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] = ()) -> EngineArgs:
-    """Combine the user's arguments with Paceline's. Where both can set a value, the user's argument wins."""
+    """Combine the user's arguments with Paceline's, except those of ``with_widths``. The user's win."""
     engine = config.engine
     args = parse(engine.vllm.args, folder)
     if engine.vllm.head == "off":
@@ -89,17 +90,27 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.dtype = engine.dtype
     if args.max_num_seqs is None:
         args.max_num_seqs = min(config.max_sessions, config.max_queue)
-    schedule = width_schedule(args.speculative_config["num_speculative_tokens"], args.max_num_seqs)
-    args.speculative_config["num_speculative_tokens_per_batch_size"] = schedule
+    if not config.share_prefixes:
+        args.enable_prefix_caching = False
+    return args
+
+
+def with_widths(built: EngineArgs, max_width: int) -> EngineArgs:
+    """Return a copy whose steps verify up to ``max_width`` drafts, and at least as many as its head drafts."""
+    args = copy.copy(built)
+    depth = args.speculative_config["num_speculative_tokens"]
+    max_width = max(max_width, depth)
+    schedule = width_schedule(max_width, args.max_num_seqs, depth)
+    options = {"num_speculative_tokens": max_width, "num_speculative_tokens_per_batch_size": schedule}
+    args.speculative_config = args.speculative_config | options
+    args.additional_config = {**args.additional_config, HEAD_DEPTH_KEY: depth}
     if not _sizes_graphs(args):
         args.compilation_config = copy.copy(args.compilation_config)  # the default is shared
         args.compilation_config.decode_cudagraph_capture_request_sizes = captured_batch_sizes(schedule)
     args.max_num_active_seqs = args.max_num_active_seqs or args.max_num_seqs
-    args.max_num_seqs += 1  # for the schedule only
+    args.max_num_seqs = schedule[-1][1]
     if args.max_num_batched_tokens is not None:  # vLLM requires a token for every request
         args.max_num_batched_tokens = max(args.max_num_batched_tokens, args.max_num_seqs)
-    if not config.share_prefixes:
-        args.enable_prefix_caching = False
     return args
 
 

@@ -29,6 +29,7 @@ class Entry(RoundRequest):
         self.request: Any = None  # vLLM's ``Request``, while vLLM knows it
         self.has_logprobs = source.sampling.logprobs is not None or source.sampling.prompt_logprobs is not None
         self.num_head_drafts = 0  # that vLLM's own speculator leaves on the device after the last launched step
+        self.takes_drafts = True  # until its grammar can no longer look ahead
         self.num_preempted_tokens = 0  # computed tokens lost by the last preemption
 
     @property

@@ -9,22 +9,22 @@ from __future__ import annotations
 import math
 from array import array
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import accumulate, takewhile, zip_longest
+from operator import mul
 
 from paceline.engine.round_engine import ChosenDrafts
 from paceline.engine.round_requests import NO_DRAFTS, NextDrafts, chosen_from
 from paceline.speculation.draft_buffer import NO_CHAIN, Chain
-from paceline.speculation.draft_scheduler import DraftOffer
+from paceline.speculation.step_shape import RowOffer
 from paceline.types.draft_tree import FRACTIONS, SEPARATOR, TOKEN_BYTES
 from paceline.types.params import MAX_DRAFT_TOKENS
 from paceline.vllm_adapter.batch import Entry
-from paceline.vllm_adapter.step_inputs import PlacedDraft
+from paceline.vllm_adapter.step_inputs import NO_DRAFT, PlacedDraft
 
 MAX_TREE_BYTES = 1024 * TOKEN_BYTES  # per request on the device; the last branches of a larger tree are left out
 # By the number of drafts. Most requests of a step share one of each.
-_OFFERS = [DraftOffer(count) for count in range(MAX_DRAFT_TOKENS + 1)]
 _HEAD_ONLY = [PlacedDraft(num_head_drafts=count) for count in range(MAX_DRAFT_TOKENS + 1)]
-_NO_OFFER = _OFFERS[0]
+_NO_OFFER = RowOffer(0)
 
 
 @dataclass(slots=True)
@@ -34,28 +34,35 @@ class DraftPlan:
     vocab_size: int
     max_width: int
     previous: dict[str, PlacedDraft]
-    offers: list[DraftOffer] = field(default_factory=list)  # in the order of ``add``
+    head_survival: tuple[float, ...]
+    offers: list[RowOffer] = field(default_factory=list)  # in the order of ``add``
     placed: dict[str, PlacedDraft] = field(default_factory=dict)
-    known: dict[str, NextDrafts] = field(default_factory=dict)  # of the requests whose text the host has
+    known: dict[str, NextDrafts] = field(default_factory=dict)  # of a grant or a grammar, or of a text on the host
     trees: dict[str, Chain] = field(default_factory=dict)  # of the others: any chain of the paths they were given
+    num_copying: float = 0.0  # the requests that are expected to follow a path through this step and beyond
+    _head_offers: dict[int, RowOffer] = field(default_factory=dict)
 
     def add(self, name: str, entry: Entry) -> None:
         """Raises the errors of the request's grammar."""
-        offer = _NO_OFFER
-        if entry.is_sampling:
-            if (chain := entry.buffer.chain(entry.tokens)) is not NO_CHAIN:
-                offer = self._add_tree(name, entry, chain)
+        num_head = min(entry.grant.max_head_drafts, entry.num_head_drafts)
+        offer = None
+        if not entry.takes_drafts:
+            num_head = 0
+        elif entry.is_sampling:
+            offer = self._add_tree(name, entry, num_head) or self._add_forced(name, entry, num_head)
         elif (drafts := entry.next_drafts()) is not NO_DRAFTS:
             tokens = array("I", takewhile(range(self.vocab_size).__contains__, drafts.tokens))
             self.known[name] = drafts
-            self.placed[name] = PlacedDraft(len(entry.tokens), SEPARATOR + tokens, len(tokens))
-            offer = DraftOffer(min(len(tokens), self.max_width), drafts.confidence)
-        if entry.grant.max_head_drafts and entry.num_head_drafts and entry.masks is None:
-            num_head = min(entry.grant.max_head_drafts, entry.num_head_drafts)
-            draft = self.placed.get(name)
-            self.placed[name] = _HEAD_ONLY[num_head] if draft is None else draft._replace(num_head_drafts=num_head)
-            offer = _OFFERS[max(num_head, offer.num_tokens)]
-        self.offers.append(offer)
+            self.placed[name] = PlacedDraft(len(entry.tokens), SEPARATOR + tokens, len(tokens), num_head)
+            num_tokens = min(len(tokens), self.max_width)
+            offer = RowOffer(num_tokens, tuple(accumulate(drafts.confidence[:num_tokens], mul)))
+        if num_head:
+            self.placed.setdefault(name, _HEAD_ONLY[num_head])
+            if entry.source.has_fixed_k:
+                offer = RowOffer(max(num_head, offer.num_tokens if offer else 0))
+            elif offer is None and (offer := self._head_offers.get(num_head)) is None:
+                offer = self._head_offers[num_head] = RowOffer(num_head, self.head_survival[:num_head])
+        self.offers.append(offer or _NO_OFFER)
 
     def verified(self, name: str, entry: Entry, draft: PlacedDraft) -> tuple[ChosenDrafts | None, int]:
         """Repeat the device's choice, once the text before the step is known.
@@ -65,35 +72,59 @@ class DraftPlan:
         start, tokens = draft.after(entry.tokens, self.vocab_size) if draft.paths else (0, ())
         if not tokens:
             return None, draft.num_head_drafts
-        if (chain := self.trees.get(name)) is None:
-            return self.known[name].chosen, 0
-        return chosen_from(chain, tokens, chain.row.confidences[start : start + len(tokens)]), 0
+        if (chain := self.trees.get(name)) is not None:
+            return chosen_from(chain, tokens, chain.row.confidences[start : start + len(tokens)]), 0
+        chosen = self.known[name].chosen
+        return chosen._replace(tokens=tokens) if chosen is not None and chosen.from_grammar else chosen, 0
 
-    def _add_tree(self, name: str, entry: Entry, chain: Chain) -> DraftOffer:
-        row = chain.row
-        max_drafts = min(row.max_draft_tokens, entry.buffer.max_drafts, self.max_width)
-        offer = self._offer_ahead(name, entry, chain, max_drafts)
-        if offer.num_tokens or not entry.grant.max_head_drafts:  # any rest of a path would displace the head
-            self.trees[name] = chain
-            self.placed[name] = PlacedDraft(row.position, row.tokens[:MAX_TREE_BYTES], max_drafts)
-        return offer
+    def _add_tree(self, name: str, entry: Entry, num_head: int) -> RowOffer | None:
+        best = NO_CHAIN
+        best_survival: tuple[float, ...] = ()
+        best_reach = 0.0
+        for chain in entry.buffer.continuations(entry.tokens):
+            reach, survival = self._estimate(name, entry, chain)
+            if best is NO_CHAIN or reach * sum(survival) > best_reach * sum(best_survival):
+                best, best_reach, best_survival = chain, reach, survival
+        head = entry.buffer.head if num_head else None
+        if best is NO_CHAIN or (head is not None and head.mean >= sum(best_survival)):
+            return None
+        min_drafts = 1 if head is None else min(len(best_survival), math.ceil(head.mean + 0.5))
+        paths = best.row.tokens[:MAX_TREE_BYTES]
+        self.trees[name] = best
+        self.placed[name] = PlacedDraft(best.row.position, paths, self._max_drafts(entry, best), num_head, min_drafts)
+        if len(best_survival) > num_head:
+            self.num_copying += best_reach * best_survival[-1]
+        pairs = zip_longest(best_survival, self.head_survival[:num_head], fillvalue=0.0)
+        mixed = tuple([best_reach * ours + (1 - best_reach) * heads for ours, heads in pairs])
+        return RowOffer(len(mixed), mixed)
 
-    def _offer_ahead(self, name: str, entry: Entry, chain: Chain, max_drafts: int) -> DraftOffer:
-        """Estimate the drafts that will follow the step in flight. ``chain`` continues the text before that step."""
-        row = chain.row
-        if row.tokens.find(SEPARATOR, TOKEN_BYTES) > 0:  # the branch is unknown, so the chain stands in for it
-            return DraftOffer(min(len(chain.drafts), max_drafts), [FRACTIONS[value] for value in chain.confidences])
-        # A single path helps only if that step follows it as far as it can.
-        num_used = 1
-        if (in_flight := self.previous.get(name)) is not None:
-            num_drafts = len(in_flight.after(entry.tokens, self.vocab_size)[1]) if in_flight.paths else 0
-            num_used += num_drafts or in_flight.num_head_drafts
-        assert entry.request is not None, name
-        num_used = min(num_used, entry.request.num_output_placeholders)
-        packed = row.confidences[1 + len(entry.tokens) - row.position :]
-        rest = packed[num_used : num_used + max_drafts]
-        if not rest or entry.buffer.loses_to_head(rest):
-            return _NO_OFFER
-        confidence = [FRACTIONS[value] for value in packed]
-        first = math.prod(confidence[: num_used + 1])
-        return DraftOffer(len(rest), (first, *confidence[num_used + 1 :]))
+    def _estimate(self, name: str, entry: Entry, chain: Chain) -> tuple[float, tuple[float, ...]]:
+        """Return the chance that the step in flight stays on a chain, and the survival of the drafts after that."""
+        confidence = [FRACTIONS[value] for value in chain.confidences]
+        has_branches = chain.row.tokens.find(SEPARATOR, TOKEN_BYTES) > 0  # then the chain stands in for the next one
+        num_used = 0 if has_branches else self._num_tokens_in_flight(name, entry)
+        rest = confidence[num_used : num_used + self._max_drafts(entry, chain)]
+        return math.prod(confidence[:num_used]), tuple(accumulate(rest, mul))
+
+    def _add_forced(self, name: str, entry: Entry, num_head: int) -> RowOffer | None:
+        """A head drafts such tokens as well, and further."""
+        if entry.masks is None or num_head or not (forced := entry.masks.forced(())):
+            return None
+        max_drafts = min(entry.buffer.max_drafts, self.max_width)
+        num_tokens = min(len(forced) - self._num_tokens_in_flight(name, entry), max_drafts)
+        if num_tokens <= 0:
+            return None
+        self.known[name] = NextDrafts(chosen=ChosenDrafts((), from_grammar=True))
+        self.placed[name] = PlacedDraft(len(entry.tokens), SEPARATOR + array("I", forced), max_drafts)
+        return RowOffer(num_tokens, (1.0,) * num_tokens)
+
+    def _num_tokens_in_flight(self, name: str, entry: Entry) -> int:
+        """A single path helps only if that step follows it as far as it can, or as far as a head usually does."""
+        in_flight = self.previous.get(name, NO_DRAFT)
+        num_drafts = len(in_flight.after(entry.tokens, self.vocab_size)[1]) if in_flight.paths else 0
+        if not num_drafts and entry.buffer.head is not None:
+            num_drafts = min(in_flight.num_head_drafts, round(entry.buffer.head.mean))
+        return int(min(1 + num_drafts, entry.request.num_output_placeholders))
+
+    def _max_drafts(self, entry: Entry, chain: Chain) -> int:
+        return min(chain.row.max_draft_tokens, entry.buffer.max_drafts, self.max_width)

@@ -14,7 +14,8 @@ from paceline.types.params import MAX_DRAFT_TOKENS
 from paceline.types.workers import HeadInfo
 
 FIELD = "--speculative-config"
-METHODS = ("mtp", "eagle3", "dspark")
+METHODS = ("mtp", "eagle", "eagle3", "dspark", "dflash", "dfly")
+_WITH_OWN_CHECKPOINT = ("eagle", "eagle3", "dflash")
 # The only supported value of these options, with the reason or the alternative.
 _FIXED: dict[str, tuple[object, str]] = {
     "enable_adaptive_verification": (False, "the host would not know which rows to sample"),
@@ -46,7 +47,7 @@ def checked_options(given: object, shorthands: Mapping[str, object]) -> dict[str
     count, model = options.get("num_speculative_tokens", 1), options.get("model")
     if type(count) is not int or not 1 <= count <= MAX_DRAFT_TOKENS:
         raise InvalidRequest(f"{FIELD}.num_speculative_tokens", expected=f"1 to {MAX_DRAFT_TOKENS}", got=count)
-    if not isinstance(model, str) and (model is not None or options["method"] == "eagle3"):
+    if not isinstance(model, str) and (model is not None or options["method"] in _WITH_OWN_CHECKPOINT):
         raise InvalidRequest(f"{FIELD}.model", expected="the head's folder or Hugging Face id", got=model)
     return options
 

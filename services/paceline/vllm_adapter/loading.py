@@ -5,19 +5,22 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 import torch
 from vllm import envs
 from vllm.config import VllmConfig
+from vllm.engine.arg_utils import EngineArgs
 from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor import Executor
 
 from paceline.config.verifier import VerifierConfig
-from paceline.engine import numerics, round_probe
+from paceline.config.verifier import VllmConfig as VllmSettings
+from paceline.engine import numerics, round_probe, round_timing
 from paceline.engine.grammar import make_grammars
 from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
@@ -32,9 +35,11 @@ from paceline.engine.round_requests import CompileGrammar
 from paceline.runtime.programs.process import NOTE
 from paceline.runtime.threads.shares import FairExecutor
 from paceline.sampling.logits_processors import GrammarState
+from paceline.speculation.step_shape import StepPrices
 from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
+from paceline.vllm_adapter.block_heads import restore_batch_size
 from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.missing_settings import as_mapping, with_missing_settings
@@ -42,7 +47,7 @@ from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 from paceline.vllm_adapter.resources import vllm_resources
 from paceline.vllm_adapter.step_inputs import SUPPRESSED_KEY
-from paceline.vllm_adapter.widths import Widths
+from paceline.vllm_adapter.widths import Widths, captured_batch_sizes
 
 MIN_HEAD_CONTEXT = 4096  # an optional head must leave this much
 CAPABILITIES = Capabilities(
@@ -57,7 +62,9 @@ def load(
     engine = start(config, model, projectors, progress)
     try:
         if engine.info.head is not None:
-            progress(f"the head {engine.info.head.model_id} drafts up to {engine.max_draft_tokens} tokens per round")
+            progress(
+                f"the head {engine.info.head.model_id} drafts up to {engine.widths.head_depths[-1]} tokens per round"
+            )
         probe(engine, progress)
     except BaseException:
         engine.close()
@@ -74,11 +81,12 @@ def probe(engine: VllmEngine, progress: Progress) -> None:
     if engine.needs_exact_lengths or not round_probe.runs_ahead_correctly(engine):
         engine.needs_exact_lengths = True
         progress("with this attention backend, no step is launched while drafts are being verified")
-    engine.measured_costs = round_probe.measure_costs(engine)
+    head_depth = max(engine.widths.head_depths, default=0)
+    engine.prices = StepPrices(round_timing.measure_profile(engine, head_depth))
     # Outside its batch-invariant mode, vLLM may agree on the probe's shapes and still differ on others.
     identical_text = batch_invariant and bool(envs.VLLM_BATCH_INVARIANT)
     engine.info = replace(engine.info, capabilities=replace(CAPABILITIES, identical_text=identical_text))
-    rows = f"one row {'equals' if batch_invariant else 'differs from'} {engine.max_draft_tokens + 1} rows"
+    rows = f"one row {'equals' if batch_invariant else 'differs from'} several"
     claim = "identical with and without drafts" if identical_text else "lossless up to rounding"
     progress(f"correct drafts are accepted; {rows}; the text is {claim}")
 
@@ -109,7 +117,7 @@ def start(
     weights = fingerprint(model.folder)
     rank_died = threading.Event()
     try:
-        vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+        vllm_config = _engine_config(args, config.engine.vllm)
         model_config = vllm_config.model_config
         full_context = model_config.max_model_len
         for projector in projectors:
@@ -122,8 +130,16 @@ def start(
         problem = f"vLLM refused {model.model_id} or its arguments"
         raise InvalidRequest("engine", problem=problem, hint=str(error)) from error
     captured = core.model_executor.collective_rpc("graph_widths")[0]
-    max_padded_rows = config.engine.vllm.max_padded_rows
-    widths = Widths(vllm_config.num_speculative_tokens, _min_width(vllm_config), captured, max_padded_rows)
+    schedule = vllm_config.speculative_config.num_speculative_tokens_per_batch_size
+    head_depth = args.speculative_config["num_speculative_tokens"] if head_info else 0
+    widths = Widths(
+        vllm_config.num_speculative_tokens,
+        _min_width(vllm_config),
+        captured,
+        config.engine.vllm.max_padded_rows,
+        batch_sizes=captured_batch_sizes(schedule) if captured else (),
+        head_depths=sorted(width for _, _, width in schedule if 0 < width <= head_depth),
+    )
     info = describe(vllm_config, model, model_id, weights)
     try:
         info = _with_context(
@@ -140,6 +156,23 @@ def start(
     if config.share_prefixes and config.cache.serves_gpus:
         engine.block_cache = VllmBlockCache(core, head_facts, engine.restart_requests)
     return engine
+
+
+def _engine_config(args: EngineArgs, settings: VllmSettings) -> VllmConfig:
+    """Make room for long lookups, unless the head has a module for each token or vLLM rejects that length for it."""
+
+    def create(max_width: int) -> VllmConfig:
+        return arguments.with_widths(args, max_width).create_engine_config(UsageContext.OPENAI_API_SERVER)
+
+    model_config = args.create_model_config()
+    max_width = settings.lookup_tokens(has_states=model_config.is_hybrid or model_config.is_attention_free)
+    with suppress(ValueError):  # an error that has another cause is raised again
+        wide = create(min(max_width, model_config.max_model_len // 4))
+        if not wide.speculative_config.use_multi_module_mtp():
+            if wide.speculative_config.speculator_config.parallel_drafting:
+                restore_batch_size(wide, args.max_num_active_seqs or args.max_num_seqs)
+            return wide
+    return create(0)
 
 
 def _grammar_compiler(model: LocalModel, info: EngineInfo, max_sessions: int) -> CompileGrammar:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import NamedTuple
+from dataclasses import dataclass, field
 
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import ModelRunnerOutput
@@ -18,6 +18,8 @@ from paceline.engine.round_engine import (
     StepFeatures,
 )
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.speculation.head import HeadRates
+from paceline.speculation.step_shape import StepShape
 from paceline.vllm_adapter.batch import RUNNING, Batch, Entry
 from paceline.vllm_adapter.drafts import DraftPlan
 from paceline.vllm_adapter.requests import read_scores
@@ -25,22 +27,27 @@ from paceline.vllm_adapter.step_inputs import RowMask
 from paceline.vllm_adapter.widths import Widths
 
 
-class Launch(NamedTuple):
+@dataclass(slots=True)
+class Launch:
     """A step in flight. Its mappings are by vLLM's request id."""
 
     schedule: SchedulerOutput
     forward: Future[ModelRunnerOutput]
-    output: Future[ModelRunnerOutput]
     drafts: DraftPlan
-    masks: dict[str, list[RowMask]]
+    shape: StepShape
     prefill_starts: dict[str, int]
+    with_masks: dict[str, Entry]
     started_s: float
-    host_s: float
+    host_s: float = 0.0
+    # These are set when its sampling is launched.
+    output: Future[ModelRunnerOutput] | None = None
+    masks: dict[str, list[RowMask]] = field(default_factory=dict)
 
 
 class OutputReader:
     def __init__(self, batch: Batch, info: EngineInfo, widths: Widths) -> None:
         self.num_recomputed_tokens = 0  # because of preemption
+        self.head_rates = HeadRates()
         self._batch = batch
         self._info = info
         self._widths = widths
@@ -64,6 +71,7 @@ class OutputReader:
             tokens = sampled = tuple(output.sampled_token_ids[index])
             if name in launch.masks:
                 tokens = _masked_tokens(tokens, launch.masks[name])
+                entry.takes_drafts &= tokens == sampled
             if name in misordered:
                 tokens = ()  # as if its prefill continued
             elif name in launch.prefill_starts or entry.has_logprobs or self._info.features:
@@ -77,6 +85,7 @@ class OutputReader:
             if tokens != sampled:
                 self._batch.forget(entry)  # before its pages can enter the prefix cache
             self._add(result, launch, name, entry, tokens)
+        self.head_rates.end_step()
         return result
 
     def _add(self, result: BatchResult, launch: Launch, name: str, entry: Entry, tokens: tuple[int, ...]) -> None:
@@ -88,7 +97,9 @@ class OutputReader:
             if chosen is not None:
                 result.chosen_drafts[entry.request_id] = chosen
             elif num_head_drafts and entry.buffer.head is not None:
-                entry.buffer.head.observe(min(len(tokens) - 1, num_head_drafts))
+                num_accepted = min(len(tokens) - 1, num_head_drafts)
+                entry.buffer.head.observe(num_accepted)
+                self.head_rates.observe(num_head_drafts, num_accepted)
         result.request_ids.append(entry.request_id)
         result.tokens.append(tokens)
         result.widths.append(width)
@@ -125,7 +136,7 @@ def _drops_output(request: Request) -> bool:
 
 
 def _masked_tokens(tokens: tuple[int, ...], masks: Sequence[RowMask]) -> tuple[int, ...]:
-    """Drop what follows an accepted filler, which had no mask. A row samples a masked token only if all are masked.
+    """Cut the tokens at a masked one, which a row samples only if all are masked.
 
     Behind drafts, that may be a limit of the grammar's lookahead. So only a first row's dead end counts.
     """

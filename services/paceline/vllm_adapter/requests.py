@@ -68,12 +68,14 @@ def make_request(name: str, item: RoundRequest, info: EngineInfo, block_hasher: 
 
 
 def make_masks(processor: LogitsProcessor, drafts: Sequence[int]) -> list[RowMask]:
-    """Return the mask of the position after each prefix of ``drafts``."""
+    """Return the mask of the position after each prefix of ``drafts``, up to the first draft that is masked."""
     masks = []
     for num_drafts in range(len(drafts) + 1):
         forbidden, allowed = processor.mask(drafts[:num_drafts])
         bits = None if allowed is None else np.packbits(allowed.numpy(), bitorder="little")
         masks.append(RowMask(tuple(forbidden), bits))
+        if num_drafts < len(drafts) and not masks[-1].allows(drafts[num_drafts]):
+            break
     return masks
 
 

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from paceline.types.draft_tree import find_path
 
 SUPPRESSED_KEY = "paceline_suppressed_tokens"  # in vLLM's additional_config
+HEAD_DEPTH_KEY = "paceline_head_depth"  # likewise
 OPTIONS_KEY = "paceline"  # in the extra_args of vLLM's SamplingParams
 
 
@@ -34,12 +35,14 @@ class PlacedDraft(NamedTuple):
     paths: bytes = b""
     max_drafts: int = 0
     num_head_drafts: int = 0  # of vLLM's own speculator, which are verified if no path continues the text
+    min_drafts: int = 1  # the rest of a path is left unused if it is shorter
 
     def after(self, text: Sequence[int], vocab_size: int) -> tuple[int, tuple[int, ...]]:
         """Return the index in the paths and the tokens of the drafts that ``tree_search`` chooses on the device."""
         start, end = find_path(self.paths, text[self.position :])
         tokens = memoryview(self.paths).cast("I")[start : min(end, start + self.max_drafts)]
-        return start, tuple(takewhile(vocab_size.__gt__, tokens))
+        drafts = tuple(takewhile(vocab_size.__gt__, tokens))
+        return start, drafts if len(drafts) >= self.min_drafts else ()
 
 
 NO_DRAFT = PlacedDraft()
@@ -48,9 +51,12 @@ NO_DRAFT = PlacedDraft()
 class StepDrafts(dict[str, list[int]]):
     """Takes the place of vLLM's scheduled draft tokens, of which its workers read only the number."""
 
-    def __init__(self, fillers: dict[str, list[int]], placed: dict[str, PlacedDraft]) -> None:
+    def __init__(
+        self, fillers: dict[str, list[int]], placed: dict[str, PlacedDraft], to_report: Sequence[str] = ()
+    ) -> None:
         super().__init__(fillers)
         self.placed = placed
+        self.to_report = to_report  # the requests whose masks need the drafts that the device has chosen
 
     def to_inject(self) -> list[str]:
         """Return the requests whose rows are not simply the drafts that a head has left on the device."""

@@ -16,7 +16,7 @@ from torch import Tensor
 from paceline.types.draft_tree import SEPARATOR, TOKEN_BYTES
 from paceline.vllm_adapter.step_inputs import PlacedDraft
 
-_NUM_FIELDS = 4
+_NUM_FIELDS = 5
 _SEPARATOR = int.from_bytes(SEPARATOR, signed=True)
 
 
@@ -24,7 +24,7 @@ def make_table(slots: Sequence[int], drafts: Sequence[PlacedDraft]) -> NDArray[n
     """Return a row for each request: its slot, its draft's fields, and its paths, padded with separators."""
     num_bytes = max(len(draft.paths) for draft in drafts) + TOKEN_BYTES
     rows = [
-        array("i", (slot, draft.position, draft.max_drafts, draft.num_head_drafts)).tobytes()
+        array("i", (slot, draft.position, draft.max_drafts, draft.num_head_drafts, draft.min_drafts)).tobytes()
         + draft.paths.ljust(num_bytes, b"\xff")
         for slot, draft in zip(slots, drafts, strict=True)
     ]
@@ -41,7 +41,7 @@ def write_drafts(table: Tensor, texts: Tensor, text_lens: Tensor, drafts: Tensor
         drafts: [slots, width]
     """
     slots = table[:, 0]
-    positions, max_drafts, num_head_drafts = table[:, 1:_NUM_FIELDS, None].unbind(1)
+    positions, max_drafts, num_head_drafts, min_drafts = table[:, 1:_NUM_FIELDS, None].unbind(1)
     paths = table[:, _NUM_FIELDS:]
     indices = torch.arange(paths.shape[1], device=table.device)
     path_starts = torch.where(paths == _SEPARATOR, indices, 0).cummax(1).values
@@ -56,6 +56,7 @@ def write_drafts(table: Tensor, texts: Tensor, text_lens: Tensor, drafts: Tensor
     columns = torch.arange(drafts.shape[1], device=table.device)
     chains = paths.gather(1, (text_ends + 1 + columns).clamp_(max=last))
     is_draft = ((chains < 0) | (chains >= vocab_size) | (columns >= max_drafts)).cumsum(1) == 0
+    is_draft &= is_draft.sum(1, keepdim=True) >= min_drafts
     head = drafts[slots]
     keeps_head = (columns < num_head_drafts) & (head >= 0) & ~is_draft[:, :1]
     drafts[slots] = torch.where(is_draft, chains, torch.where(keeps_head, head, vocab_size - 1))

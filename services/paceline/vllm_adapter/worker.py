@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import fields
 from functools import cached_property
 from itertools import chain
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from vllm.platforms import current_platform
@@ -20,6 +22,7 @@ else:
 from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.outputs import AsyncModelRunnerOutput
 
+from paceline.vllm_adapter.block_heads import block_speculator
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.page_copies import GroupPages, PageCopier, PageLayout
 from paceline.vllm_adapter.registration import register
@@ -33,11 +36,32 @@ register()  # VLLM_PLUGINS may have excluded the entry point
 
 
 class VerifierWorker(PlatformWorker):
+    def load_model(self, **options: Any) -> None:
+        runner = self.model_runner
+        if runner.speculative_config.speculator_config.parallel_drafting:
+            runner.speculator = block_speculator(runner)
+        super().load_model(**options)
+
     def execute_model(self, scheduler_output: SchedulerOutput) -> Any:
         drafts = scheduler_output.scheduled_spec_decode_tokens
         if drafts and isinstance(drafts, StepDrafts):  # vLLM's warm-up passes its own
             self.inject_drafts(drafts)
+            if drafts.to_report:
+                self._copy_drafts(drafts.to_report)
         return super().execute_model(scheduler_output)
+
+    def reported_drafts(self) -> list[list[int]]:
+        """Return those that the last step asked for. This waits for the step before it, but not for its own pass."""
+        self._drafts_copied.synchronize()
+        rows: list[list[int]] = self._reported_drafts.tolist()
+        return rows
+
+    def _copy_drafts(self, names: Sequence[str]) -> None:
+        states = self.model_runner.req_states
+        slots = async_tensor_h2d(np.array([states.req_id_to_index[name] for name in names]), device=states.device)
+        self._reported_drafts = states.draft_tokens[slots].to("cpu", non_blocking=True)
+        self._drafts_copied = torch.Event()
+        self._drafts_copied.record()
 
     def sample_tokens(self, grammar_output: Any) -> Any:
         state = self.model_runner.execute_model_state

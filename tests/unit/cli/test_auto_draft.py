@@ -314,7 +314,7 @@ def test_a_checkpoint_has_a_head_only_with_its_weights(tmp_path, config, tensor,
 @pytest.mark.parametrize(
     ("fields", "args", "num_tokens"),
     [
-        ({}, ("--spec-method=mtp",), 3),
+        ({}, ("--spec-method=mtp",), 7),
         ({"settings": ("verifier.engine.vllm.num_speculative_tokens=1",)}, ("--spec-method=mtp",), 1),
         ({"engine_args": ("--speculative_config.method=dspark",)}, ("--speculative_config.method=dspark",), 7),
     ],

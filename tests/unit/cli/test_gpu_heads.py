@@ -33,7 +33,7 @@ runpy.run_path(sys.argv[0])
 
 @pytest.mark.parametrize(
     ("cached", "head", "num_draft_tokens"),
-    [([DSPARK, EAGLE3], DSPARK, 7), ([EAGLE3], EAGLE3, 3), ([], "", 7)],
+    [([DSPARK, EAGLE3], DSPARK, 7), ([EAGLE3], EAGLE3, 7), ([], "", 7)],
 )
 def test_the_fastest_drafter_that_can_be_had_is_chosen(machine, cached, head, num_draft_tokens):
     for name in cached:

@@ -349,12 +349,23 @@ def test_every_request_reserves_a_recurrent_state_for_each_draft_token(
     def workspace_bytes(**config):
         options, _, args = line.partition("-- ")
         length = f"--set verifier.engine.vllm.num_speculative_tokens={num_draft_tokens}" if not config else ""
+        options += " --set verifier.engine.vllm.max_lookup_tokens=0"
         machine.has(80).plan("8B", f"--draft-model none {options} {length} -- --max-num-seqs=32 {args}", **config)
         return GIB * float(re.search(r"([\d.]+) GiB for vLLM's working memory", machine.told)[1])
 
     states_bytes = -workspace_bytes() + workspace_bytes(**HYBRID)
     assert machine.engine.vllm.num_speculative_tokens == num_draft_tokens
     assert round(states_bytes / (32 * STATE_BYTES)) == states_per_request
+
+
+@pytest.mark.parametrize(
+    ("gib", "args", "config", "length"),
+    [(80, "", {}, None), (24, "", {}, 7), (80, "--max-num-seqs=8", HYBRID, 31), (80, "--max-num-seqs=32", HYBRID, 7)],
+)
+def test_lookups_are_as_long_as_spare_memory_allows(machine, gib, args, config, length):
+    machine.has(gib).plan("8B", f"--draft-model none -- {args}", **config)
+    assert machine.engine.vllm.max_lookup_tokens == length
+    assert ("max_lookup_tokens changes that" in machine.told) == (length not in {None, 31})
 
 
 def test_recurrent_states_limit_the_batch(machine):

@@ -90,14 +90,15 @@ def test_a_path_with_a_token_outside_the_vocabulary_is_passed_over():
 def test_a_tree_applies_from_its_position_until_the_text_has_passed_it():
     buffer = holding(certain([1, 2], draft_step_us=1000))
     assert buffer.chain(TEXT[:-1]).drafts == ()
-    assert [buffer.is_growing(len(TEXT) + depth) for depth in (-1, 0, MAX_PATH_TOKENS)] == [False, True, False]
-    assert not holding(certain([1, 2])).is_growing(len(TEXT))
+    assert [buffer.is_recent(len(TEXT) + depth) for depth in (-1, 0, MAX_PATH_TOKENS)] == [False, True, False]
+    assert [len(chain.confidences) for chain in buffer.continuations([*TEXT, 1])] == [1]
+    assert buffer.continuations([*TEXT, 2]) == []
 
 
 def test_a_tree_that_the_text_has_left_is_not_searched_again():
     buffer = holding(certain([1, 2], draft_step_us=1000))
     assert buffer.chain(TEXT, [3]).drafts == ()
     assert buffer.chain(TEXT).drafts == ()
-    assert buffer.is_growing(len(TEXT) + 1)
+    assert buffer.is_recent(len(TEXT) + 1)
     buffer.replace(5, certain([3, 4]))
     assert buffer.chain(TEXT, [3]).drafts == (4,)

@@ -9,8 +9,7 @@ from dataclasses import dataclass, field, replace
 from paceline.engine.interface import Scores
 from paceline.engine.round_engine import BatchResult, EngineFailed, OutputDetails, StepFeatures
 from paceline.engine.round_requests import NO_DRAFTS, RoundRequest, RoundRequests
-from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.padding import select_widths
+from paceline.speculation.step_shape import RowOffer
 from paceline.types.messages import TokenLogprobs
 from paceline.verifier.delegating.process.channel import Sockets
 from paceline.verifier.delegating.process.client import RemoteEngine, wait_until_loaded
@@ -65,9 +64,10 @@ class ScriptedRoundEngine:
                 drafts[request] = request.next_drafts() if request.request_id in self.computed else NO_DRAFTS
             except RuntimeError as error:
                 self.requests.fail(request, error)
-        offers = [DraftOffer(len(item.tokens), item.confidence) for item in drafts.values()]
+        offers = [RowOffer(len(item.tokens)) for item in drafts.values()]
         result = BatchResult(failures=self.requests.take_failures())
-        for (request, item), width in zip(drafts.items(), (select or select_widths)(offers, ()), strict=True):
+        widths = select(offers, ()) if select else [offer.num_tokens for offer in offers]
+        for (request, item), width in zip(drafts.items(), widths, strict=True):
             if request.request_id in self.computed or len(self.computed) < self.slots:
                 self._verify(request, item._replace(tokens=item.tokens[:width]), result)
         result.duration_s = 0.01 * bool(result.request_ids)

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
-from paceline.engine import round_probe
+from paceline.engine import round_probe, round_timing
 from paceline.engine.round_engine import EngineFailed
 from paceline.types.features import FeatureWant, Feed
 from paceline.types.messages import ResyncReason
@@ -254,5 +254,7 @@ def test_the_probe_tells_a_stale_recurrent_state_from_rounding():
 
 def test_costs_are_measured_for_the_batch_sizes_that_fit():
     engine = ScriptedRoundEngine(slots=8)
-    assert round_probe.measure_costs(engine, budget_s=float("inf")) == ((1, 0.01), (5, 0.01), (20, 0.01))
+    assert round_timing.measure_profile(engine, budget_s=float("inf")).points == tuple(
+        (n, 0.01) for n in (1, 5, 20, 40)
+    )
     assert not engine.computed

@@ -1,33 +1,18 @@
-"""The parts of the vLLM engine that need no vLLM: a step's width, and judging drafts after the step."""
+"""The parts of the vLLM engine that need no vLLM: its captured widths, and judging drafts after the step."""
 
 import pytest
 from paceline.engine.round_engine import OutputDetails, StepFeatures
-from paceline.speculation.cost import CostCurve
-from paceline.speculation.draft_scheduler import DraftOffer
-from paceline.speculation.padding import best_width
 from paceline.verifier.delegating.outputs import RequestOutput, judge
 from paceline.vllm_adapter.widths import width_schedule
 
-CURVE = CostCurve([(1, 0.0065), (64, 0.0105), (320, 0.0135)])
-LIKELY, NONE = DraftOffer(7, (0.9,) * 7), DraftOffer(0)
+
+def test_every_width_is_captured_however_small_the_batches_are():
+    assert width_schedule(7, 8) == [(1, 8, 7), (9, 9, 5), (10, 10, 3), (11, 11, 1), (12, 12, 0)]
 
 
-@pytest.mark.parametrize(
-    ("offers", "width"),
-    [
-        ([NONE] * 64, 0),
-        ([LIKELY] * 64, 7),
-        ([LIKELY, *[NONE] * 63], 0),  # one draft does not pay for everybody's fillers
-        ([DraftOffer(7, (0.3,) * 7)] * 64, 1),
-        ([DraftOffer(2), *[NONE] * 63], 3),  # a fixed K
-    ],
-)
-def test_a_width_is_priced_by_its_padded_rows(offers, width):
-    assert best_width(offers, [0, 1, 3, 7], CURVE) == width
-
-
-def test_a_full_batch_keeps_its_drafts_and_a_plain_one_has_a_graph():
-    assert width_schedule(7, 8) == [(1, 8, 7), (9, 9, 0)]
+def test_a_heads_own_length_is_a_width_and_no_graph_exceeds_512_rows():
+    tiers = [(1, 16, 31), (17, 32, 15), (33, 64, 7), (65, 85, 5), (86, 102, 4), (103, 128, 3), (129, 256, 1)]
+    assert width_schedule(31, 256, head_depth=4) == [*tiers, (257, 257, 0)]
 
 
 @pytest.mark.parametrize(

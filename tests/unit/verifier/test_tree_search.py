@@ -4,7 +4,7 @@ import random
 
 import pytest
 import torch
-from paceline.vllm_adapter.launch_timing import MARGIN_S, NUM_RECENT_STEPS, LaunchTiming
+from paceline.vllm_adapter.launch_timing import MARGIN_S, MAX_DELAY_S, NUM_RECENT_STEPS, LaunchTiming
 from paceline.vllm_adapter.step_inputs import PlacedDraft
 from paceline.vllm_adapter.tree_search import make_table, write_drafts
 
@@ -25,7 +25,9 @@ def test_the_device_and_the_host_choose_the_same_branch():
     placed = []
     for _ in slots:
         tree = [rng.choices((0, 1, VOCAB, 2**31), (9, 9, 1, 1), k=rng.randrange(8)) for _ in range(rng.randrange(6))]
-        placed.append(PlacedDraft(rng.choice([2, 3]), paths(*tree).tokens, rng.randrange(5), rng.randrange(3)))
+        placed.append(
+            PlacedDraft(rng.choice([2, 3]), paths(*tree).tokens, *map(rng.randrange, (5, 3)), rng.randint(1, 2))
+        )
     drafts = torch.full((600, WIDTH), HEAD_TOKEN)
     write_drafts(torch.from_numpy(make_table(slots, placed)), texts, lengths, drafts, VOCAB)
     num_branches = 0
@@ -41,10 +43,21 @@ def test_the_device_and_the_host_choose_the_same_branch():
 def test_a_launch_ends_before_the_shortest_recent_step_would(launch_s, delay_s):
     timing = LaunchTiming()
     for _ in range(NUM_RECENT_STEPS):
-        assert timing.delay_s == 0
-        timing.observe(0.008, launch_s)
-    timing.observe(0.1, 0.0)
-    assert timing.delay_s == pytest.approx(delay_s)
+        assert timing.delay_s(0.01) == 0
+        timing.observe_step(0.016, 0.02)
+        timing.observe_launch(launch_s)
+    timing.observe_step(0.1, 0.01)
+    timing.observe_launch(0.1)
+    assert timing.delay_s(0.01) == pytest.approx(delay_s)
+
+
+def test_a_delay_that_lengthens_the_steps_which_it_is_learned_from_stays_bounded():
+    timing, expected_s = LaunchTiming(), 0.01
+    for _ in range(500):
+        step_s = max(0.01, timing.delay_s(expected_s) + 0.007)
+        timing.observe_step(step_s, expected_s)
+        expected_s = step_s
+    assert timing.delay_s(expected_s) == MAX_DELAY_S
 
 
 def test_the_launch_delay_recovers_quickly_from_slow_steps():
@@ -52,9 +65,10 @@ def test_the_launch_delay_recovers_quickly_from_slow_steps():
     launch_s = 0.001
     idle_s = []
     for device_s in [0.2] * 20 + [0.008] * 30:
-        launched_s = timing.delay_s + launch_s
+        launched_s = timing.delay_s(1.0) + launch_s
         idle_s.append(max(0.0, launched_s - device_s))
-        timing.observe(max(device_s, launched_s), launch_s, max(0.0, device_s - launched_s))
+        timing.observe_launch(launch_s)
+        timing.observe_step(max(device_s, launched_s), 1.0, max(0.0, device_s - launched_s))
     assert sum(idle_s) < 0.4
     assert not any(idle_s[25:])
-    assert timing.delay_s == pytest.approx(0.008 - launch_s - MARGIN_S)
+    assert timing.delay_s(1.0) == pytest.approx(0.008 - launch_s - MARGIN_S)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
+from paceline.drafters.lookups.drafter import NgramDrafter
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.router.rounds.drafts.requests import truncate_to_vocab
 from paceline.text.codec import TextCodec

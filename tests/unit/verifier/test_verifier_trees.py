@@ -268,7 +268,7 @@ def test_a_round_engine_gets_the_whole_tree(draft_step_us):
     request = engines_request(session.verifier, session.engine)
     assert request.next_drafts().tokens == RIGHT[1:3]
     assert request.buffer.chain(request.tokens, RIGHT[1:4]).drafts == RIGHT[4:]
-    assert request.buffer.is_growing(len(request.tokens)) == bool(draft_step_us)
+    assert request.buffer.is_recent(len(request.tokens))
 
 
 def test_a_verdict_names_the_tree_from_which_a_round_engine_took_its_drafts():

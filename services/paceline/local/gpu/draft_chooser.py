@@ -97,7 +97,10 @@ class VllmDraftChooser:
         return replace(choice, fetched={name: model})
 
     def _with_head(self, spec: ClusterSpec, head: OwnHead, summary: str) -> DraftChoice:
-        spec = with_default_draft_tokens(spec, head.num_tokens).with_engine_args(f"--spec-method={head.method}")
+        # Any other head drafts only the tokens that pay, so a higher limit costs nothing.
+        if HEAD_KINDS[head.method].drafts_at_once or self._drafts.has_states:
+            spec = with_default_draft_tokens(spec, head.num_tokens)
+        spec = spec.with_engine_args(f"--spec-method={head.method}")
         return DraftChoice(spec, summary, on_trial=HEAD, expectation=self._drafts.expectation(head.method))
 
     def _draft_model(self, entry: catalogue.CatalogueDraft, speedup: float) -> DraftChoice:

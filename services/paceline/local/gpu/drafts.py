@@ -17,6 +17,7 @@ from paceline.local.drafter_trial import Expectation
 from paceline.local.gpu.cards import Card, card_of
 from paceline.local.gpu.inventory import Gpu
 from paceline.local.gpu.memory import DoesNotFit
+from paceline.local.gpu.model_size import model_size
 from paceline.local.gpu.placement import by_free_memory
 from paceline.local.gpu.plan import plan_for_start, plan_gpus
 from paceline.local.gpu.speedup import head_drafting, model_drafting
@@ -46,6 +47,12 @@ class GpuDrafts:
     @property
     def is_memory_known(self) -> bool:
         return self._alone is not None
+
+    @property
+    def has_states(self) -> bool:
+        """Whether each request reserves a recurrent state for each draft token."""
+        engine = self._engine
+        return model_size(self._models[engine.model], engine.dtype, engine.vllm.args).state_bytes > 0
 
     def ranked(self, *, heads: bool, draft_models: bool) -> list[Candidate]:
         """Return the published heads and the siblings that are expected to pay, the fastest first.

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from paceline.config.draft import DraftEngineConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import LOOKUP_TOKENS, VerifierConfig
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, format_bytes, round_down_context
 from paceline.engine.loader.footprint import bytes_per_value
 from paceline.local import vllm_launch
@@ -24,6 +24,11 @@ from paceline.types.errors import InvalidRequest
 Checkpoints = Mapping[str, Checkpoint]  # by the name in the configuration; fake models have none
 
 _HYBRID_DRAFT_TOKENS = 3
+_LOOKUP_KEY = "engine.vllm.max_lookup_tokens"
+_LOOKUP_LENGTHS = (LOOKUP_TOKENS, 15, 7)
+_KEPT_CONTEXT = 0.95  # the share that long lookups must leave
+_HYBRID_REQUESTS = 64  # in a step; a larger batch could not verify long lookups anyway
+_HYBRID_WORKSPACE_SHARE = 0.5  # of what the weights leave
 _LEARNED_VERSIONS = 3  # the base, the serving version and a canary
 # With these, the user has sized the KV cache, or changed the model's memory in a way that the plan cannot follow.
 _UNPLANNED_ARGS = (
@@ -60,11 +65,44 @@ def plan_for_start(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu]) 
 
 
 def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is_tight: bool = False) -> GpuPlan:
-    """A draft model without a device gets a spare GPU, or else shares the emptiest.
+    """A draft model without a device gets a spare GPU, or else shares the emptiest. Lookups get what is to spare.
 
     Raises DoesNotFit, or InvalidRequest for wrong arguments or too few GPUs.
     """
-    spec = _with_short_drafts_if_hybrid(spec, models)
+    is_hybrid = _is_hybrid(spec, models)
+    if is_hybrid and _has_no_head(spec):
+        spec = with_default_draft_tokens(spec, _HYBRID_DRAFT_TOKENS)
+    configs = Configurations(spec)
+    make_plan = partial(_plan_with_draft, models=models, gpus=gpus, is_tight=is_tight)
+    if configs.overrides("verifier", _LOOKUP_KEY):
+        return make_plan(spec)
+
+    def plan_with(length: int) -> GpuPlan:
+        is_default = length == configs.verifier.engine.vllm.lookup_tokens(has_states=is_hybrid)
+        return make_plan(spec if is_default else spec.with_settings(f"verifier.{_LOOKUP_KEY}={length}"))
+
+    shortest = plan_with(0)
+    if shortest.division is None:
+        return make_plan(spec)
+    for length in () if is_tight else _LOOKUP_LENGTHS:
+        with suppress(DoesNotFit):
+            if _keeps_capacity((plan := plan_with(length)).division, shortest.division, is_hybrid=is_hybrid):
+                return plan
+    return shortest
+
+
+def _keeps_capacity(longer: Division | None, shortest: Division, *, is_hybrid: bool) -> bool:
+    """Long lookups need memory for their logits, and on a hybrid model a recurrent state for each token and request."""
+    if longer is None or longer.context < _KEPT_CONTEXT * shortest.context:
+        return False
+    if not is_hybrid:
+        return longer.requests >= shortest.requests
+    rank = longer.usages[0]
+    leaves_kv_cache = rank.workspace <= _HYBRID_WORKSPACE_SHARE * (rank.gpu.free_bytes - rank.weights)
+    return leaves_kv_cache and longer.requests >= min(shortest.requests, _HYBRID_REQUESTS)
+
+
+def _plan_with_draft(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is_tight: bool) -> GpuPlan:
     configs = Configurations(spec)
     plan_as_placed = partial(_plan_as_placed, models=models, gpus=gpus, is_tight=is_tight)
     plan = plan_as_placed(spec)
@@ -85,13 +123,13 @@ def plan_gpus(spec: ClusterSpec, models: Checkpoints, gpus: Sequence[Gpu], *, is
     return replace(plan, notes=(*plan.notes, f"draft: the draft model runs on the CPU; to share a GPU, add {share}"))
 
 
-def _with_short_drafts_if_hybrid(spec: ClusterSpec, models: Checkpoints) -> ClusterSpec:
-    """Every request of a hybrid model reserves a recurrent state for each draft token that a step may verify."""
+def _is_hybrid(spec: ClusterSpec, models: Checkpoints) -> bool:
     engine = Configurations(spec).verifier.engine
-    if engine.model not in models or vllm_launch.configures_head(engine.vllm.args):
-        return spec
-    is_hybrid = model_size(models[engine.model], engine.dtype, engine.vllm.args).state_bytes > 0
-    return with_default_draft_tokens(spec, _HYBRID_DRAFT_TOKENS) if is_hybrid else spec
+    return engine.model in models and model_size(models[engine.model], engine.dtype, engine.vllm.args).state_bytes > 0
+
+
+def _has_no_head(spec: ClusterSpec) -> bool:
+    return not vllm_launch.configures_head(Configurations(spec).verifier.engine.vllm.args)
 
 
 def with_default_draft_tokens(spec: ClusterSpec, count: int) -> ClusterSpec:
@@ -147,6 +185,7 @@ def _demand(spec: ClusterSpec, configs: Configurations, models: Checkpoints, pla
         target = _with_head(target, model_size(models[head], engine.dtype, args))
     target = replace(target, step_tokens=vllm_step_tokens(args, placement.verifier_gpus[0]))
     num_draft_tokens = vllm_launch.num_draft_tokens(args) or engine.vllm.num_speculative_tokens
+    num_draft_tokens = max(num_draft_tokens, engine.vllm.lookup_tokens(has_states=target.state_bytes > 0))
     return Demand(
         target=target,
         gpus=placement.verifier_gpus,
@@ -226,3 +265,5 @@ def _describe(demand: Demand, division: Division) -> Iterator[str]:
         yield f"memory: room for about {division.context:,} of the model's {full:,} tokens of context{without}"
     if demand.requests is None and division.requests < demand.max_requests:
         yield f"memory: a step takes up to {division.requests} requests; -- --max-num-seqs changes that"
+    if demand.num_draft_tokens < LOOKUP_TOKENS:
+        yield f"memory: a request verifies up to {demand.num_draft_tokens} drafts; verifier.{_LOOKUP_KEY} changes that"

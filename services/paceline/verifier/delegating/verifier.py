@@ -62,7 +62,6 @@ class DelegatingVerifier(Verifier):
         self._closed: list[int] = []
         self._new_credit: dict[VerifierSession, None] = {}
         self._new_trees: dict[VerifierSession, None] = {}
-        self._new_curve = self._curve.report(0)
         self._may_preempt = False  # once for each result that had blocked requests
         self._num_steps = 0
         self._last_result = BatchResult()
@@ -120,11 +119,10 @@ class DelegatingVerifier(Verifier):
         grants = [self._grant(self._requests[session]) for session in changed]
         with_trees = filter(None, map(self._requests.get, self._new_trees))
         trees = [(request.request_id, request.session.buffer.rows) for request in with_trees]
-        update = BatchUpdate(self._closed, added, grants, trees, self._new_curve)
+        update = BatchUpdate(self._closed, added, grants, trees)
         self._closed = []
         self._new_credit = {}
         self._new_trees = {}
-        self._new_curve = ()
         return update
 
     def complete(self, result: BatchResult | None, now: float) -> tuple[StepOutput, StepReport]:
@@ -177,6 +175,7 @@ class DelegatingVerifier(Verifier):
             tenant=opening.tenant,
             cache_scope=opening.cache_scope,
             max_draft_tokens=session.buffer.max_drafts,
+            has_fixed_k=opening.has_fixed_k,
         )
 
     def _grant(self, request: _Request) -> Grant:
@@ -300,12 +299,13 @@ class DelegatingVerifier(Verifier):
             num_accepted = min(len(tokens) - 1, num_drafts)
             pending.use_head_drafts(tokens[:num_accepted], num_drafts)
             return num_drafts, num_accepted + 1
-        if chosen is not None and not pending.drafts:
+        # A step that was launched ahead may verify drafts beyond the response's limit.
+        if chosen is not None and not pending.drafts and (drafts := chosen.tokens[: session.output.remaining - 1]):
             if chosen.from_grammar:
-                pending.use_forced_drafts(chosen.tokens)
+                pending.use_forced_drafts(drafts)
             elif not pending.proposal.tokens:
                 row = TreeRow(chosen.tree_id, proposer=chosen.proposer)
-                pending.use_chain(Chain(chosen.tokens, chosen.confidences, row, chosen.row_index))
+                pending.use_chain(Chain(drafts, chosen.confidences[: len(drafts)], row, chosen.row_index))
         return judge(pending.drafts[: output.width], tokens)
 
     def _keep_features(self, session: VerifierSession, step: StepFeatures, end: int) -> None:
@@ -325,8 +325,6 @@ class DelegatingVerifier(Verifier):
         if not num_rounds:  # the step only closed requests, or found no KV space
             return StepReport(self._num_steps)
         self._num_steps += 1
-        cost_curve = self._curve.report(self._num_steps)
-        self._new_curve = cost_curve or self._new_curve
         totals = self._last_result
         return StepReport(
             step_id=self._num_steps,
@@ -338,7 +336,7 @@ class DelegatingVerifier(Verifier):
             recomputed_tokens=totals.num_recomputed_tokens,
             ended_us=to_us(self._step_ended_s),
             draft_round_trip_us=self._draft_round_trip.allowance_us + to_us(result.tree_lead_s),
-            cost_curve=cost_curve,
+            cost_curve=self._curve.report(self._num_steps),
         )
 
     def _preempt_longest_idle(self, now: float) -> None:

@@ -31,7 +31,7 @@ def limited(model_id, max_k, fallback=""):
         ("OFF", None, {"drafter": HEAD}, (0, None)),
         ("FIXED", 3, {}, (3, None)),
         ("FIXED", 3, {"prediction": (1, 2)}, (3, "")),
-        ("FIXED", 3, {"sampling": SamplingParams(min_tokens=2)}, (0, "")),
+        ("FIXED", 3, {"sampling": SamplingParams(min_tokens=2)}, (3, None)),
     ],
 )
 def test_the_request_selects_the_sources(mode, k, fields, expected):

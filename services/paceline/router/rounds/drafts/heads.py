@@ -27,13 +27,11 @@ def draft_sources(
     spec: SessionSpec, verifier: VerifierInfo, steering: Steering, *, head_is_fallback: bool = False
 ) -> DraftSources:
     """``head_is_fallback`` says that a guardrail has replaced the session's remote drafter with the head."""
-    mode, requested_k, sampling = spec.speculation.mode, spec.speculation.max_draft_tokens, spec.sampling
+    mode, requested_k = spec.speculation.mode, spec.speculation.max_draft_tokens
     if mode is SpeculationMode.OFF or requested_k == 0:
         return DraftSources(0, None)
     remote = None if spec.drafter == HEAD else spec.drafter
-    # Masks are computed on the host, which never sees a head's drafts.
-    has_masks = sampling.grammar is not None or sampling.bad_words or sampling.min_tokens
-    if verifier.head is None or has_masks or not (spec.drafter in {"", AUTO, HEAD} or head_is_fallback):
+    if verifier.head is None or not (spec.drafter in {"", AUTO, HEAD} or head_is_fallback):
         return DraftSources(0, remote)
     scope = Scope(verifier.head.model_id, verifier.model_id, spec.tenant, spec.domain)
     limits = steering.limits(scope, with_lookups=False)

@@ -17,7 +17,7 @@ def mode_choice(session: Session, draft_worker: str, drafter: DrafterInfo, state
     excluded = None
     if not (_can_use_trees(session, drafter, state) and _may_draft_ahead(verifier, draft_worker, drafter, state)):
         excluded = Mode.AHEAD
-    elif state.policy.draft_ahead == "always":
+    elif state.policy.draft_ahead == "always" or session.head is not None:  # waiting would hold up the head too
         excluded = Mode.WAITING
     modes = tuple(mode for mode in state.policy.modes if mode is not excluded)
     return state.modes[verifier].choice(drafter, modes)

@@ -1,0 +1,42 @@
+"""Keeps a head that drafts a whole block at once to its own length, while steps verify longer lookups.
+
+vLLM has one length for both. A head that drafts token by token can stop early, but one such as DFlash would attend to
+a longer block than it was trained on.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+from torch import Tensor
+from vllm.config import VllmConfig
+from vllm.v1.worker.gpu.spec_decode import init_speculator
+
+from paceline.vllm_adapter.step_inputs import HEAD_DEPTH_KEY
+
+
+def restore_batch_size(config: VllmConfig, max_requests: int) -> None:
+    """vLLM has lowered it to the requests whose blocks would fit a step if they were as long as lookups."""
+    scheduler = config.scheduler_config
+    block_tokens = config.additional_config[HEAD_DEPTH_KEY] + 1
+    scheduler.max_num_active_seqs = max(1, min(max_requests, scheduler.max_num_batched_tokens // block_tokens))
+
+
+def block_speculator(runner: Any) -> Any:
+    """Return a replacement for a model runner's speculator, which has not loaded its model yet."""
+    width = runner.num_speculative_steps
+    config = copy.copy(runner.vllm_config)
+    config.scheduler_config = copy.copy(config.scheduler_config)  # on a CPU, loading it turns async scheduling off
+    config.speculative_config = copy.copy(config.speculative_config)
+    config.speculative_config.num_speculative_tokens = config.additional_config[HEAD_DEPTH_KEY]
+    speculator = init_speculator(config, runner.device, runner.req_states)
+    propose = speculator.propose
+
+    def propose_padded(*args: Any, **kwargs: Any) -> Tensor:
+        drafts = propose(*args, **kwargs)
+        return torch.nn.functional.pad(drafts, (0, width - drafts.shape[1]), value=-1)
+
+    speculator.propose = propose_padded
+    return speculator
