@@ -62,6 +62,7 @@ NEEDS_quantised := bench-extra
 NEEDS_sdk := .tools/grpcurl .tools/node
 NEEDS_start := bench-extra
 NEEDS_traces := .tools/jaeger demo-model
+NEEDS_vllm_agents := $(VLLM_STAMP) suffix-decoding
 NEEDS_vllm_cache := $(VLLM_STAMP)
 NEEDS_vllm_pace := $(VLLM_STAMP)
 NEEDS_vllm_runner := $(VLLM_STAMP)
@@ -70,9 +71,12 @@ NEEDS_wheel := demo-model
 RUNNER_gpu := PATH="$(CURDIR)/.venv-gpu/bin:$$PATH" python -m bench
 RUNNER_interchange := PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench
 RUNNER_vllm_pace := $(VLLM_PYTHON) -m tests.vllm.on_cpu
+RUNNER_vllm_agents := $(RUNNER_vllm_pace)
 RUNNER_vllm_cache := $(RUNNER_vllm_pace)
 RUNNER_vllm_runner := $(RUNNER_vllm_pace)
 OPTIONS_agent_loop := --models HuggingFaceTB/SmolLM3-3B $(GGUF)
+OPTIONS_lookups := $(FOLDER)
+OPTIONS_vllm_agents := $(FOLDER)
 OPTIONS_vllm_cache := $(FOLDER)
 OPTIONS_vocabularies := $(FOLDER)
 
@@ -265,6 +269,10 @@ demo-model: install
 bench-extra: install
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 
+# In .venv, because vLLM's environments have too old a setuptools to read that package.
+suffix-decoding: install
+	$(BIN)/python -c 'from bench.lib.suffix_decoding import suffix_cache; suffix_cache(1)'
+
 anthropic-client: install
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
 
@@ -325,6 +333,9 @@ bench-ahead:
 	$(MAKE) bench NAME=ahead
 	$(MAKE) bench NAME=load
 
+bench-lookups:
+	$(MAKE) bench NAME=lookups
+
 bench-pair:
 	$(MAKE) bench NAME=pair
 
@@ -342,6 +353,9 @@ bench-start:
 
 interchange:
 	$(MAKE) bench NAME=interchange REPORT=
+
+vllm-agents:
+	$(MAKE) bench NAME=vllm_agents
 
 vllm-bench:
 	$(MAKE) bench NAME=vllm_pace

@@ -29,6 +29,9 @@ GROUPS: dict[str, dict[str, Run]] = {
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
         "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
+        "lookups": Run(
+            "bench.speculation.lookups", "Lookups on agents' transcripts, beside suffix decoding", "bench-lookups"
+        ),
         "training": Run("bench.speculation.training", "Drafter training: gain, resumption and corrupt data"),
         "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
     },
@@ -57,6 +60,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     "vLLM engine": {
         "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
         "gpu_steps": Run("bench.vllm_engine.steps", "Estimated step times on GPUs, against published measurements"),
+        "vllm_agents": Run("bench.vllm_engine.agents", "Agents beside vllm serve on a simulated GPU", "vllm-agents"),
         "vllm_cache": Run("bench.vllm_engine.shared_cache", "The shared cache on simulated GPUs", "vllm-cache"),
         "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", "vllm-bench"),
         "vllm_runner": Run("bench.vllm_engine.runner_cost", "Host time of vLLM's model runner", "vllm-runner"),

@@ -55,7 +55,7 @@ VLLM_ARGS = (
 )
 
 
-def save_model(folder: Path, **changes: int) -> None:
+def save_model(folder: Path, files: Mapping[str, bytes] | None = None, **changes: int) -> None:
     """The weights never run. The tokenizer is a real one, because both servers detokenise."""
     demo = resolver.fetch("demo", print)
     shape: dict[str, Any] = {
@@ -66,7 +66,7 @@ def save_model(folder: Path, **changes: int) -> None:
         "num_attention_heads": 2,
     }
     transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape | changes)).save_pretrained(folder)
-    for name, content in tokenizer_files(demo).items():
+    for name, content in (files or tokenizer_files(demo)).items():
         (folder / name).write_bytes(content)
 
 

@@ -121,14 +121,14 @@ async def take_sample(url: str, prompts: Sequence[Sequence[int]], *, stream: boo
         started_s = time.perf_counter()
         bodies = await asyncio.gather(*(read(http, prompt) for prompt in prompts))
         elapsed_s = time.perf_counter() - started_s
-    responses = [_events(body) if stream else [json.loads(body)] for body in bodies]
+    responses = [stream_events(body) if stream else [json.loads(body)] for body in bodies]
     texts = ["".join(choice["text"] for event in events for choice in event["choices"]) for events in responses]
     num_tokens = sum(events[-1]["usage"]["completion_tokens"] for events in responses)
     num_chunks = sum(bool(choice["text"]) for events in responses for event in events for choice in event["choices"])
     return Sample(num_tokens / elapsed_s, texts, num_tokens / max(1, num_chunks))
 
 
-def _events(body: bytes) -> list[Any]:
+def stream_events(body: bytes) -> list[Any]:
     events = [json.loads(line.removeprefix(b"data: ")) for line in body.splitlines() if line.startswith(b"data: {")]
     if not (events and events[-1].get("usage")):
         raise RuntimeError(f"a stream ended early, with {body[-500:]!r}")

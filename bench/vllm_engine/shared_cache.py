@@ -17,7 +17,6 @@ Bars: at most 1.2 times the prefill of an unlimited cache, and at least 0.95 of 
 from __future__ import annotations
 
 import asyncio
-import gzip
 import json
 import random
 import sys
@@ -27,14 +26,14 @@ from argparse import Namespace
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import islice, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 
 from paceline.engine.kv_cache.prefix import hash_pages
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from tokenizers import Tokenizer
 
-from bench.lib import stats
+from bench.lib import stats, transcripts
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.report import benchmark_run
 from bench.vllm_engine import pace, servers
@@ -68,7 +67,7 @@ class Setup:
         self.tiers = (*REDIS, f"verifier.cache.memory_bytes={kv_kib << 20}")
         self.model = folder / "model"
         shape = {"num_attention_heads": kv_kib // KIB_PER_HEAD, "head_dim": 128, "max_position_embeddings": 32768}
-        pace.save_model(self.model, **shape)
+        pace.save_model(self.model, None, **shape)
         self._args = (*arguments.vllm_arg, *pace.VLLM_ARGS, *pace.save_head(folder / "head", self.model))
         self._settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *arguments.set)
         self._logs = logs
@@ -107,19 +106,18 @@ class Setup:
 def read_conversations(folder: Path, tokenizer: Tokenizer, per_file: int) -> list[list[Prompt]]:
     """Return the first prompts of each file's first conversations."""
     conversations = []
-    for path in sorted(folder.glob("*.jsonl.gz")):
-        with gzip.open(path, "rt", encoding="utf-8") as lines:
-            for line in islice(lines, per_file):
-                tokens: list[int] = []
-                prompts: list[Prompt] = []
-                for message in json.loads(line)["messages"]:
-                    tokens += tokenizer.encode(f"<|im_start|>{message['role']}\n").ids
-                    if len(tokens) > MAX_PROMPT_TOKENS or len(prompts) == MAX_TURNS:
-                        break
-                    if message["role"] == "assistant":
-                        prompts.append(list(tokens))
-                    tokens += tokenizer.encode(f"{message['content']}<|im_end|>\n").ids
-                conversations.append(prompts)
+    for found in transcripts.read_sets(folder).values():
+        for messages in found[:per_file]:
+            tokens: list[int] = []
+            prompts: list[Prompt] = []
+            for message in messages:
+                tokens += tokenizer.encode(f"<|im_start|>{message['role']}\n").ids
+                if len(tokens) > MAX_PROMPT_TOKENS or len(prompts) == MAX_TURNS:
+                    break
+                if message["role"] == "assistant":
+                    prompts.append(list(tokens))
+                tokens += tokenizer.encode(f"{message['content']}<|im_end|>\n").ids
+            conversations.append(prompts)
     return [prompts for prompts in conversations if prompts]
 
 
@@ -246,7 +244,7 @@ async def measure_decoding(setup: Setup, arguments: Namespace) -> bool:
 def main() -> int:
     options = base_parser(__doc__)
     add = options.add_argument
-    add("transcripts", type=Path, help='a folder of .jsonl.gz files, with {"messages": [...]} on each line')
+    transcripts.add_folder_argument(options)
     add("--parts", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: both)")
     add("--conversations", type=int, default=SampleSize(8, quick=1), help="of each file (default: %(default)s)")
     add("--kv-kib", type=int, nargs="+", choices=(2, 4, 8, 16, 32), default=[8, 32], help="per token (default: 8 32)")

@@ -19,7 +19,7 @@ STEP_S = 0.008
 TOKENS = range(1000, 40000)  # ordinary tokens of the demo model's tokenizer
 HEAD_ACCEPTANCE = 0.8  # of each of a head's drafts
 PANEL_KEY = "timed_device_panel"  # in vLLM's additional_config
-_H100 = GpuModel(QWEN3_8B, CARDS["h100-sxm"])
+H100 = GpuModel(QWEN3_8B, CARDS["h100-sxm"])
 
 
 class StepTimes(IntEnum):
@@ -27,7 +27,7 @@ class StepTimes(IntEnum):
     H100 = 1  # our estimate for Qwen3-8B, by the step's rows and contexts
 
     def step_s(self, num_rows: int, context_tokens: int) -> float:
-        return STEP_S if self is StepTimes.FIXED else _H100.step_s(num_rows, context_tokens)
+        return STEP_S if self is StepTimes.FIXED else H100.step_s(num_rows, context_tokens)
 
 
 class Usage(NamedTuple):

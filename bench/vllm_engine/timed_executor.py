@@ -16,7 +16,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 
-from bench.vllm_engine.timed_device import PANEL_KEY, TOKENS, HashedText, Panel, StepQueue
+from bench.vllm_engine.timed_device import PANEL_KEY, HashedText, Panel, StepQueue
 
 # The host time of a step, which is spent here as CPU time. ``runner_cost`` measures these.
 RUNNER_S = 2.7e-3
@@ -29,16 +29,16 @@ GATHER_BYTES_PER_S = 3.35e12 / 8  # a gather and a concatenation each read and w
 COPY_LAUNCH_S = 0.5e-3  # assumed host time, for a kernel in each of 36 layers
 
 
-class _PendingOutput(Future[Any]):
+class PendingOutput(Future[Any]):
     """Like vLLM's future for a CUDA event, it waits in the caller's thread and releases the GIL."""
 
     def __init__(self, output: ModelRunnerOutput | None, ready_at_s: float = 0.0) -> None:
         super().__init__()
         self._output = output
-        self._ready_at_s = ready_at_s
+        self.ready_at_s = ready_at_s
 
     def result(self, timeout: float | None = None) -> Any:
-        if (remaining_s := self._ready_at_s - time.monotonic()) > 0:
+        if (remaining_s := self.ready_at_s - time.monotonic()) > 0:
             time.sleep(remaining_s)
         return self._output
 
@@ -56,7 +56,7 @@ class _TimedCopier:
 
     def start(self, groups: Sequence[Any], *, to_device: bool) -> None:
         num_bytes = self._page_bytes * sum(len(group.page_ids) for group in groups)
-        _compute_for(COPY_LAUNCH_S)
+        compute_for(COPY_LAUNCH_S)
         gathered_s = self._queue.submit(time.monotonic(), num_bytes / GATHER_BYTES_PER_S)
         self._thread.submit(self._run, num_bytes, gathered_s + num_bytes / COPY_BYTES_PER_S, to_device=to_device)
 
@@ -78,7 +78,7 @@ class TimedExecutor(UniProcExecutor):
         self._texts: dict[str, HashedText] = {}
         self._num_prefill_tokens: dict[str, int] = {}  # that remain
         self._with_logprobs: set[str] = set()
-        self._sampled = _PendingOutput(None)
+        self._sampled = PendingOutput(None)
 
     def compile_or_warm_up_model(self) -> list[Any]:
         return []
@@ -93,14 +93,14 @@ class TimedExecutor(UniProcExecutor):
             return [""]
         if method == "copy_pages":
             self._copier.start(*kwargs["args"], **kwargs["kwargs"])
-            return _PendingOutput(None)
+            return PendingOutput(None)
         return super().collective_rpc(method, *args, **kwargs)
 
     def execute_model(self, step: SchedulerOutput, non_block: bool = False) -> Any:
         self._update_requests(step)
         if step.num_scheduled_tokens:
             self._run(step)
-        forward = _PendingOutput(None if step.num_scheduled_tokens else ModelRunnerOutput([]))
+        forward = PendingOutput(None if step.num_scheduled_tokens else ModelRunnerOutput([]))
         return forward if non_block else forward.result()
 
     def sample_tokens(self, grammar_output: object, non_block: bool = False) -> Any:
@@ -109,12 +109,20 @@ class TimedExecutor(UniProcExecutor):
     def _run(self, step: SchedulerOutput) -> None:
         context_tokens = sum(step.scheduled_cached_reqs.num_computed_tokens)
         device_s = self._panel.step_times.step_s(step.total_num_scheduled_tokens, context_tokens)
+        runner_s = self._prepare(step)
+        self._sampled = PendingOutput(self._sample(step), self._queue.submit(time.monotonic(), device_s))
+        self._panel.record_step(device_s, runner_s, time.process_time())
+
+    def _prepare(self, step: SchedulerOutput) -> float:
+        """Spend the host time before a launch, and return the part that is vLLM's own."""
         runner_s = RUNNER_S + RUNNER_S_PER_REQUEST * len(step.num_scheduled_tokens)
         drafts = step.scheduled_spec_decode_tokens
         num_injected = len(drafts.to_inject()) if isinstance(drafts, StepDrafts) else 0
-        _compute_for(runner_s + (INJECTION_S + INJECTION_S_PER_REQUEST * num_injected if num_injected else 0.0))
-        self._sampled = _PendingOutput(self._sample(step), self._queue.submit(time.monotonic(), device_s))
-        self._panel.record_step(device_s, runner_s, time.process_time())
+        compute_for(runner_s + (INJECTION_S + INJECTION_S_PER_REQUEST * num_injected if num_injected else 0.0))
+        return runner_s
+
+    def _new_text(self, request: Any) -> HashedText:
+        return HashedText(request.prefill_token_ids)
 
     def _update_requests(self, step: SchedulerOutput) -> None:
         for name in step.finished_req_ids:
@@ -122,7 +130,7 @@ class TimedExecutor(UniProcExecutor):
             self._num_prefill_tokens.pop(name, None)
             self._with_logprobs.discard(name)
         for request in step.scheduled_new_reqs:
-            self._texts[request.req_id] = HashedText(request.prefill_token_ids)
+            self._texts[request.req_id] = self._new_text(request)
             self._num_prefill_tokens[request.req_id] = len(request.prefill_token_ids) - request.num_computed_tokens
             self._panel.record_prefill(self._num_prefill_tokens[request.req_id])
             if request.sampling_params.logprobs is not None:
@@ -130,6 +138,7 @@ class TimedExecutor(UniProcExecutor):
 
     def _sample(self, step: SchedulerOutput) -> ModelRunnerOutput:
         widths = step.scheduled_spec_decode_tokens
+        vocab_size = self.model_config.get_vocab_size()
         sampled: list[list[int]] = []
         for name, num_rows in step.num_scheduled_tokens.items():
             text = self._texts[name]
@@ -139,20 +148,20 @@ class TimedExecutor(UniProcExecutor):
             elif name not in widths:
                 sampled.append(text.verify())
             elif isinstance(widths, StepDrafts):
-                sampled.append(_verify(text, widths.placed.get(name, NO_DRAFT), len(widths[name])))
+                sampled.append(_verify(text, widths.placed.get(name, NO_DRAFT), len(widths[name]), vocab_size))
             else:
                 sampled.append(text.verify_head(len(widths[name])))
         logprobs = _certain_logprobs(sampled) if self._with_logprobs else None
         return ModelRunnerOutput(list(step.num_scheduled_tokens), sampled_token_ids=sampled, logprobs=logprobs)
 
 
-def _verify(text: HashedText, draft: PlacedDraft, width: int) -> list[int]:
-    if draft.paths and (drafts := draft.after(text.tokens, TOKENS.stop)[1]):
+def _verify(text: HashedText, draft: PlacedDraft, width: int, vocab_size: int) -> list[int]:
+    if draft.paths and (drafts := draft.after(text.tokens, vocab_size)[1]):
         return text.verify(drafts[:width])
     return text.verify_head(min(width, draft.num_head_drafts))
 
 
-def _compute_for(cpu_s: float) -> None:
+def compute_for(cpu_s: float) -> None:
     until_s = time.thread_time() + cpu_s
     while time.thread_time() < until_s:
         pass

@@ -1,0 +1,1 @@
+"""Agents' traffic on a simulated GPU, through Paceline and through `vllm serve`."""

@@ -1,0 +1,275 @@
+"""Agents' traffic on a simulated H100: Paceline with its defaults against `vllm serve` at its best.
+
+Both are real servers with an EAGLE-3 head, whose model runner is replaced by the timed steps of ``device``. A step's
+time grows with its rows, its padding and its contexts, and is longer outside the full CUDA graphs. The model writes
+the transcripts' answers. The head is right on 80 % of the tokens: either everywhere, or on 95 % of those that an
+n-gram lookup would get right and on fewer of the others.
+
+vLLM gets the draft length that is best for each case, and also runs with suffix decoding in place of its head. One
+client streams the same chat completions from each server. An agent's first prompt is cached beforehand, and every
+history starts empty. Decoding is timed from a turn's first text to its end, and a whole turn from its request.
+
+Bars, for geometric means of the speed of decoding against the faster vLLM: 1.25 with up to 16 agents, or 1.1 with the
+head that copies better; 1 with more agents; 0.97 with nothing to copy; and 1 with a JSON schema, against the same head.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import tempfile
+import time
+from argparse import Namespace
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from statistics import geometric_mean
+from typing import NamedTuple
+from uuid import uuid4
+
+import aiohttp
+from paceline.local.cluster import ClusterSpec, LocalCluster
+from tokenizers import Tokenizer
+
+from bench.lib import stats, transcripts
+from bench.lib.arguments import SampleSize, base_parser
+from bench.lib.report import benchmark_run
+from bench.vllm_engine import pace, servers
+from bench.vllm_engine.agents import device, workloads
+from bench.vllm_engine.agents.device import Controls, Drafts
+from bench.vllm_engine.agents.workloads import Turn, Workload
+from bench.vllm_engine.timed_device import PANEL_KEY, Panel
+
+PARTS = ("transcripts", "random", "schema")
+MAX_FEW_AGENTS = 16
+PAGE = 32
+CONTEXT = 40_960
+HEADS = {Drafts.UNIFORM_HEAD: "a head at 80 %", Drafts.COPYING_HEAD: "a head at 95 % on copied text"}
+_EXECUTOR = "bench.vllm_engine.agents.executor"
+
+
+class Server(NamedTuple):
+    url: str
+    panel: Panel
+    controls: Controls
+
+
+class Case(NamedTuple):
+    part: str
+    num_agents: int
+    workloads: Mapping[str, Workload]  # by set
+
+    @property
+    def heads(self) -> Sequence[Drafts]:
+        return tuple(HEADS) if self.part == "transcripts" and self.num_agents <= MAX_FEW_AGENTS else tuple(HEADS)[:1]
+
+    def bar(self, head: Drafts) -> float:
+        if self.part == "random":
+            return 0.97
+        if self.part == "schema" or self.num_agents > MAX_FEW_AGENTS:
+            return 1.0
+        return 1.25 if head is Drafts.UNIFORM_HEAD else 1.1
+
+
+class Timing(NamedTuple):
+    """Speeds are those of one agent, in tokens per second."""
+
+    decoding: float
+    whole_turns: float
+    step_ms: float  # on the device
+    texts: list[str]
+
+    def __str__(self) -> str:
+        return f"{self.decoding:.0f} tokens/s, {self.whole_turns:.0f} in whole turns, steps of {self.step_ms:.1f} ms"
+
+
+async def replay(server: Server, workload: Workload, drafts: Drafts, num_drafts: int = 0) -> Timing:
+    salt = uuid4().hex
+    bodies = {turn.index: _body(turn, salt, workload) for turn in workload.turns}
+    streams: dict[int, tuple[float, float, bytes]] = {}
+
+    async def run_agent(turns: Sequence[Turn]) -> None:
+        for turn in turns:
+            streams[turn.index] = await _stream(http, bodies[turn.index])
+
+    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(servers.TIMEOUT_S)
+    async with aiohttp.ClientSession(server.url, connector=connector, timeout=timeout) as http:
+        server.controls.set(drafts, num_drafts, is_instant=True)
+        await asyncio.gather(
+            *(_stream(http, _body(turns[0], salt, workload, max_tokens=1)) for turns in workload.agents)
+        )
+        server.controls.set(drafts, num_drafts)
+        before = server.panel.usage
+        await asyncio.gather(*map(run_agent, workload.agents))
+        usage = server.panel.usage.since(before)
+    texts = []
+    for turn in workload.turns:
+        events = servers.stream_events(streams[turn.index][2])
+        if (written := events[-1]["usage"]["completion_tokens"]) not in {len(turn.answer), len(turn.answer) - 1}:
+            raise RuntimeError(f"{server.url} wrote {written} of {len(turn.answer)} tokens: {events[-2]}")
+        texts.append("".join(choice["delta"].get("content") or "" for event in events for choice in event["choices"]))
+    num_tokens = sum(len(turn.answer) for turn in workload.turns)
+    decoding_s = sum(seconds for seconds, _, _ in streams.values())
+    whole_s = sum(seconds for _, seconds, _ in streams.values())
+    return Timing(num_tokens / decoding_s, num_tokens / whole_s, 1e3 * usage.device_s / usage.num_steps, texts)
+
+
+def _body(turn: Turn, salt: str, workload: Workload, max_tokens: int = 0) -> bytes:
+    body = {
+        "model": servers.MODEL_NAME,
+        "messages": turn.messages,
+        "max_tokens": max_tokens or device.FIRST_ANSWER + turn.index,
+        "temperature": 0,
+        "chat_template_kwargs": {"enable_thinking": False},
+        "cache_salt": f"{salt}-{turn.scope}",
+        "stream": True,
+        "stream_options": {"include_usage": True},
+    }
+    return json.dumps(body | ({} if max_tokens else workload.options)).encode()
+
+
+async def _stream(http: aiohttp.ClientSession, body: bytes) -> tuple[float, float, bytes]:
+    """Return the seconds since the first text and since the request, and the events. They are parsed afterwards."""
+    started_s = time.perf_counter()
+    async with http.post("/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}) as response:
+        if not response.ok:
+            raise RuntimeError(f"{response.url} answered {response.status}: {await response.text()}")
+        head = b""
+        async for line in response.content:
+            head += line
+            if line.startswith(b"data: {") and any(
+                one["delta"].get("content") for one in json.loads(line[6:])["choices"]
+            ):
+                break
+        first_s = time.perf_counter()
+        rest = await response.content.read()
+    ended_s = time.perf_counter()
+    return ended_s - first_s, ended_s - started_s, head + rest
+
+
+async def measure_case(case: Case, ours: Server, theirs: Server) -> bool:
+    title = f"{case.part}, {case.num_agents} at a time"
+    ratios: dict[Drafts, list[tuple[float, float]]] = {head: [] for head in case.heads}
+    is_same = True
+    for name, workload in case.workloads.items():
+        rivals = {}
+        for drafts in (*case.heads, *([Drafts.SUFFIX] if case.part == "transcripts" else [])):
+            length = workloads.best_length(workload, drafts).num_drafts
+            rivals[drafts] = await replay(theirs, workload, drafts, length)
+            print(f"{title}, {name}, vllm serve, {HEADS.get(drafts, 'suffix')}, {length} drafts: {rivals[drafts]}")
+        for head in case.heads:
+            timing = await replay(ours, workload, head)
+            fastest = [rivals[drafts] for drafts in (head, Drafts.SUFFIX) if drafts in rivals]
+            decoding = timing.decoding / max(rival.decoding for rival in fastest)
+            whole_turns = timing.whole_turns / max(rival.whole_turns for rival in fastest)
+            ratios[head].append((decoding, whole_turns))
+            is_same &= list(map(str.strip, timing.texts)) == list(map(str.strip, rivals[head].texts))
+            print(f"{title}, {name}, Paceline, {HEADS[head]}: {timing}")
+            print(f"{title}, {name}, {HEADS[head]}: decoding {decoding:.3g}; whole turns {whole_turns:.3g}", flush=True)
+    met = stats.bars({f"{title}, the same text": is_same})
+    for head, by_set in ratios.items():
+        decoding, whole_turns = map(geometric_mean, zip(*by_set, strict=True))
+        met &= stats.at_least(f"{title}, {HEADS[head]}, decoding against the best vllm serve", decoding, case.bar(head))
+        print(f"{title}, {HEADS[head]}, whole turns against the best vllm serve: {whole_turns:.3g}", flush=True)
+    return met
+
+
+def make_cases(arguments: Namespace, tokenizer: Tokenizer) -> list[Case]:
+    found = transcripts.read_sets(arguments.transcripts)
+    sets = {name: workloads.Transcripts(found[name], tokenizer) for name in arguments.sets or found}
+    cases = []
+    for part in arguments.parts:
+        for size in arguments.agents:
+            each = round(arguments.tokens / size**0.5)  # larger batches are faster, but not in proportion
+            if part == "transcripts":
+                by_set = {name: one.workload(size, each) for name, one in sets.items()}
+            elif part == "random":
+                by_set = {"words": workloads.random_workload(size, each, tokenizer)}
+            else:
+                with_calls = {name: one for name, one in sets.items() if one.has_calls() and size <= MAX_FEW_AGENTS}
+                by_set = {name: one.workload(size, each // 2, only_calls=True) for name, one in with_calls.items()}
+            if by_set:
+                cases.append(Case(part, size, by_set))
+    return cases
+
+
+@asynccontextmanager
+async def both_servers(
+    arguments: Namespace, model: Path, answers: Sequence[device.Answer], logs: Path
+) -> AsyncIterator[tuple[Server, Server]]:
+    panels = Panel(logs / "paceline.panel"), Panel(logs / "vllm.panel")
+    controls = [Controls(panel.path) for panel in panels]
+    pace.save_head(head := model.with_name("head"), model)
+
+    def args_with(panel: Panel) -> tuple[str, ...]:
+        device.save_answers(panel.path, answers)
+        return (
+            *arguments.vllm_arg,
+            *pace.VLLM_ARGS,
+            f"--distributed-executor-backend={_EXECUTOR}.ReplayExecutor",
+            f"--max-model-len={CONTEXT}",
+            f"--num-gpu-blocks-override={device.KV_TOKENS // PAGE}",
+            f"--additional-config={json.dumps({PANEL_KEY: str(panel.path)})}",
+            "--load-format=dummy",
+            "--spec-method=eagle3",
+            f"--spec-model={head}",
+        )
+
+    settings = (f"verifier.engine.model_id={servers.MODEL_NAME}", *arguments.set)
+    spec = ClusterSpec(
+        model=str(model), engine="vllm", engine_args=args_with(panels[0]), settings=settings, log_dir=logs
+    )
+    lengths = f"--spec-tokens={workloads.MAX_DRAFTS}", f"--scheduler-cls={_EXECUTOR}.ControlledScheduler"
+    async with (
+        LocalCluster(spec) as cluster,  # first, because it times its steps
+        servers.vllm_serve(model, (*args_with(panels[1]), *lengths), logs / "vllm.log") as url,
+    ):
+        yield Server(cluster.http_url, panels[0], controls[0]), Server(url, panels[1], controls[1])
+
+
+async def measure(arguments: Namespace, model: Path, logs: Path) -> bool:
+    files = transcripts.agent_tokenizer_files()
+    tokenizer = Tokenizer.from_buffer(files["tokenizer.json"])
+    [end] = tokenizer.encode(transcripts.END).ids
+    pace.save_model(
+        model, files, vocab_size=tokenizer.get_vocab_size(), max_position_embeddings=CONTEXT, eos_token_id=end
+    )
+    cases = make_cases(arguments, tokenizer)
+    answers: list[device.Answer] = []
+    for case in cases:
+        for workload in case.workloads.values():
+            workloads.add_answers(workload, len(answers), with_suffix=case.part == "transcripts")
+            answers += workload.answers
+    async with both_servers(arguments, model, answers, logs) as (ours, theirs):
+        warm_up = next(iter(cases[0].workloads.values()))
+        for server in (ours, theirs):
+            await replay(server, Workload([turns[:2] for turns in warm_up.agents]), Drafts.UNIFORM_HEAD, 3)
+        met = [await measure_case(case, ours, theirs) for case in cases]
+    return all(met)
+
+
+def main() -> int:
+    options = base_parser(__doc__)
+    transcripts.add_folder_argument(options)
+    add = options.add_argument
+    add("--parts", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: all)")
+    add("--sets", nargs="+", help="file names without their suffix (default: all)")
+    add("--agents", type=int, nargs="+", default=[1, 16, 64], help="at a time (default: %(default)s)")
+    add(
+        "--tokens",
+        type=int,
+        default=SampleSize(4000, quick=500),
+        help="that a single agent writes (default: %(default)s)",
+    )
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for Paceline; may be repeated")
+    add("--vllm-arg", action="append", default=[], metavar="ARG", help="an argument for vLLM; may be repeated")
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
+        logs = Path(tempfile.mkdtemp(prefix="paceline-vllm-agents-"))
+        print(f"logs are in {logs}", file=sys.stderr)
+        met = asyncio.run(measure(arguments, Path(folder) / "model", logs))
+    return 0 if met or not arguments.check else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
