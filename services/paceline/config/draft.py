@@ -65,7 +65,7 @@ class ContinuationConfig(StrictConfig):
     """The store of earlier completions that the `continuation` drafter searches."""
 
     tokens: int = Field(262_144, ge=1024)
-    """Tokens stored per tenant, at about 24 bytes each. The oldest completions are evicted first."""
+    """Tokens stored per tenant, at up to 32 bytes each. The oldest completions are evicted first."""
     tenants: int = Field(32, ge=1)
     """Maximum number of tenants in the store. The least recently active is evicted first."""
     ttl_s: float = Field(86_400.0, gt=0)
@@ -148,7 +148,7 @@ class DraftConfig(WorkerConfig):
     @property
     def host_cache_bytes(self) -> int:
         """Host memory that stored completions may grow to."""
-        return 24 * self.continuation.tokens * self.continuation.tenants
+        return 32 * self.continuation.tokens * self.continuation.tenants
 
     @property
     def loaded_engine(self) -> DraftEngineConfig | None:

@@ -96,24 +96,24 @@ class CompletionIndex:
         """Return the positions that are worth comparing. Some do not match: hashes collide, and the ring moves on."""
         found: set[int] = set()
         salt_hash = _salt_hash(salt)
+        tokens, lasts = self.tokens, tuple(suffix.tokens[-NGRAM_SIZES[0] :])
         for n, previous in zip(NGRAM_SIZES, self._previous, strict=True):
-            position = self._latest[(hash(tuple(suffix.tokens[-n:])) ^ salt_hash) & self._mask]
+            position = self._latest[(hash(lasts[-n:]) ^ salt_hash) & self._mask]
             for _ in range(MAX_CANDIDATES):
-                if not position or len(found) == MAX_CANDIDATES:
+                if not position:
                     break
-                if self.tokens[position - 1] == suffix.tokens[-1]:
+                if tokens[position - 1] == lasts[-1]:
                     found.add(position)
+                    if len(found) == MAX_CANDIDATES:
+                        return found
                 position = previous[position]
         return found
 
     def following(self, position: int, count: int, salt: str = "") -> bytes:
         """Return up to ``count`` packed tokens from ``position``, stopping at the end of the completion."""
-        if self._salt_at(position) != salt:
+        if (self._salts[position] if position < len(self._salts) else "") != salt:
             return b""
         return until_boundary(self.tokens[position : position + count].tobytes())
-
-    def _salt_at(self, index: int) -> str:
-        return self._salts[index] if index < len(self._salts) else ""
 
     def _allocate(self, count: int) -> int:
         """Return a start position for ``count`` tokens and a boundary, evicting whatever overlaps."""

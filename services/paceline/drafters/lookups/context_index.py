@@ -16,7 +16,7 @@ from paceline.types.draft_tree import TOKEN_BYTES
 
 WINDOW_TOKENS = 65_536  # older tokens are dropped, which bounds memory and time
 GROWTH_TOKENS = 2048
-MAX_CANDIDATES = 4  # more gain nothing
+MAX_CANDIDATES = 3  # more gain nothing
 
 
 class ContextIndex:
@@ -60,7 +60,7 @@ class ContextIndex:
             if len(lasts) <= MAX_CANDIDATES and n > self._min_n:
                 break
             shorter = lasts if n > self._min_n else shorter
-            lasts = lasts[tokens[lasts - (n - 1)] == suffix.tokens[-n]]
+            lasts = lasts[tokens.take(lasts - (n - 1)) == suffix.tokens[-n]]
         latest = lasts[-MAX_CANDIDATES:].tolist()
         if len(latest) < MAX_CANDIDATES:
             latest += shorter[len(latest) - MAX_CANDIDATES :].tolist()

@@ -165,6 +165,8 @@ def _weigh(
     else:
         credit_by_end = _credits(passage, tokens, suffix, num_new)
         found.update(credit_by_end)
+    if not found:
+        return []
     ends = sorted(found, reverse=True)
     candidates = []
     factor = -HISTORY_WEIGHT if in_history else -1.0
@@ -181,8 +183,8 @@ def _weigh(
 def _credits(passage: _Passage, tokens: Sequence[int], suffix: Suffix, num_new: int) -> dict[int, int]:
     """Return the places where the passage may continue, with the matched tokens that each gains for that."""
     expected = passage.end + num_new
-    num_compared = min(num_new, len(suffix.tokens))
-    if expected < len(tokens) and suffix.match_lengths(tokens, [expected])[0] >= num_compared:
+    is_aligned = expected < len(tokens) and tokens[expected - 1] == suffix.tokens[-1]
+    if is_aligned and suffix.match_lengths(tokens, [expected])[0] >= min(num_new, len(suffix.tokens)):
         return {expected: passage.evidence + num_new - MIN_COPY_TOKENS}
     if num_new > MAX_EDIT_TOKENS:
         return {}

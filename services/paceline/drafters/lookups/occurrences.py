@@ -31,8 +31,11 @@ class Suffix(NamedTuple):
     def match_lengths(self, buffer: Sequence[int], ends: Sequence[int]) -> list[int]:
         """Return how many tokens before each of these positions in an array or a memory view equal the suffix's."""
         packed, from_bytes = self.packed, int.from_bytes
-        differences = [from_bytes(buffer[end - MAX_MATCH_TOKENS : end], "little") ^ packed for end in ends]
-        return [MAX_MATCH_TOKENS + difference.bit_length() // -_TOKEN_BITS for difference in differences]
+        return [
+            MAX_MATCH_TOKENS
+            + (from_bytes(buffer[end - MAX_MATCH_TOKENS : end], "little") ^ packed).bit_length() // -_TOKEN_BITS
+            for end in ends
+        ]
 
 
 def until_boundary(packed: bytes) -> bytes:

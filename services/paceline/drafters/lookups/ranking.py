@@ -57,10 +57,7 @@ class Vote:
 def elect(votes: list[Vote]) -> tuple[tuple[int, ...], bytes, Vote]:
     """Return the draft, its grades, and the vote that it follows. Votes have tokens, and come heaviest first."""
     grades = bytearray()
-    while True:
-        _grade_agreed_tokens(votes, grades)
-        if len(votes) == 1:
-            break
+    while len(votes) > 1:
         start = TOKEN_BYTES * len(grades)
         by_token: dict[bytes, list[Vote]] = {}
         weights: dict[bytes, float] = {}
@@ -70,10 +67,15 @@ def elect(votes: list[Vote]) -> tuple[tuple[int, ...], bytes, Vote]:
                 weights[token] = weights.get(token, 0.0) + vote.weight
         if not weights:
             break
+        if len(weights) == 1:
+            [votes] = by_token.values()
+            _grade_agreed_tokens(votes, grades)
+            continue
         token = max(weights, key=weights.__getitem__)
         votes = by_token[token]
         chance = _CHANCES[_count(votes)][min(LONGEST_MATCH, votes[0].evidence + len(grades))]
         grades.append(grade(chance * weights[token] / sum(weights.values())))
+    _grade_agreed_tokens(votes[:1], grades)
     return tuple(array("I", votes[0].following)), bytes(grades), votes[0]
 
 
