@@ -247,6 +247,9 @@ load_smollm3_3b:
   "16 streams, *": 0.95
   "32 streams, *": 0.95
 
+lookups:
+  "CPU time per output token *": 1.27
+
 native_peers_16bit:
   "idle verifier's MB *": 609
   "short prefill * llama.cpp's": 1.12
@@ -501,6 +504,11 @@ tool_scaling:
 
 traces_load:
   "speed, *": 0.9
+
+vllm_agents:
+  "transcripts, 1 at a time, a head at 80 %, *": 1.03
+  "transcripts, 16 at a time, a head at 80 %, *": 1.01
+  "transcripts, * on copied text, *": 0.88
 
 vllm_cache:
   "agents, 8 KiB per token, *": 1.3
