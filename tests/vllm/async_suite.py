@@ -3,7 +3,7 @@
 from array import array
 
 from paceline.types.draft_tree import DraftTree, Paths, Trees, TreeUpdate, join_paths, pack_fractions
-from paceline.types.messages import TokenSource
+from paceline.types.messages import GRAMMAR, TokenSource
 from paceline.types.params import Grammar, GrammarKind
 
 from tests.contract.harness import MAX_STEPS, params, random_prompt
@@ -114,6 +114,16 @@ class AsyncScheduling:
         run_on_credit(harness, stopped, *others)
         assert stopped.text == text[: text.index(text[7:10])]
         assert [session.tokens for session in others] == [session.expected for session in others]
+
+    def test_a_grammar_runs_in_every_step_and_its_forced_tokens_are_drafted(self, harness):
+        grammar = Grammar(GrammarKind.REGEX, "[a-f]{2}-forced-[0-9]{20}")
+        session = harness.open(random_prompt(55), params(max_tokens=14, grammar=grammar))
+        harness.submit(session, credit=CREDIT)
+        for _ in session.expected:
+            harness.step()
+            assert harness.engine._in_flight or session.done
+        assert session.tokens == session.expected
+        assert max(verdict.accepted for verdict in session.verdicts if verdict.drafter == GRAMMAR) == K
 
     def test_a_request_may_be_preempted_while_its_step_is_in_flight(self, harness):
         sessions = [harness.open(random_prompt(60 + seed, 150), params(max_tokens=40)) for seed in range(3)]

@@ -44,12 +44,15 @@ class DraftPlan:
 
     def add(self, name: str, entry: Entry) -> None:
         """Raises the errors of the request's grammar."""
-        num_head = min(entry.grant.max_head_drafts, entry.num_head_drafts)
+        num_head = entry.num_head_drafts and min(entry.grant.max_head_drafts, entry.num_head_drafts)
         offer = None
         if not entry.takes_drafts:
             num_head = 0
         elif entry.is_sampling:
-            offer = self._add_tree(name, entry, num_head) or self._add_forced(name, entry, num_head)
+            if chains := entry.buffer.continuations(entry.tokens):
+                offer = self._add_tree(name, entry, chains, num_head)
+            if entry.masks is not None and offer is None and not num_head:  # a head drafts forced tokens too
+                offer = self._add_forced(name, entry, entry.masks.forced(()))
         elif (drafts := entry.next_drafts()) is not NO_DRAFTS:
             tokens = array("I", takewhile(range(self.vocab_size).__contains__, drafts.tokens))
             self.known[name] = drafts
@@ -77,16 +80,16 @@ class DraftPlan:
         chosen = self.known[name].chosen
         return chosen._replace(tokens=tokens) if chosen is not None and chosen.from_grammar else chosen, 0
 
-    def _add_tree(self, name: str, entry: Entry, num_head: int) -> RowOffer | None:
+    def _add_tree(self, name: str, entry: Entry, chains: list[Chain], num_head: int) -> RowOffer | None:
         best = NO_CHAIN
         best_survival: tuple[float, ...] = ()
         best_reach = 0.0
-        for chain in entry.buffer.continuations(entry.tokens):
+        for chain in chains:
             reach, survival = self._estimate(name, entry, chain)
             if best is NO_CHAIN or reach * sum(survival) > best_reach * sum(best_survival):
                 best, best_reach, best_survival = chain, reach, survival
         head = entry.buffer.head if num_head else None
-        if best is NO_CHAIN or (head is not None and head.mean >= sum(best_survival)):
+        if head is not None and head.mean >= sum(best_survival):
             return None
         min_drafts = 1 if head is None else min(len(best_survival), math.ceil(head.mean + 0.5))
         paths = best.row.tokens[:MAX_TREE_BYTES]
@@ -106,10 +109,7 @@ class DraftPlan:
         rest = confidence[num_used : num_used + self._max_drafts(entry, chain)]
         return math.prod(confidence[:num_used]), tuple(accumulate(rest, mul))
 
-    def _add_forced(self, name: str, entry: Entry, num_head: int) -> RowOffer | None:
-        """A head drafts such tokens as well, and further."""
-        if entry.masks is None or num_head or not (forced := entry.masks.forced(())):
-            return None
+    def _add_forced(self, name: str, entry: Entry, forced: tuple[int, ...]) -> RowOffer | None:
         max_drafts = min(entry.buffer.max_drafts, self.max_width)
         num_tokens = min(len(forced) - self._num_tokens_in_flight(name, entry), max_drafts)
         if num_tokens <= 0:
