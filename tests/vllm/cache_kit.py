@@ -13,6 +13,7 @@ from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.round_engine import BatchUpdate
 from paceline.redis_client.keyspace import RECORD_PREFIX
 from paceline.runtime.rpc.server import WorkerServer
+from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.types import wire
 from paceline.types.messages import Verdict
 from paceline.v1 import verifier_pb2 as pb
@@ -69,7 +70,7 @@ def start_target(folder, config, *args):
 def start_saved(folder, model, *args):
     settings = verifier_config(folder, *ARGS, *args, cache=CacheConfig(folder="unused"))
     with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
-        engine.measured_costs = ((1, PATIENCE_S),)  # so that loading always beats computing
+        engine.prices = StepPrices(StepProfile(((1, PATIENCE_S),)))  # so that loading always beats computing
         yield Target(engine, model, folder)
 
 

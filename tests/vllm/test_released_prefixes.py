@@ -10,6 +10,7 @@ import pytest
 from paceline.config.verifier import CacheConfig
 from paceline.engine.loader.resolver import LocalModel
 from paceline.prefix_cache.blocks import HEADER_BYTES
+from paceline.speculation.step_shape import StepPrices, StepProfile
 from paceline.vllm_adapter import loading
 from transformers import AutoModelForCausalLM
 
@@ -27,7 +28,7 @@ async def test_a_request_continues_from_the_folder_that_the_release_wrote(tmp_pa
     settings = verifier_config(folder, *ARGS, cache=CacheConfig(folder="unused"))
     with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
         engine.info = replace(engine.info, numerics_class="class-a")  # the real one depends on the machine
-        engine.measured_costs = ((1, PATIENCE_S),)  # so that loading always beats computing
+        engine.prices = StepPrices(StepProfile(((1, PATIENCE_S),)))  # so that loading always beats computing
         target = Target(engine, AutoModelForCausalLM.from_pretrained(folder), folder)
         source, expected = target.request(2, max_tokens=6, temperature=0)
         blocks = []
