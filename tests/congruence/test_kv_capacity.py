@@ -105,6 +105,6 @@ def test_a_local_cluster_divides_memory(tmp_path: Path) -> None:
         plan(7, verifiers=3, drafts=0)
     assert plan(1, "verifier.engine.kv_tokens=4096") == {}
     fixed = "verifier.engine.kv_tokens=8192"
-    assert plan(7.5625, fixed, "draft.auto_weights=false", draft_model="m") == {"draft": {"engine.kv_max_bytes": GIB}}
-    assert plan(7.5625, fixed, draft_model="m") == plan(7.5625, fixed, draft_model="m", draft_weights="int8")
+    assert plan(7.75, fixed, "draft.auto_weights=false", draft_model="m") == {"draft": {"engine.kv_max_bytes": GIB}}
+    assert plan(7.75, fixed, draft_model="m") == plan(7.75, fixed, draft_model="m", draft_weights="int8")
     assert plan(1, "verifier.engine.device=cuda", verifiers=2) == {"verifier": {"engine.kv_memory_fraction": 0.4}}

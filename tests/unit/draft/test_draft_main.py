@@ -91,7 +91,7 @@ def test_help_lists_the_fields(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--help"])
     shown = capsys.readouterr().out
-    assert "ngram_max  Longest suffix the ngram drafter matches. [5]" in shown
+    assert "ngram_min  Shortest suffix the ngram drafter matches. [1]" in shown
     assert "engine.model  A Hugging Face id" in shown
 
 

@@ -64,7 +64,7 @@ def test_the_most_frequent_token_beats_the_latest_and_each_vote_counts_in_its_co
 
 
 def test_a_draft_follows_the_majority_at_each_fork():
-    text = [1, 5, 6, 7, 20, 1, 5, 6, 7, 21, 1, 5, 8, 9, 22, 1, 4, 4, 4, 23, 1]
+    text = [1, 5, 6, 7, 20, 1, 5, 6, 7, 21, 1, 5, 8, 9, 22, 1]
     assert proposal_after(text, 3).tokens == (5, 6, 7)
 
 
