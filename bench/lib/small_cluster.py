@@ -16,6 +16,7 @@ from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
+from paceline.engine.assembly import LoadedEngine
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
@@ -104,6 +105,8 @@ async def _verifier(config: VerifierConfig, connect: Connect) -> AsyncIterator[s
         compiler=verifying.build_grammar_compiler(loaded),
         connect=connect,
         tiers=verifying.build_cache_tiers(config.cache),
+        native_images=loaded.images if isinstance(loaded, LoadedEngine) else None,
+        image_bytes=config.images.cache_bytes,
     )
     server = WorkerServer(
         "127.0.0.1", 0, services=(verifier_service.SERVICE_NAME,), add=verifier_service.add_to(service)

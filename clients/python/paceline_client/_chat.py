@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
@@ -38,9 +38,9 @@ class ToolCall:
         """Return the arguments as a ``dict``, or as a type that Pydantic can validate. Raises ``OutputParseError``."""
         return parse_json_as(arguments_type, self.arguments, f"the arguments of {self.name}")
 
-    def result(self, content: str) -> Message:
+    def result(self, content: str, *, images: Sequence[bytes] = ()) -> Message:
         """Return the message that reports this call's result to the model."""
-        return Message("tool", content, tool_call_id=self.id)
+        return Message("tool", content, tool_call_id=self.id, images=tuple(images))
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +55,8 @@ class Message:
     tool_call_id: str = field(default="", kw_only=True)
     """For the role tool: the call whose result this is."""
     name: str = field(default="", kw_only=True)
+    images: Sequence[bytes] = field(default=(), kw_only=True, repr=False)
+    """The contents of PNG, JPEG, WebP or GIF files, which the model sees before the text."""
 
 
 @dataclass(frozen=True, slots=True)

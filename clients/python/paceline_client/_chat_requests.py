@@ -7,13 +7,14 @@ from typing import Any
 
 from paceline_client import _checks as checks
 from paceline_client._chat import Message, Tool, ToolCall
+from paceline_client._images import PlacedImages, leading_images, split_parts
 from paceline_client._proto import generation_pb2
 from paceline_client._schemas import dump_json, dump_schema
 
 MessageLike = Message | Mapping[str, Any]
 
 _TEXT_FIELDS = ("role", "content", "reasoning", "tool_call_id", "name")
-_MESSAGE_KEYS = {*_TEXT_FIELDS, "reasoning_content", "tool_calls"}
+_MESSAGE_KEYS = {*_TEXT_FIELDS, "reasoning_content", "tool_calls", "images"}
 _TOOL_CHOICES = {
     "auto": generation_pb2.TOOL_CHOICE_AUTO,
     "none": generation_pb2.TOOL_CHOICE_NONE,
@@ -21,13 +22,20 @@ _TOOL_CHOICES = {
 }
 
 
-def build_message(value: MessageLike) -> generation_pb2.ChatMessage:
+def add_message(request: generation_pb2.GenerateRequest, value: MessageLike) -> None:
+    images: PlacedImages = []
+    if isinstance(value, Mapping) and isinstance(value.get("content"), list) and value["content"]:
+        text, images = split_parts(value["content"])
+        value = {**value, "content": text}
     message = value if isinstance(value, Message) else _message_from(value)
     calls = [
         generation_pb2.ToolCall(**_texts("messages.tool_calls", _call_from(call), ("id", "name", "arguments")))
         for call in message.tool_calls
     ]
-    return generation_pb2.ChatMessage(**_texts("messages", message, _TEXT_FIELDS), tool_calls=calls)
+    added = request.chat.messages.add(**_texts("messages", message, _TEXT_FIELDS), tool_calls=calls)
+    for offset, file in (*leading_images(message.images), *images):
+        added.images.add(index=len(request.images), offset=offset)
+        request.images.append(file)
 
 
 def build_chat_options(options: Mapping[str, Any]) -> generation_pb2.ChatOptions:

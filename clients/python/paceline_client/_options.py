@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from paceline_client import _checks as checks
 from paceline_client._chat import Tool
-from paceline_client._chat_requests import MessageLike, build_chat_options, build_message
+from paceline_client._chat_requests import MessageLike, add_message, build_chat_options
 from paceline_client._errors import Described, InvalidRequestError
 from paceline_client._proto import generation_pb2
 from paceline_client._sampling import build_sampling
@@ -260,7 +260,8 @@ def _set_input(
         got = "neither" if prompt is None else "both"
         raise InvalidRequestError(f"prompt: expected either prompt or messages, got {got}; pass one of them")
     if messages is not None:
-        request.chat.messages.extend(map(build_message, messages))
+        for message in messages:
+            add_message(request, message)
         if not request.chat.messages:
             raise checks.invalid("messages", expected="at least one message", got=messages)
     elif isinstance(prompt, str):

@@ -12,7 +12,7 @@ the tokens received, the seed, the numerics class and the lease. The server cont
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from paceline_client._assembly import OutputAssembler
 from paceline_client._deadline import Deadline
@@ -49,6 +49,7 @@ class RequestState:
         self._deadline = Deadline(timeout_s, now)
         self._retry = RetryState(policy, random)
         self._resuming = False
+        self._image_positions: Sequence[generation_pb2.ImagePosition] = ()  # In the tokenised prompt.
         self._unread: deque[generation_pb2.Tokens] = deque()  # The remaining rounds of the latest message.
         self._progress_at: float | None = None  # When that arrived, until one of its rounds has counted as progress.
 
@@ -72,6 +73,7 @@ class RequestState:
                     lease_epoch=self.output.lease_epoch,
                     session_id=self.output.session_id,
                     committed_token_ids=[token.id for token in self.output.tokens],
+                    images=self._image_positions,
                 )
             )
         self._resuming = started is not None
@@ -158,6 +160,7 @@ class RequestState:
         event = response.WhichOneof("event")
         if event == "started":
             self.output.start(response.started)
+            self._image_positions = response.started.images
             self._deadline.on_started(now)
             self.resumes += self._resuming
             self._resuming = False  # A later Started on this stream is a session migration, not a resume.

@@ -331,3 +331,5 @@ class Model:
     """If this is a route's alias, the models that can serve it. The other fields describe the first one that is up."""
     is_default_route: bool = False
     """Whether this is the route that serves requests that name no model."""
+    takes_images: bool = False
+    """Whether messages may have images."""

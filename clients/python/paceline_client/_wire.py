@@ -112,6 +112,7 @@ def parse_models(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...
             unsupported_options=tuple(model.unsupported_options),
             routes_to=tuple(model.routes_to),
             is_default_route=model.is_default_route,
+            takes_images=model.takes_images,
         )
         for model in message.models
     )

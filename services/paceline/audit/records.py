@@ -97,6 +97,7 @@ class SessionRecords:
             "resumed": request.may_continue,
             **({} if request.route is None else {"route": asdict(request.route)}),
             **({"salted": True} if request.cache_salt else {}),
+            **({"images": [image.describe() for image in fact.images]} if fact.images else {}),
             "billed": {
                 # Used only if there is no end record with the meter's count.
                 "prompt_tokens": 0 if request.repeats_prompt else len(fact.prompt),

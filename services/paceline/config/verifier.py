@@ -151,6 +151,15 @@ class SamplingConfig(StrictConfig):
     """Stop strings for requests that have none. An empty list removes the model's."""
 
 
+class ImagesConfig(StrictConfig):
+    """Images in prompts, for a model that reads them."""
+
+    max_tokens: int = Field(1280, ge=0, le=16_384)
+    """Larger images are scaled down to this many tokens, as far as the model allows. 0 serves only text."""
+    cache_bytes: int = Field(1 << 30, ge=1)
+    """Host memory for the images of running and recent requests. While running ones fill it, new images are refused."""
+
+
 class VerifierConfig(WorkerConfig):
     """A verifier runs the target model."""
 
@@ -180,6 +189,7 @@ class VerifierConfig(WorkerConfig):
     memory, but lets a request reuse any part of a prompt without the cache tiers. Native engine only."""
     max_draft_tokens: int = Field(64, ge=0, le=64)
     """Maximum number of draft tokens verified per round."""
+    images: ImagesConfig = ImagesConfig()
     capture: CaptureConfig = CaptureConfig()
     cache: CacheConfig = CacheConfig()
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import metadata
@@ -30,6 +30,7 @@ from paceline.text.reasoning_grammar import end_openers
 from paceline.types import wire
 from paceline.types.draft_tree import Commits, Trees, count_sessions
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable, reason_of
+from paceline.types.images import ImageTokens, Pixels
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
     PROTOCOL_VERSION,
@@ -59,6 +60,7 @@ STABLE_CONNECTION_S = 5.0  # a connection that lasts this long resets the backof
 DESCRIBE_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 10.0
 RELEASE_TIMEOUT_S = 5.0
+IMAGE_TIMEOUT_S = 60.0  # an image waits for others, and the first also for its processor to load
 MAX_QUEUED_TASKS = 8192  # a longer queue means that the worker has stopped reading
 MAX_BATCH_BYTES = MAX_MESSAGE_BYTES // 4
 
@@ -206,6 +208,23 @@ class Link(Generic[TaskT]):
                 request.more.extend(requests)
                 requests = []
             self._batches_releases = (await self._call("Release", request, RELEASE_TIMEOUT_S)).takes_more
+
+    async def missing_images(self, cache_scope: str, digests: Sequence[bytes]) -> Sequence[bytes]:
+        request = verifier.FindImagesRequest(cache_scope=cache_scope, digests=digests)
+        return list((await self._call("FindImages", request, DESCRIBE_TIMEOUT_S)).missing)
+
+    async def put_image(self, cache_scope: str, digest: bytes, pixels: Pixels) -> ImageTokens:
+        async def chunks() -> AsyncIterator[verifier.ImageChunk]:
+            header = verifier.ImageChunk(
+                cache_scope=cache_scope, digest=digest, width=pixels.width, height=pixels.height
+            )
+            for start in range(0, len(pixels.rgb), MAX_BATCH_BYTES):
+                chunk = verifier.ImageChunk() if start else header
+                chunk.rgb = pixels.rgb[start : start + MAX_BATCH_BYTES]
+                yield chunk
+
+        response = await self._call("PutImage", chunks(), IMAGE_TIMEOUT_S)
+        return ImageTokens(tuple(response.tokens), response.text_before, response.text_after)
 
     async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
         if self._stub is None:

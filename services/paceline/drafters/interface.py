@@ -19,6 +19,7 @@ from paceline.speculation.requests import Guess as Guess  # noqa: PLC0414
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.cache_salt import cache_scope
 from paceline.types.draft_tree import DraftTree, Paths, pack_fractions
+from paceline.types.images import ImageSpan
 from paceline.types.messages import NO_PROPOSER, PrefixDigest, Proposal, Proposer, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
 
@@ -58,6 +59,7 @@ class DraftSession:
     defer_prefill: bool = False  # see SessionOpen
     grammar: CompiledGrammar | None = None  # until the drafter takes it; without one, the drafter compiles its own
     cache_salt: str = ""  # see ``digest_cache_salt``
+    images: tuple[ImageSpan, ...] = ()
     last_active_s: float = 0.0  # when it was opened, or had its last task or followed commit
 
     @property
@@ -86,6 +88,7 @@ class DraftSession:
             prediction=opening.prediction,
             rewritten_prompt=opening.rewritten_prompt,
             defer_prefill=opening.defer_prefill,
+            images=opening.images,
         )
 
 

@@ -114,7 +114,8 @@ class ModelDrafter:
         self._ahead.forget(session_id)
         if (state := self._states.pop(session_id, None)) is not None:
             session = state.session
-            self._cache.extend_text(self._window.cut(session.prompt_len, len(session.tokens)).view(session))
+            cut = self._window.cut(session.prompt_len, len(session.tokens), session.images)
+            self._cache.extend_text(cut.view(session))
         self._prefill_queue.pop(session_id, None)
         self._prefill_policy.close(session_id)
         self._cache.release(session_id)
@@ -319,7 +320,7 @@ class ModelDrafter:
         session = state.session
         if state.error is not None:
             return None
-        cut = self._window.cut(session.prompt_len, base_len)
+        cut = self._window.cut(session.prompt_len, base_len, session.images)
         view, view_len = cut.view(session), cut.num_kept(base_len)
         max_tokens = min(max_tokens, self._info.context_length - view_len)
         computed = self._cache.prepare(view, view_len, view_len + max_tokens, protected)
@@ -329,12 +330,12 @@ class ModelDrafter:
         if max(pending) >= self._info.vocab_size:
             return None
         # Noise is indexed by output position, so the prompt's end shifts with the text, even below zero.
-        prompt_len = session.prompt_len - cut.length
+        prompt_len = session.prompt_len - cut.num_skipped
         sequence = DraftSequence(
             session.session_id, session.sampling, prompt_len, session.choice, len(computed), pending
         )
         return ModelDraft(
-            state, sequence, computed, max_tokens, self._processors.ends(session.sampling), num_skipped=cut.length
+            state, sequence, computed, max_tokens, self._processors.ends(session.sampling), num_skipped=cut.num_skipped
         )
 
     def _draft(self, runs: Sequence[ModelDraft], budget_s: float) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import torch
 
 from paceline.config.common import WEIGHT_CACHE_BYTES
+from paceline.engine import numerics
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
@@ -22,9 +24,15 @@ from paceline.engine.loader.overrides import NO_OVERRIDES, Overrides
 from paceline.engine.loader.tokenizer import served_files, template_beside, with_overrides
 from paceline.engine.numa import interleaved_memory
 from paceline.engine.threads import set_threads
+from paceline.engine.vision.images import NativeImages, text_only_reason
+from paceline.engine.vision.limits import describe_support
 from paceline.runtime.machine.heap import release_free_memory
 from paceline.runtime.programs.process import NOTE, WARNING
 from paceline.types.errors import Described, InvalidRequest, Unsupported
+from paceline.types.images import PLACEHOLDER_FILE
+
+if TYPE_CHECKING:
+    from paceline.engine.torch_engine import TorchEngine
 
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 _NOTICEABLE_DIVERGENCE = 0.1  # ten times what 8 bits usually cost
@@ -53,12 +61,14 @@ class EngineSpec:
     overrides: Overrides = NO_OVERRIDES
     requires_context: bool = False  # refuse a ``context_length`` that does not fit, instead of shortening it
     step_tokens: int | None = None  # see ``KvCosts``; the caller must then publish after every step
+    image_tokens: int = 0  # the most that one image becomes; 0 takes no images
 
 
 @dataclass(frozen=True, slots=True)
 class LoadedEngine:
     engine: Engine
     tokenizer_files: dict[str, bytes]
+    images: NativeImages | None = None
 
 
 def load_engine(
@@ -88,7 +98,21 @@ def load_engine(
     local = replace(_fetch(spec, report), overrides=spec.overrides)
     report(f"loading {local.model_id} from {local.folder}")
     on_fetched(local)
-    return LoadedEngine(_load_preferred(spec, local, report, projectors), announced_files(local, report))
+    return _with_images(_load_preferred(spec, local, report, projectors), spec, local, announced_files(local, report))
+
+
+def _with_images(
+    engine: TorchEngine, spec: EngineSpec, local: resolver.LocalModel, files: dict[str, bytes]
+) -> LoadedEngine:
+    if reason := text_only_reason(local.folder, spec.image_tokens, is_gguf=local.gguf is not None):
+        engine.info = replace(engine.info, text_only_reason=reason)
+        return LoadedEngine(engine, files)
+    device = torch.device(spec.device)
+    images = NativeImages(local.folder, spec.image_tokens, dtype=_DTYPES[spec.dtype], device=device)
+    # The tower runs on torch's kernels, whose rounding depends on the machine even if the engine's does not.
+    tower_facts = engine.info.numerics_class, torch.__version__, numerics.device_facts(device)
+    engine.take_images(images, describe_support(local.folder, spec.image_tokens, *tower_facts))
+    return LoadedEngine(engine, files | {PLACEHOLDER_FILE: images.placeholder.encode()}, images)
 
 
 def announced_files(model: resolver.LocalModel, report: resolver.Progress) -> dict[str, bytes]:
@@ -116,7 +140,7 @@ def _fetch(spec: EngineSpec, report: resolver.Progress) -> resolver.LocalModel:
 
 def _load_preferred(
     spec: EngineSpec, local: resolver.LocalModel, report: resolver.Progress, projectors: Sequence[Projector]
-) -> Engine:
+) -> TorchEngine:
     if spec.preferred_weights and not spec.weights and not local.is_block_quantised:
         quantised = replace(spec, weights=spec.preferred_weights, model_id=spec.model_id or local.model_id)
         try:
@@ -132,7 +156,7 @@ def _load_torch(
     report: resolver.Progress,
     projectors: Sequence[Projector],
     max_divergence: float = math.inf,
-) -> Engine:
+) -> TorchEngine:
     # Slow imports that a fake engine does not need.
     from paceline.engine.model_loading import ModelLoader  # noqa: PLC0415
     from paceline.engine.prepare import TorchOptions  # noqa: PLC0415

@@ -80,12 +80,23 @@ class StateRows(NamedTuple):
     update: StateUpdate
 
 
+class ImageRows(NamedTuple):
+    """The rows of a step whose embeddings come from a vision tower."""
+
+    rows: Tensor  # int64 [R]
+    embeddings: Tensor  # [R, H]
+
+    def replace_in(self, embedded: Tensor) -> Tensor:
+        """``embedded`` are the tokens' own embeddings, [1, N, H]."""
+        return embedded.index_copy(1, self.rows, self.embeddings[None])
+
+
 @dataclass(frozen=True, slots=True)
 class Batch:
     """The tensors of one step. It has n tokens, padded to N rows."""
 
     input_ids: Tensor  # int64 [1, N]
-    positions: Tensor  # int64 [1, N]
+    positions: Tensor  # int64 [1, N], for the rotary embedding; images may make it [3, 1, N]
     slots: Tensor  # int64 [n], each row's slot in the KV cache
     logit_rows: Tensor  # int64: the rows that need logits, padded to the row tile
     num_logits: int  # before padding

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -21,6 +21,7 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.logits_processors import RowLogitsProcessor
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
+from paceline.types.images import TEXT_ONLY, ImageSupport, ImageTokens, Pixels
 from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -225,6 +226,22 @@ class EngineInfo:
     resources: ComputeResources | None = None  # None if the engine does not know them
     head: HeadInfo | None = None
     state_sessions: int | None = None  # sessions that can have a recurrent state; None without recurrent layers
+    images: ImageSupport | None = None
+    text_only_reason: str = TEXT_ONLY  # if it takes no images
+
+
+class AddedImage(NamedTuple):
+    tokens: ImageTokens
+    num_bytes: int  # of host memory, until it is removed
+
+
+class EngineImages(Protocol):
+    """The images that an engine's sessions may refer to. Its methods block, and run beside the engine's thread."""
+
+    def add(self, digest: bytes, pixels: Pixels) -> AddedImage:
+        """Raises InvalidRequest if the model's processor refuses the image."""
+
+    def remove(self, digests: Sequence[bytes]) -> None: ...
 
 
 class PagedEngine(Protocol):

@@ -19,6 +19,7 @@ from typing import NamedTuple, Protocol
 from paceline.engine.interface import EngineInfo, Scores
 from paceline.speculation.draft_buffer import TreeRow
 from paceline.speculation.step_shape import RowOffer
+from paceline.types.images import ImageSpan
 from paceline.types.messages import NO_PROPOSER, Proposer
 from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams
 
@@ -39,6 +40,7 @@ class NewRequest(NamedTuple):
     cache_scope: str = ""
     max_draft_tokens: int = MAX_DRAFT_TOKENS
     has_fixed_k: bool = False  # its head drafts as many tokens as it may, whatever they cost
+    images: Sequence[ImageSpan] = ()
 
 
 class Grant(NamedTuple):

@@ -19,7 +19,7 @@ from torch import Tensor
 from paceline.engine import numerics, probe, timing
 from paceline.engine.backends.interface import FusedPredictionLayer, PredictionInput, PredictionStep
 from paceline.engine.backends.torch.recurrence import with_recurrence
-from paceline.engine.batch import Batch
+from paceline.engine.batch import Batch, ImageRows
 from paceline.engine.draft_loop import DeviceDraftLoop, LoopSampler
 from paceline.engine.interface import (
     DraftLoop,
@@ -47,8 +47,11 @@ from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import COLD_START, TorchOptions, WarmStart, prepare
 from paceline.engine.resources import resources_of
 from paceline.engine.step_output import draw
+from paceline.engine.vision.images import NativeImages
+from paceline.engine.vision.rows import PlacedImage, add_images
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
+from paceline.types.images import ImageSupport
 from paceline.types.params import NOTHING_SUPPRESSED, SuppressedTokens
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
@@ -87,6 +90,8 @@ class TorchEngine:
         probe.check_config(config)
         self._device = torch.device(options.device)
         self._suppressed = suppressed
+        self._images: NativeImages | None = None
+        self._session_images: dict[str, list[PlacedImage]] = {}  # of the admitted sessions that have any
         self._dtype: torch.dtype = model.dtype
         self._model = model.eval().requires_grad_(False).to(self._device)
         context = fix_context(self._model, options.context_length)
@@ -164,6 +169,11 @@ class TorchEngine:
         self._stored_curve = warm.cost_curve
         self._cost_curve: timing.Curve = ()
 
+    def take_images(self, images: NativeImages, support: ImageSupport) -> None:
+        """Let sessions refer to these images."""
+        self._images = images
+        self.info = replace(self.info, images=support)
+
     def _plan_cache(self, options: TorchOptions, context: int | None) -> KvPlan:
         on_host = self._device.type != "cuda"
         threads = torch.get_num_threads() if on_host else 1
@@ -210,7 +220,12 @@ class TorchEngine:
         """Raises InvalidRequest as ``reserve`` does."""
         if request.max_len > self.info.context_length:
             raise context_exceeded(request.max_len, self.info.context_length)
-        return self._store.admit(request, make_salt(self._prefix_class, request.cache_scope, page=PAGE))
+        num_cached = self._store.admit(request, make_salt(self._prefix_class, request.cache_scope, page=PAGE))
+        if request.images and num_cached is not None:
+            assert self._images is not None, request.session_id
+            placed = [PlacedImage(span.start, self._images[span.digest]) for span in request.images]
+            self._session_images[request.session_id] = placed
+        return num_cached
 
     @torch.inference_mode()
     def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
@@ -221,6 +236,7 @@ class TorchEngine:
 
     def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
         del finished  # finished and preempted sessions are freed alike
+        self._session_images.pop(session_id, None)
         self._table.free(session_id, keep=keep)
 
     def check_integrity(self) -> None:
@@ -324,17 +340,21 @@ class TorchEngine:
         batch = self._layout.lay_out(plan, table)
         if tokens is not None:
             batch.input_ids[0, : len(tokens)] = tokens
+        image_rows = None
+        if self._images is not None and self._session_images:
+            positions, image_rows = add_images(batch, plan, self._session_images, self._images)
+            batch = replace(batch, positions=positions)
         hidden: tuple[HiddenStates | None, ...] = ()
         attention = self._backend.attention(batch, store)
         if store.states is not None:
             attention = with_recurrence(attention, batch, store.states)
         with use_attention(attention):
             if plan.hidden_spec is None and not self._feature_layers:
-                logits = self._logits(batch)
+                logits = self._logits(batch, image_rows)
             else:
                 layers = self._feature_layers.union(plan.hidden_spec.layers if plan.hidden_spec else ())
                 with self._taps.recording(layers) as recorder:
-                    logits = self._logits(batch, recorder)
+                    logits = self._logits(batch, image_rows, recorder)
                 self._store_features(recorder, batch, store)
                 hidden = recorder.split(plan.hidden_spec, plan.slices) if plan.hidden_spec else ()
         table.commit(plan)
@@ -345,16 +365,19 @@ class TorchEngine:
             features = projection(recorder.concatenate(projection.projector.layers))
             store.features[projection.projector.fingerprint].index_copy_(0, batch.slots, features[: len(batch.slots)])
 
-    def _logits(self, batch: Batch, recorder: StateRecorder | None = None) -> Tensor:
+    def _logits(self, batch: Batch, image_rows: ImageRows | None, recorder: StateRecorder | None = None) -> Tensor:
         fused = self.prepared.fused_model
         if fused is not None:
-            states = fused.hidden_states(batch.input_ids, batch.positions)
+            states = fused.hidden_states(batch.input_ids, batch.positions, image_rows)
             if recorder is not None:
                 recorder.record_last(states)
             if batch.num_logits:
                 return fused.logits(states, batch.logit_rows)[: batch.num_logits]
         else:
             inputs = {"input_ids": batch.input_ids, "position_ids": batch.positions, "use_cache": False}
+            if image_rows is not None:
+                embedded = self._model.get_input_embeddings()(inputs.pop("input_ids"))
+                inputs["inputs_embeds"] = image_rows.replace_in(embedded)
             if batch.num_logits:
                 logits: Tensor = self._model(**inputs, logits_to_keep=batch.logit_rows).logits[0, : batch.num_logits]
                 return logits

@@ -8,12 +8,12 @@ that any other verifier would also have needed.
 from __future__ import annotations
 
 import hashlib
-import struct
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from functools import lru_cache
 from itertools import takewhile
 
+from paceline.types.images import pack_for_hash
 from paceline.types.table_sizes import AFFINITY_PREFIXES
 
 HASH_BLOCK_TOKENS = 64
@@ -28,7 +28,7 @@ def prefix_hashes(cache_scope: str, prompt: tuple[int, ...]) -> tuple[bytes, ...
     """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the cache scope."""
     key, hashes = cache_scope.encode(), []
     for start in range(0, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):
-        block = struct.pack(f"<{HASH_BLOCK_TOKENS}I", *prompt[start : start + HASH_BLOCK_TOKENS])
+        block = pack_for_hash(prompt[start : start + HASH_BLOCK_TOKENS])
         key = hashlib.blake2b(block, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()
         hashes.append(key)
     return tuple(hashes)

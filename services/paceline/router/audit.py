@@ -113,6 +113,8 @@ class Auditor:
             session = self._sessions.get(fact.session_id)
             if session is not None and fact.committed is not None and not session.dropped:
                 records += session.records.round(fact.committed, fact.pairing, fact.since_s, now)
+                if fact.placement is not None and fact.placement.timing.image_us:
+                    records[-1]["image_us"] = fact.placement.timing.image_us
                 sessions.append(session)
         if not records:
             return

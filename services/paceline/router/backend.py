@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from paceline.router.images.chat import ChatImages
 from paceline.router.tenants.meter import Meter
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.chat_format import ChatFormat
@@ -44,6 +45,9 @@ class Backend(Protocol):
 
     def chat_format(self, model: str) -> ChatFormat:
         """Return how the model marks reasoning and tool calls. Raises NotFound."""
+
+    async def prepare_images(self, request: Request) -> ChatImages:
+        """Return a chat's images as its model would get them, for counting its tokens."""
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         """Add a request that a frontend rejected as invalid to the audit log."""
@@ -120,6 +124,9 @@ class LazyBackend:
 
     def chat_format(self, model: str) -> ChatFormat:
         return self._connected().chat_format(model)
+
+    async def prepare_images(self, request: Request) -> ChatImages:
+        return await self._connected().prepare_images(request)
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         if self._router is not None:

@@ -23,6 +23,7 @@ from paceline.discovery.links import (
 )
 from paceline.discovery.sources import members
 from paceline.router.chat.formats import chat_format_of, format_warnings
+from paceline.router.images.uploads import ImageUploads
 from paceline.router.rounds.actions import Actions, Open
 from paceline.router.rounds.counters import WorkerState
 from paceline.router.rounds.rounds import Rounds
@@ -30,6 +31,7 @@ from paceline.router.rounds.workers.membership import MembershipChange, WorkerKe
 from paceline.router.rounds.workers.table import KnownDraftWorker, KnownVerifier
 from paceline.runtime.rpc.trust import Trust
 from paceline.text.chat_format import ChatFormat
+from paceline.text.pool import TextPool
 from paceline.types.draft_tree import Trees
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult
@@ -57,8 +59,10 @@ class Driver:
         router_id: str,
         clock: Callable[[], float],
         rng: random.Random,
+        pool: TextPool,
     ) -> None:
         self.codecs = Codecs()
+        self.images = ImageUploads(pool, rounds.workers, partial(self._link, Side.VERIFIER))
         self._rounds = rounds
         self._deliver = deliver
         self._clock = clock
@@ -297,16 +301,18 @@ class Driver:
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
 
-    def _link(self, call: Open | Release) -> Link[Any]:
+    def _link(self, side: Side, address: str) -> Link[Any]:
         """Raises Unavailable if the worker was removed after the call was scheduled."""
-        link = self._links.get((call.side, call.address))
+        link = self._links.get((side, address))
         if link is None:
-            raise Unavailable(f"a {call.side.value} worker is gone")
+            raise Unavailable(f"a {side.value} worker is gone")
         return link
 
     async def _open(self, call: Open) -> None:
         try:
-            incarnation = await self._link(call).open(call.opening, call.timeout_s)
+            if call.opening.images and call.side is Side.VERIFIER:
+                await self._send_images(call)
+            incarnation = await self._link(call.side, call.address).open(call.opening, call.timeout_s)
         except Exception as error:  # the session waits for a result, so every failure must be reported
             if not isinstance(error, PacelineError):
                 log.exception("internal error while opening session %s on %s", call.opening.session_id, call.address)
@@ -316,9 +322,18 @@ class Driver:
             self._rounds.opened(call, incarnation, self._clock())
         self.flush()
 
+    async def _send_images(self, call: Open) -> None:
+        session = self._rounds.sessions.get(call.opening.session_id)
+        verifier = self._rounds.workers.verifiers.get(call.address)
+        if session is None or verifier is None or verifier.info.images is None:
+            raise Unavailable("the session or its verifier is gone")
+        await self.images.send_missing(
+            call.address, verifier.info.images, session.spec.cache_scope, session.spec.images
+        )
+
     async def _release(self, calls: Sequence[Release]) -> None:
         try:
-            await self._link(calls[0]).release(*calls)
+            await self._link(calls[0].side, calls[0].address).release(*calls)
         except PacelineError as error:
             log.debug("release of %d sessions on %s: %s", len(calls), calls[0].address, error)
             self._rounds.release_failed(calls, self._clock())

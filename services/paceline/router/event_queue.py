@@ -112,6 +112,7 @@ def already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> 
         fingerprint=model.fingerprint,
         numerics_class=spec.numerics_class or model.numerics_class,
         prompt_tokens=spec.prompt,
+        images=spec.images,
         seed=spec.sampling.seed,
         lease_epoch=spec.lease_epoch,
         sampling=spec.sampling,

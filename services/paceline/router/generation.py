@@ -19,10 +19,11 @@ from paceline.router.sessions import Sessions
 from paceline.router.spans import RequestSpan, RouterSpans
 from paceline.router.tenants.meter import ChoiceMeter, Meter
 from paceline.router.tenants.metering import Metering
+from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
 from paceline.speculation.prediction import PredictionUsage
 from paceline.telemetry import names
 from paceline.types.deadline import Deadline
-from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError
 from paceline.types.facts import RequestFact
 from paceline.types.messages import NO_TRACE
 from paceline.types.requests import Chunk, Completed, Request, Started, StreamEvent
@@ -41,6 +42,7 @@ class GenerationContext:
     monitors: Monitors
     spans: RouterSpans
     on_request: Callable[[RequestFact], None] | None
+    image_memory: Shares
 
 
 class Generation:
@@ -187,6 +189,7 @@ class Generation:
         """Decide on the whole request. Its prompts are tokenised before they have a slot only if this needs them."""
         request, metering = choice.fact.request, self._context.metering
         requests = self._meter.requests or [choice.request]
+        self._hold_images(request)
         if request.may_continue and metering.needs_receipt(choice):
             spec, _ = await self._preparation.resolve(request, deadline)
             await metering.redeem(self.bill, choice, spec)
@@ -196,6 +199,12 @@ class Generation:
             span.begin_phase(names.QUEUE)
             if request.quota.budgets:
                 await metering.reserve(self.bill, choice, sizes, deadline.timeout_s(self._clock()))
+
+    def _hold_images(self, request: Request) -> None:
+        if num_bytes := sum(len(image.data) for image in request.images):
+            if not self._context.image_memory.take(request.tenant, num_bytes):
+                raise Overloaded("too many requests with large images are running", retry_after_s=RETRY_AFTER_S)
+            self._meter.when_closed(partial(self._context.image_memory.release, request.tenant, num_bytes))
 
     async def _submit(
         self, choice: ChoiceMeter, span: RequestSpan, arrived_at: float, deadline: Deadline
@@ -228,6 +237,7 @@ class Generation:
         reader = None
         if prompt.codec is not None and span.records_words:
             reader = prompt.codec.detokenizer(spec.prompt + spec.committed, special=True)
+        span.add_images(spec.images)
         context.spans.bind_session(span, spec.session_id, spec.sampling, reader)
         delivery = fact.request.delivery
         if delivery.is_stream and not context.preparation.config.stream_merge_ms:

@@ -83,7 +83,7 @@ class LearningMonitor:
             return
         del self._outputs[fact.session_id]
         tokens, sampling = tuple(recording[1][: traffic.MAX_OUTPUT_TOKENS]), fact.sampling
-        if not isinstance(fact.outcome, Completed) or sampling is None:
+        if not isinstance(fact.outcome, Completed) or sampling is None or fact.images:  # it cannot replay those
             return
         if len(tokens) >= MIN_OUTPUT_TOKENS and len(self._unwritten) < MAX_UNWRITTEN:
             completion = CapturedCompletion(

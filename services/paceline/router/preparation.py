@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -14,7 +15,11 @@ from paceline.config.router import RouterConfig
 from paceline.placement.ticket import Work
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.chat.formats import chat_format_of
+from paceline.router.chat.media import media_refusal
 from paceline.router.chat.turn import ChatTurn
+from paceline.router.images.chat import ChatImages, prepare_images
+from paceline.router.images.selection import select_notes
+from paceline.router.images.uploads import ImageUploads
 from paceline.router.resolve import (
     check_prompt_options,
     engine_options,
@@ -29,14 +34,16 @@ from paceline.router.routes.fallback import possible_attempts
 from paceline.router.routes.table import RouteTable, Routing
 from paceline.router.sampling_defaults import with_model_defaults
 from paceline.router.tenants.metering import PromptSize
+from paceline.router.validation import check_count
 from paceline.runtime.threads.offload import offload
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 from paceline.types.cache_salt import cache_scope
-from paceline.types.capabilities import FORCED_IDS
+from paceline.types.capabilities import FORCED_IDS, IMAGES
 from paceline.types.deadline import Deadline
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
+from paceline.types.images import SourceImage
 from paceline.types.messages import Finish
 from paceline.types.params import SpeculationMode
 from paceline.types.requests import Model, Quota, Request
@@ -46,6 +53,7 @@ T = TypeVar("T")
 
 CHARACTERS_PER_TOKEN = 4  # typical of English; the final charge uses the true count
 MAX_INLINE_CHARACTERS = 8 * INLINE_CHARACTERS  # over all prompts of a batch
+NO_IMAGES = ChatImages()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +64,7 @@ class PreparationContext:
     workers: Workers
     codecs: Callable[[str], TextCodec | None]  # by fingerprint
     texts: TextPool
+    images: ImageUploads
     routes: RouteTable | None
     affinity: AffinityIndex | None
     models: Callable[[str, Quota], Iterable[Model]]  # that a tenant may use
@@ -73,6 +82,7 @@ class CheckedPrompt:
     texts: RequestTexts
     max_work: Work
     audit_cache: dict[str, Any]  # see ``RequestFact.prompt_cache``
+    image_notes: Mapping[SourceImage, str]  # see ``select_notes``
 
 
 class Preparation:
@@ -159,8 +169,13 @@ class Preparation:
         model = self.model(request)
         codec = context.codecs(model.codec_fingerprint)
         request = with_model_defaults(request, model, codec, config)
-        if options := engine_options(request, model, codec):
+        options = engine_options(request, model, codec)
+        if request.images and context.workers.takes_images(model.model_id):
+            options[IMAGES] = len(request.images)
+        if options:
             model = context.workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
+            codec = context.codecs(model.codec_fingerprint)
+        image_notes = self._image_notes(request, model)
         check_prompt_options(request, model, codec)
         plan = partial(ChatTurn, request, chat_format_of(model.model_id, codec, config), config.reasoning_format)
         turn = await offload(request.tenant, plan, num_bytes=_planned_bytes(request))
@@ -169,40 +184,72 @@ class Preparation:
             rewrites = request.speculation.mode is not SpeculationMode.OFF
             texts = replace(texts, cache_scope=cache_scope(request.tenant, request.cache_salt), rewrites=rewrites)
         max_work = estimate_max_work(request, texts, config.max_tokens_limit or model.context_length)
+        if model.images is not None and request.resume is None:
+            image_tokens = model.images.max_tokens * (len(request.images) - len(image_notes))
+            max_work = Work(max_work.prompt_tokens + image_tokens, max_work.output_tokens)
         if (limit := request.prompt_options.max_tokens(model.context_length)) is not None and request.resume is None:
             max_work = Work(min(max_work.prompt_tokens, limit), max_work.output_tokens)
-        return CheckedPrompt(model, codec, turn, texts, max_work, {})
+        return CheckedPrompt(model, codec, turn, texts, max_work, {}, image_notes)
+
+    def _image_notes(self, request: Request, model: VerifierInfo) -> Mapping[SourceImage, str]:
+        max_images = self._context.config.max_images
+        if request.resume is None:
+            is_fallback = bool(request.route and request.route.failed)
+            return select_notes(request.images, model, max_images, is_fallback=is_fallback) if request.images else {}
+        check_count("resume.images", len(request.resume.images), max_images)
+        if request.resume.images and model.images is None:
+            raise media_refusal("resume.images", "image", model.text_only_reason)
+        return {}
+
+    async def images(self, request: Request) -> ChatImages:
+        """Decode a prompt's images, and have a verifier process them."""
+        prompt = await self.check(request)
+        if not request.images:
+            return NO_IMAGES
+        prepare = partial(prepare_images, request, prompt.image_notes, prompt.model, self._context.images)
+        return replace(await self.once(("images", request.model), prepare), codec=prompt.codec)
 
     async def _resolve(self, request: Request, deadline: Deadline) -> tuple[SessionSpec, Finish | None]:
         context, prompt = self._context, await self.check(request)
         model, codec, turn = prompt.model, prompt.codec, prompt.turn
         try:
-            encoded = await self._encode(request, prompt, deadline)
+            async with self._within(deadline):
+                images = await self.images(request)
+                encoded = await self._encode(request, prompt, images.add_to(prompt.texts))
             spec, finish = resolve(
                 turn.request, encoded, model, codec, config=context.config, workers=context.workers, rng=context.rng
             )
+            if request.resume is not None:
+                spec = replace(spec, images=images.in_resumed_prompt(request, request.resume))
+            elif request.images:
+                spec = replace(spec, images=images.in_prompt(encoded.image_starts), omitted_images=images.omitted)
             if codec is not None:
                 bare_end = not context.workers.all_support(model.model_id, FORCED_IDS)
                 spec = replace(spec, sampling=turn.read_prompt(spec, codec, model.eos_token_ids, bare_end=bare_end))
         except InvalidRequest as error:
             raise turn.name_field(error) from None
         if context.affinity is not None and len(context.workers.verifiers) > 1:
-            spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.cache_scope, spec.prompt))
+            spec = replace(spec, cached_tokens=await context.affinity.lookup(spec.cache_scope, spec.cache_prompt))
         return spec, finish
 
-    async def _encode(self, request: Request, prompt: CheckedPrompt, deadline: Deadline) -> EncodedTexts:
-        codec, texts, context_length = prompt.codec, prompt.texts, prompt.model.context_length
+    async def _encode(self, request: Request, prompt: CheckedPrompt, texts: RequestTexts) -> EncodedTexts:
+        codec, context_length = prompt.codec, prompt.model.context_length
         if codec is None or texts == NO_TEXTS:
             return EncodedTexts()
-        # A fallback often has the same tokenizer.
+        # A fallback often has the same tokenizer, but images depend on the model.
+        model = request.model if request.images else ""
         truncates = bool(texts.prediction) and texts.truncate_prediction
-        key = "encode", request.prompt_index, prompt.model.codec_fingerprint, context_length, truncates
+        key = "encode", request.prompt_index, prompt.model.codec_fingerprint, context_length, truncates, model
         self._num_characters += texts.characters
         inline = self._num_characters <= MAX_INLINE_CHARACTERS
         encode = partial(self._context.texts.encode, codec, texts, context_length, request.tenant, inline=inline)
+        return await self.once(key, encode)
+
+    @asynccontextmanager
+    async def _within(self, deadline: Deadline) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(deadline.timeout_s(self._context.clock())):
-                return await self.once(key, encode)
+                yield
         except TimeoutError:
             raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
 

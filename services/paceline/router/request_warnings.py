@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Literal
 
 from paceline.types.errors import QUOTED_CHARS
+from paceline.types.images import OmittedImage
 
 WarningCode = Literal["unknown_field", "ignored_option", "omitted_tool", "omitted_content", "clamped"]
 MAX_WARNINGS_PER_CODE = 32  # a long history may have thousands of images
@@ -37,6 +38,10 @@ class Warnings:
 
     def add(self, code: WarningCode, param: str, message: str) -> None:
         self._keep(RequestWarning(code, param[:QUOTED_CHARS], message))
+
+    def add_omitted(self, images: Iterable[OmittedImage]) -> None:
+        for field, reason in images:
+            self.add("omitted_content", field, f"This image was replaced with a note, because {reason}.")
 
     def extend(self, others: Warnings, rename: Callable[[str], str]) -> None:
         """Add the warnings about a translated request, under the names of the client's fields."""

@@ -24,9 +24,10 @@ from paceline.router.chat.formats import format_status
 from paceline.router.driver import Driver
 from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
+from paceline.router.images.chat import ChatImages
 from paceline.router.monitors import Monitors
 from paceline.router.pacer import Pacer
-from paceline.router.preparation import PreparationContext
+from paceline.router.preparation import Preparation, PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats, TenantState
 from paceline.router.rounds.policy import RoundPolicy
@@ -43,6 +44,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.tenants.metering import Metering
 from paceline.router.tenants.storage import TenantStorage
 from paceline.runtime.rpc.trust import Trust
+from paceline.runtime.threads.shares import Shares
 from paceline.speculation.steering import Steering
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
@@ -61,6 +63,7 @@ from paceline.types.workers import Side
 CONNECT_TIMEOUT_S = 10.0
 SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up
 MAX_REPORTED_TENANTS = 16
+MAX_IMAGE_BYTES = 512 << 20  # of all requests' files, which are kept for a failover
 _SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
 
 
@@ -150,7 +153,13 @@ class Router:
         pacer = Pacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
         self._sessions = Sessions(self._rounds, self._monitors, self._affinity, pacer, flush=self._flush, clock=clock)
         self._driver = Driver(
-            config, self._rounds, self._sessions.deliver, router_id=self.router_id, clock=clock, rng=self._rng
+            config,
+            self._rounds,
+            self._sessions.deliver,
+            router_id=self.router_id,
+            clock=clock,
+            rng=self._rng,
+            pool=self._texts,
         )
         admission = Admission(self._queue, clock, self._queue_changed)
         self._metering = Metering(admission, self._storage.ledger, self._storage.receipts, config.max_waiting)
@@ -159,6 +168,7 @@ class Router:
             workers=self._workers,
             codecs=self._driver.codecs.get,
             texts=self._texts,
+            images=self._driver.images,
             routes=self._routes,
             affinity=self._affinity,
             models=self.models,
@@ -166,7 +176,13 @@ class Router:
             clock=clock,
         )
         self._context = GenerationContext(
-            preparation, self._metering, self._sessions, self._monitors, self._spans, on_request
+            preparation,
+            self._metering,
+            self._sessions,
+            self._monitors,
+            self._spans,
+            on_request,
+            Shares(MAX_IMAGE_BYTES),
         )
         self._generations: dict[Meter, Generation] = {}  # until the meter is closed
         self._request_ended = asyncio.Event()
@@ -309,6 +325,9 @@ class Router:
 
     def chat_format(self, model: str) -> ChatFormat:
         return self._driver.chat_format(self._workers.resolve(model))
+
+    async def prepare_images(self, request: Request) -> ChatImages:
+        return await Preparation(self._context.preparation).images(request)
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         request = replace(request, content=content_policy(self.config, request))

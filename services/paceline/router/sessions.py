@@ -53,6 +53,7 @@ class Sessions:
             raise NotFound(f"session {spec.session_id} is not known")
         fact.session_id = spec.session_id
         fact.prompt = spec.prompt
+        fact.images = spec.images
         fact.sampling = spec.sampling
         self._monitors.session_started(fact, codec)
         self._facts[spec.session_id] = fact
@@ -98,7 +99,7 @@ class Sessions:
     def _share_placement(self, session_id: str) -> None:
         session = self._rounds.sessions.get(session_id)
         if self._affinity is not None and session is not None and session.verifier is not None:
-            self._affinity.record(session.spec.cache_scope, session.spec.prompt, session.verifier.worker)
+            self._affinity.record(session.spec.cache_scope, session.spec.cache_prompt, session.verifier.worker)
 
     def end(self, fact: RequestFact, queue: EventQueue | None) -> None:
         """Release the session on both workers if it is still running and was not resumed on another stream."""

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from paceline.router.rounds.actions import RoundObserver
 from paceline.text.output_processor import TokenReader
 from paceline.types.chat import Delta
+from paceline.types.images import PromptImage
 from paceline.types.messages import NO_TRACE, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Completed, Request
@@ -31,6 +32,9 @@ class RequestSpan(Protocol):
 
     def add_deltas(self, deltas: Sequence[Delta], /) -> None:
         """Record the tool calls in the next part of the parsed output."""
+
+    def add_images(self, images: Sequence[PromptImage], /) -> None:
+        """Record the prompt's images, without their pixels."""
 
 
 class RouterSpans(Protocol):
@@ -73,6 +77,8 @@ class _NoSpan:
     def session_opened(self, held_s: float) -> None: ...
 
     def add_deltas(self, deltas: Sequence[Delta]) -> None: ...
+
+    def add_images(self, images: Sequence[PromptImage]) -> None: ...
 
 
 class NoSpans:

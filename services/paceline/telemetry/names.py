@@ -20,9 +20,10 @@ SCHEMA_URL = "https://opentelemetry.io/schemas/1.41.0"  # the first that has all
 # Spans
 GENERATE = "paceline.generate"  # one choice on one model, from its arrival to its last token
 QUEUE = "paceline.queue"  # checks, and the wait for a budget and a concurrency slot on the router
-TOKENIZE = "paceline.tokenize"  # rendering and tokenizing the prompt
+TOKENIZE = "paceline.tokenize"  # decoding the images, and rendering and tokenizing the prompt
 VERIFIER_QUEUE = "paceline.verifier_queue"  # opening the session, and the wait for a step with room for it
 CACHE_LOAD = "paceline.cache_load"  # finding the prefix in the cache tiers, and loading it
+ENCODE_IMAGES = "paceline.encode_images"  # the native engine's vision tower; on vLLM that is part of the prefill
 DRAFT_WAIT = "paceline.draft_wait"  # the wait for drafts before a prefill
 PREFILL = "paceline.prefill"  # from the first step on a verifier to its first token
 DECODE = "paceline.decode"  # consecutive rounds on one verifier
@@ -90,6 +91,7 @@ TAU = "paceline.tau"  # mean committed tokens per round that verified a draft; o
 DRAFTERS = "paceline.drafters"  # whose drafts were verified; sorted and comma-separated, as Jaeger cannot search arrays
 AUTHORS = "paceline.authors"  # the models of the first tokens, as `small×3 big×1`; whole on each stretch and round
 TOKENS_BY_MODEL = "paceline.tokens_by_model"  # of the whole output, as `small×1400 big×600`
+IMAGES = "paceline.images"  # JSON list with the digest, size, position, tokens and preparation time of each
 FAILOVERS = "paceline.failovers"  # omitted if 0
 # Any of the next four, or paceline.lossy, causes a request to be traced even if it was not sampled.
 FAILED = "paceline.failed"

@@ -6,6 +6,7 @@ failed, lossy, resumed or drifted, they are exported under its original trace id
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Mapping, Sequence
 
@@ -30,6 +31,7 @@ from paceline.text.output_processor import TokenReader
 from paceline.types.chat import Delta, ParsedArguments, ParsedCall
 from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
+from paceline.types.images import PromptImage
 from paceline.types.messages import NO_TRACE, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Completed, Request
@@ -81,6 +83,10 @@ class RequestTrace:
                 call.attributes = {names.TOOL_NAME: safe_text(delta.name), names.TOOL_CALL_ID: delta.call_id}
             elif isinstance(delta, ParsedArguments) and delta.index in self._tool_calls:  # unless resumed within it
                 self._tool_calls[delta.index].end_ns = now_ns
+
+    def add_images(self, images: Sequence[PromptImage]) -> None:
+        if images:
+            self._attributes[names.IMAGES] = json.dumps([image.describe() for image in images])
 
     def bind_session(self, session_id: str, sampling: SamplingParams, reader: TokenReader | None) -> None:
         self.session_id = session_id

@@ -10,7 +10,7 @@ from paceline.telemetry.stretch import Stretch
 from paceline.types.facts import DRAINING, Placement, RoundFact
 
 MIN_WAIT_NS = 20_000_000  # a wait for a step or two explains nothing, so it counts only towards the totals
-_WAITS = frozenset({names.QUEUE, names.VERIFIER_QUEUE, names.CACHE_LOAD, names.DRAFT_WAIT})
+_WAITS = frozenset({names.QUEUE, names.VERIFIER_QUEUE, names.CACHE_LOAD, names.DRAFT_WAIT, names.ENCODE_IMAGES})
 
 
 @dataclass(slots=True)
@@ -109,6 +109,8 @@ class Timeline:
         self.begin(names.DRAFT_WAIT, began_ns)
         self.begin(names.CACHE_LOAD, began_ns + 1000 * fact.waits.draft_us)
         self.begin(names.VERIFIER_QUEUE, loaded_ns)
+        if placement.timing.image_us:
+            self.begin(names.ENCODE_IMAGES, prefill_ns - 1000 * placement.timing.image_us)
         self.begin(names.PREFILL, prefill_ns)
         self._current.attributes = {
             names.VERIFIER: fact.verifier,

@@ -9,6 +9,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from paceline.text.adaptation.adapter import Adapter, Unrenderable
+from paceline.text.images.template import render_with_images
 from paceline.text.messages import Conversation, Message, text_parts
 from paceline.text.templates import CompiledTemplate, LimitExceeded
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
@@ -16,6 +17,7 @@ from paceline.text.tools.formats import JSON, detect_format
 from paceline.text.tools.prompts import Tools
 from paceline.types.chat import NO_TEMPLATE
 from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.images import PLACEHOLDER_FILE
 from paceline.types.requests import Content, MessageBody, Text, Toolbox, ToolResult
 
 log = logging.getLogger(__name__)
@@ -52,6 +54,7 @@ class ChatTemplate:
 
     def __init__(self, files: Mapping[str, bytes], special: Mapping[str, str]) -> None:
         self._special = dict(special)
+        self.image_placeholder = files.get(PLACEHOLDER_FILE, b"").decode(errors="replace")
         self._adapter = lru_cache(_MAX_ADAPTERS)(self._make_adapter)
         self._template: CompiledTemplate | None = None
         self.source: str | None = None
@@ -116,7 +119,10 @@ class ChatTemplate:
             "add_generation_prompt": True,
         }
         assert chat.keys() == RESERVED_TEMPLATE_KWARGS
-        return template.run(**{**self._special, **kwargs, **chat})
+        variables = {**self._special, **kwargs, **chat}
+        if self.image_placeholder:
+            return render_with_images(template.run, variables, self.image_placeholder)
+        return template.run(**variables)
 
 
 def _normalise(message: Message) -> dict[str, Any]:

@@ -81,6 +81,21 @@ class TextCodec:
         with panics_as_errors():
             return list(self._tokenizer.encode(text, add_special_tokens=special).ids)
 
+    @cached_property
+    def image_markers(self) -> tuple[str, ...]:
+        """The added tokens in an image's placeholder. There are none if the model takes no images."""
+        placeholder = self._chat.image_placeholder
+        tokens = self.encode(placeholder, special=False) if placeholder else ()
+        return tuple(filter(None, map(self.added_token_text, tokens)))
+
+    def added_token_text(self, token: int) -> str:
+        """Return the text of an added token, or nothing for another."""
+        return self._added_texts.get(token, "")
+
+    @cached_property
+    def _added_texts(self) -> dict[int, str]:
+        return {token: added.content for token, added in self._tokenizer.get_added_tokens_decoder().items()}
+
     def last_cut_marker(self, text: str) -> str:
         """Return the last special token near the end of a text before which a cut changes no token, or nothing."""
         tail = text[-_TAIL_CHARACTERS:]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
+from paceline.text.image_prompt import encode_with_images
 from paceline.text.infill import encode_infill
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.text.rewriting import encode_rewritten
@@ -18,9 +19,19 @@ from paceline.text.token_cache import TokenCache
 from paceline.text.tools.formats import FORMATS, JSON
 from paceline.types.chat import CONTEXT_LIMIT
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, Described, InvalidRequest
+from paceline.types.images import MARKER, ImageTokens
 from paceline.types.params import MAX_PREDICTION_TOKENS, PREDICTION_SEPARATOR
-from paceline.types.requests import DEFAULT_PROMPT_OPTIONS, Content, MessageBody, PromptOptions, Toolbox, ToolResult
+from paceline.types.requests import (
+    DEFAULT_PROMPT_OPTIONS,
+    Content,
+    MessageBody,
+    PromptOptions,
+    Text,
+    Toolbox,
+    ToolResult,
+)
 
+NOT_IN_PROMPT = 2**32 - 1
 _LINE_END = re.compile(r"\r\n?|\n")
 
 
@@ -37,6 +48,7 @@ class RequestTexts:
     options: PromptOptions = DEFAULT_PROMPT_OPTIONS
     cache_scope: str = ""
     rewrites: bool = False  # also encode the messages as a tool call would quote them, if there are tools
+    images: tuple[tuple[str, ImageTokens], ...] = ()  # by their markers in the messages
 
     @property
     def characters(self) -> int:
@@ -59,12 +71,25 @@ def _texts_in(content: Content) -> Iterator[str]:
 NO_TEXTS = RequestTexts()
 
 
+def replace_markers(content: Content, notes: Mapping[str, str]) -> Content:
+    """Replace the markers of some images with their notes."""
+    if isinstance(content, MessageBody | ToolResult):
+        return replace(content, text=_with_notes(content.text, notes))
+    return _with_notes(content, notes)
+
+
+def _with_notes(text: Text, notes: Mapping[str, str]) -> Text:
+    noted = partial(MARKER.sub, lambda found: notes.get(found[0], found[0]))
+    return noted(text) if isinstance(text, str) else tuple(map(noted, text))
+
+
 @dataclass(frozen=True, slots=True)
 class EncodedTexts:
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
     prediction: tuple[int, ...] = ()  # see PREDICTION_SEPARATOR
     rewritten_prompt: tuple[int, ...] = ()
+    image_starts: tuple[int, ...] = ()  # for each image of the texts; ``NOT_IN_PROMPT`` if truncation removed it
 
 
 def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: TokenCache | None = None) -> EncodedTexts:
@@ -76,6 +101,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
     """
     cache = cache or TokenCache()
     prompt: Sequence[int] = ()
+    image_starts: tuple[int, ...] = ()
     if texts.prompt is not None:
         special = texts.options.add_special_tokens is not False
         prompt = _encode_prompt(codec, texts.prompt, texts.options, context_length, "prompt", special=special)
@@ -85,7 +111,9 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         if texts.close_reasoning is not None:
             text = texts.close_reasoning.close(text)
         special = bool(texts.options.add_special_tokens)  # the template writes special tokens itself
-        if special or texts.options.suffix or texts.options.max_tokens(context_length) is not None:
+        if texts.images or any(marker in text for marker in codec.image_markers):
+            prompt, image_starts = _encode_image_chat(codec, text, texts, context_length, cache)
+        elif special or texts.options.suffix or texts.options.max_tokens(context_length) is not None:
             prompt = _encode_prompt(codec, text, texts.options, context_length, "messages", special=special)
         else:
             require_text_fits(codec, text, context_length, "messages")
@@ -95,7 +123,30 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
     words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
     prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
-    return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache))
+    return EncodedTexts(tuple(prompt), words, prediction, _rewrite(codec, texts, cache), image_starts)
+
+
+def _encode_image_chat(
+    codec: TextCodec, text: str, texts: RequestTexts, context_length: int, cache: TokenCache
+) -> tuple[Sequence[int], tuple[int, ...]]:
+    """Return the prompt and ``image_starts``. Truncation removes an image whole."""
+    limit = texts.options.max_tokens(context_length)
+    if limit is None:
+        require_text_fits(codec, text, context_length, "messages")
+    encode_text = partial(cache.encode_chat, codec, scope=texts.cache_scope)
+    tokens, starts = encode_with_images(codec, text, dict(texts.images), encode_text)
+    if len(starts) < len(texts.images):
+        raise InvalidRequest("messages", problem="the model's chat template leaves out an image")
+    leading, trailing = codec.added_around if texts.options.add_special_tokens else ((), ())
+    tokens = [*leading, *tokens, *trailing]
+    spans = [(len(leading) + starts[marker], len(image.tokens)) for marker, image in texts.images]
+    first, end = 0, len(tokens)
+    if limit is not None and texts.options.truncation_side == "right":
+        end = next((start for start, length in spans if start < limit < start + length), limit)
+    elif limit is not None:
+        cut = max(0, end - limit)
+        first = next((start + length for start, length in spans if start < cut < start + length), cut)
+    return tokens[first:end], tuple(start - first if first <= start < end else NOT_IN_PROMPT for start, _ in spans)
 
 
 def _rewrite(codec: TextCodec, texts: RequestTexts, cache: TokenCache) -> tuple[int, ...]:

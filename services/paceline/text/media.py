@@ -1,12 +1,12 @@
-"""Removes the encoded media from the messages in a request's JSON, in the forms of all three HTTP APIs.
+"""Separates the encoded media from the messages in a request's JSON, in the forms of all three HTTP APIs.
 
-Such a part is refused or replaced with a note whatever its data, so this changes nothing but the size of the request.
+Parsing them would stall the router for as long as it holds the GIL, so it gets them back as slices of one buffer.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from paceline.runtime.strict_json import parse_json
@@ -15,8 +15,10 @@ MEDIA_FIELDS = {"attachments": "file", "audio": "audio", "files": "file", "image
 """The medium in each field of a message that holds some."""
 _MEDIA = ("image", "screenshot", "audio", "video", "document", "file")  # words in the types of parts
 _OTHER_ATTACHMENTS = ("container_upload", "media", "resource", "resource_link", "search_result")
-_DATA_KEYS = ("audio_url", "base64", "blob", "data", "file_data", "image", "image_url", "url", "video_url")
+DATA_KEYS = ("audio_url", "base64", "blob", "data", "file_data", "image", "image_url", "url", "video_url")
 _TEXT_TYPE = "text"  # of a document's source, whose data the model does read
+
+_Slot = tuple[Any, str | int]  # an object or a list, and a key of it
 
 
 def medium_of(part: object) -> str | None:
@@ -27,18 +29,41 @@ def medium_of(part: object) -> str | None:
     return next((word for word in _MEDIA if word in kind), None) if isinstance(kind, str) else None
 
 
-def without_media(content: bytes | bytearray, max_bytes: int) -> bytes | None:
-    """Return a JSON body without its media, or None if it still exceeds ``max_bytes``. Raises InvalidRequest."""
+def separate_media(content: bytes | bytearray, max_bytes: int) -> list[bytes]:
+    """Return a JSON body without its media and then each medium, or nothing if that body exceeds ``max_bytes``.
+
+    Raises InvalidRequest.
+    """
     if sum(map(content.count, (b",", b"[", b"{"))) > max_bytes:  # encoded data has none, and parsing them is costly
-        return None
+        return []
     body = parse_json(content, "body")
-    for result in _tool_results(body):
-        _remove_data([result.get("content"), result.get("output")])
-    for message in (*_objects(body, "messages"), *_objects(body, "input")):
-        _remove_data(list(filter(medium_of, _objects(message, "content"))))
-        message.update({name: True for name in MEDIA_FIELDS if message.get(name)})
+    media = []
+    for holder, key in _data_slots(body):
+        media.append(holder[key].encode(errors="replace"))
+        holder[key] = ""
     reduced = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
-    return reduced if len(reduced) <= max_bytes else None
+    return [reduced, *media] if len(reduced) <= max_bytes else []
+
+
+def restore_media(body: object, media: Sequence[bytes | memoryview]) -> None:
+    """Put the media back into the parsed body that they were separated from."""
+    for (holder, key), data in zip(_data_slots(body), media, strict=True):
+        if data:  # a slot may be listed twice
+            holder[key] = data
+
+
+def _data_slots(body: object) -> list[_Slot]:
+    slots: list[_Slot] = []
+    for result in _tool_results(body):
+        slots += _slots_within([result.get("content"), result.get("output")])
+    for message in (*_objects(body, "messages"), *_objects(body, "input")):
+        slots += _slots_within(list(filter(medium_of, _objects(message, "content"))))
+        for name in MEDIA_FIELDS:
+            value = message.get(name)
+            if isinstance(value, list):
+                slots += [(value, index) for index, item in enumerate(value) if isinstance(item, str)]
+            slots += [(message, name)] if isinstance(value, str) else _slots_within([value])
+    return slots
 
 
 def _objects(parent: object, key: str) -> list[dict[str, Any]]:
@@ -54,11 +79,11 @@ def _tool_results(body: object) -> Iterator[dict[str, Any]]:
     yield from (item for item in _objects(body, "input") if str(item.get("type")).endswith("_call_output"))
 
 
-def _remove_data(values: list[object]) -> None:
+def _slots_within(values: list[object]) -> Iterator[_Slot]:
     while values:
         value = values.pop()
         if isinstance(value, list):
             values += value
         elif isinstance(value, dict) and value.get("type") != _TEXT_TYPE:
-            value.update({key: "" for key in _DATA_KEYS if isinstance(value.get(key), str)})
+            yield from ((value, key) for key in DATA_KEYS if isinstance(value.get(key), str))
             values += value.values()

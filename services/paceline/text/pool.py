@@ -16,13 +16,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from functools import lru_cache, partial
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from paceline.runtime.programs.interpreter import module_command
 from paceline.runtime.threads.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
+from paceline.types.images import Pixels, SourceImage
 
 PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running
@@ -30,6 +31,13 @@ JOB_TIMEOUT_S = 30.0
 MAX_CODECS = 8  # per process; a process that has loaded more is replaced
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
 INLINE_CACHE_SIZE = 16  # cached results of inline encoding
+
+
+class DecodedImage(NamedTuple):
+    pixels: Pixels
+    digest: bytes
+    width: int  # before any scaling
+    height: int
 
 
 class TextPool:
@@ -65,12 +73,13 @@ class TextPool:
             return self._encode(int(self._clock()), codec, texts, context_length)
         lengths, tokens = await self._encode_in_process(codec, texts, context_length, tenant)
         bounds = pairwise(accumulate(lengths, initial=0))
-        prompt, *words, prediction, rewritten = (tuple(tokens[start:end]) for start, end in bounds)
-        return EncodedTexts(prompt, tuple(words), prediction, rewritten)
+        prompt, *words, prediction, rewritten, image_starts = (tuple(tokens[start:end]) for start, end in bounds)
+        return EncodedTexts(prompt, tuple(words), prediction, rewritten, image_starts)
 
     async def tokenize(self, codec: TextCodec, texts: RequestTexts, max_tokens: int, tenant: str) -> Sequence[int]:
         """Return all tokens of ``encode`` in one buffer, because there may be too many to make an object of each."""
-        return (await self._encode_in_process(codec, texts, max_tokens, tenant))[1]
+        tokens = (await self._encode_in_process(codec, texts, max_tokens, tenant))[1]
+        return tokens[: len(tokens) - len(texts.images)]
 
     async def json_within_limit(self, content: bytes, max_values: int, tenant: str = "") -> bool:
         """Return whether a JSON body has at most ``max_values`` values. Raises InvalidRequest for invalid JSON."""
@@ -79,12 +88,21 @@ class TextPool:
         )
         return bool(fits)
 
-    async def without_media(self, content: bytearray, max_bytes: int, tenant: str = "") -> bytes | None:
-        """See ``media.without_media``. ``content`` is not copied, since that alone would stall the event loop."""
-        _, reduced = await self._run_shared(
-            tenant, object(), lambda process: process.call("remove_media", max_bytes, payloads=(content,))
+    async def separate_media(self, content: bytearray, max_bytes: int, tenant: str = "") -> list[memoryview]:
+        """See ``media.separate_media``. Nothing is copied, since that alone would stall the event loop."""
+        lengths, payload = await self._run_shared(
+            tenant, object(), lambda process: process.call("separate_media", max_bytes, payloads=(content,))
         )
-        return bytes(reduced) or None
+        return [memoryview(payload)[start:end] for start, end in pairwise(accumulate(lengths, initial=0))]
+
+    async def decode_image(self, image: SourceImage, max_pixels: int, tenant: str) -> DecodedImage:
+        """See ``images.decoding``. Also raises as ``encode`` does."""
+        (width, height, digest, file_size), rgb = await self._run_shared(
+            tenant,
+            object(),
+            lambda process: process.call("decode_image", max_pixels, image.is_base64, payloads=(image.data,)),
+        )
+        return DecodedImage(Pixels(width, height, rgb), bytes.fromhex(digest), *file_size)
 
     async def _encode_in_process(
         self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str
@@ -189,7 +207,7 @@ class _Process:
             self.call("load_codec", len(self._codecs) - 1, list(codec.files), payloads=tuple(codec.files.values()))
         return self.call("encode", self._codecs.index(codec), texts, context_length)
 
-    def call(self, job: str, *arguments: object, payloads: tuple[bytes | bytearray, ...] = ()) -> Any:
+    def call(self, job: str, *arguments: object, payloads: tuple[bytes | bytearray | memoryview, ...] = ()) -> Any:
         for part in (json.dumps([job, arguments], default=_fields).encode(), *payloads):
             self._connection.send_bytes(part)
         return json.loads(self._connection.recv_bytes()), self._connection.recv_bytes()

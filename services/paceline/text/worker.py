@@ -1,11 +1,12 @@
 """``python -m paceline.text.worker FD``: the ``TextPool`` subprocess, which runs jobs one at a time.
 
 A job is a JSON message followed by any binary payloads. So is the response, which has one payload: a request
-body, or token ids, as there can be too many for the router to parse as JSON.
+body, pixels, or token ids, as there can be too many for the router to parse as JSON.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import sys
@@ -19,10 +20,11 @@ from paceline.runtime.programs.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
-from paceline.text.media import without_media
+from paceline.text.media import separate_media
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.text.token_cache import TokenCache
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
+from paceline.types.images import ImageTokens
 from paceline.types.requests import Content, MessageBody, PromptOptions, Toolbox, ToolCall, ToolResult
 
 NICENESS = 5  # decoding rounds take priority
@@ -45,9 +47,10 @@ class Jobs:
         tools = texts["tools"] and Toolbox(**texts["tools"])
         markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
         restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
+        restored["images"] = tuple((marker, ImageTokens(*image)) for marker, image in texts["images"])
         request_texts = RequestTexts(**{**texts, **restored, "options": PromptOptions(**texts["options"])})
         encoded = encode(self._codecs[codec_id], request_texts, context_length, self._cache)
-        parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt)
+        parts = (encoded.prompt, *encoded.words, encoded.prediction, encoded.rewritten_prompt, encoded.image_starts)
         self.payload = array("I", chain(*parts)).tobytes()
         return list(map(len, parts))
 
@@ -63,9 +66,20 @@ class Jobs:
                 stack += value.values() if isinstance(value, dict) else value
         return count <= max_values
 
-    def remove_media(self, max_bytes: int) -> None:
-        """The response's payload is the JSON payload without its media, or empty if that is still too large."""
-        self.payload = without_media(self._connection.recv_bytes(), max_bytes) or b""
+    def separate_media(self, max_bytes: int) -> list[int]:
+        """Return the lengths of ``media.separate_media``'s parts, which are the response's payload."""
+        parts = separate_media(self._connection.recv_bytes(), max_bytes)
+        self.payload = b"".join(parts)
+        return list(map(len, parts))
+
+    def decode_image(self, max_pixels: int, is_base64: bool) -> tuple[int, int, str, tuple[int, int]]:
+        """Return the width, height and digest of the pixels in the response's payload, and the file's own size."""
+        from paceline.text.images.decoding import decode_image  # noqa: PLC0415  # most processes never need Pillow
+
+        pixels, file_size = decode_image(self._connection.recv_bytes(), max_pixels, is_base64=is_base64)
+        self.payload = pixels.rgb
+        digest = hashlib.sha256(f"{pixels.width} {pixels.height} ".encode() + pixels.rgb)
+        return pixels.width, pixels.height, digest.hexdigest(), file_size
 
 
 def _content(value: Any) -> Content:

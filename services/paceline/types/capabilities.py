@@ -23,6 +23,8 @@ SPECIAL_STOPS = "stop.special_tokens"
 FORCED_IDS = "grammar.forced_token_ids"  # drafts are rolled back correctly over them
 DECLARED_OPTIONS = frozenset({FORCED_IDS, CACHE_SALT, INCLUDE_STOP, SKIP_SPECIAL_TOKENS, SPECIAL_STOPS})
 
+IMAGES = "images"  # this one depends on the model, so ``VerifierInfo.supports`` decides it
+
 UP_TO_ROUNDING = "lossless up to rounding"  # the claim of a verifier without ``identical_text``
 
 

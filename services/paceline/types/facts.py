@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
+from paceline.types.images import PromptImage
 from paceline.types.messages import NO_TRACE, StepReport, Timing, Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import NO_WAITS, Committed, Completed, Request, Waits
@@ -30,6 +31,7 @@ class RequestFact:
     # Once it has a session:
     session_id: str = ""
     prompt: tuple[int, ...] = ()
+    images: tuple[PromptImage, ...] = ()
     sampling: SamplingParams | None = None
     delivered_tokens: int = 0  # output tokens handed to the frontend
     pays_for_prompt: bool = False  # it was the first of its prompt's choices to have a token

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from paceline.types.cache_salt import cache_scope
 from paceline.types.features import Feed
+from paceline.types.images import ImageSpan, with_image_digests
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
 
@@ -161,6 +162,7 @@ class Timing:
     step_us: int = 0
     residence_us: int = 0
     cache_load_us: int | None = None  # set in a lease's first round on a verifier
+    image_us: int = 0  # likewise: how long it waited for the vision tower
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,6 +188,12 @@ class SessionOpen:
     cache_salt: str = ""  # see ``digest_cache_salt``
     rewritten_prompt: tuple[int, ...] = ()  # parts of it as a tool call would quote them, for draft workers only
     has_fixed_k: bool = False  # a verifier's head drafts for it whatever that costs
+    images: tuple[ImageSpan, ...] = ()  # in the order of the prompt
+
+    @property
+    def cache_tokens(self) -> Sequence[int]:
+        """What identifies its tokens in a prefix cache."""
+        return with_image_digests(self.tokens, self.images)
 
     @property
     def cache_scope(self) -> str:

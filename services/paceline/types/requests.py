@@ -9,6 +9,7 @@ from typing import Literal
 from paceline.types.capabilities import NATIVE
 from paceline.types.chat import ChatOptions, Delta, ParsedReasoning, ParsedText
 from paceline.types.errors import InvalidRequest
+from paceline.types.images import OmittedImage, PromptImage, SourceImage
 from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -134,6 +135,7 @@ class Resume:
     numerics_class: str
     lease_epoch: int
     session_id: str
+    images: tuple[tuple[int, int], ...] = ()  # the index in ``Request.images`` and the first position of each
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +206,7 @@ class Request:
     model: str = ""
     text: str | None = None
     messages: tuple[tuple[str, Content], ...] | None = None  # (role, content)
+    images: tuple[SourceImage, ...] = ()  # oldest first; the messages have their markers
     tools: Toolbox | None = None  # set with messages if tools are offered or were called
     template_kwargs: str = ""  # JSON object of extra chat template variables
     chat: ChatOptions | None = None  # None leaves the output unparsed
@@ -263,6 +266,8 @@ class Started:
     sampling: SamplingParams = field(default_factory=SamplingParams)  # with defaults resolved
     route: RouteChoice | None = None
     traceparent: str = ""  # W3C context of the request's span, if it is sampled
+    images: tuple[PromptImage, ...] = ()
+    omitted_images: tuple[OmittedImage, ...] = ()
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -383,3 +388,4 @@ class Model:
     unsupported_options: tuple[str, ...] = ()  # on every verifier
     routes_to: tuple[str, ...] = ()  # if it is a route's alias; the other fields then describe one of these models
     is_default_route: bool = False  # it serves the requests that name no model
+    takes_images: bool = False

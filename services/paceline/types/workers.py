@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from paceline.types.capabilities import Capabilities
+from paceline.types.capabilities import IMAGES, Capabilities
+from paceline.types.images import TEXT_ONLY, ImageSupport
 from paceline.types.messages import HEAD
 from paceline.types.vocabulary import VocabularyDigest
 
@@ -80,6 +81,11 @@ class VerifierInfo:
     max_credit: int = 1  # the most rounds that it runs for one task
     has_draft_buffers: bool = False  # it takes draft trees
     head: HeadInfo | None = None
+    images: ImageSupport | None = None
+    text_only_reason: str = TEXT_ONLY  # if it takes no images
+
+    def supports(self, options: Collection[str]) -> bool:
+        return self.capabilities.supports(options) and (self.images is not None or IMAGES not in options)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,54 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class FindImagesRequest(_message.Message):
+    __slots__ = ("cache_scope", "digests")
+    CACHE_SCOPE_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    cache_scope: str
+    digests: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, cache_scope: _Optional[str] = ..., digests: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class FindImagesResponse(_message.Message):
+    __slots__ = ("missing",)
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    missing: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, missing: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ImageChunk(_message.Message):
+    __slots__ = ("cache_scope", "digest", "width", "height", "rgb")
+    CACHE_SCOPE_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    WIDTH_FIELD_NUMBER: _ClassVar[int]
+    HEIGHT_FIELD_NUMBER: _ClassVar[int]
+    RGB_FIELD_NUMBER: _ClassVar[int]
+    cache_scope: str
+    digest: bytes
+    width: int
+    height: int
+    rgb: bytes
+    def __init__(self, cache_scope: _Optional[str] = ..., digest: _Optional[bytes] = ..., width: _Optional[int] = ..., height: _Optional[int] = ..., rgb: _Optional[bytes] = ...) -> None: ...
+
+class ImageTokens(_message.Message):
+    __slots__ = ("tokens", "text_before", "text_after")
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TEXT_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_AFTER_FIELD_NUMBER: _ClassVar[int]
+    tokens: _containers.RepeatedScalarFieldContainer[int]
+    text_before: str
+    text_after: str
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., text_before: _Optional[str] = ..., text_after: _Optional[str] = ...) -> None: ...
+
+class ImageSupport(_message.Message):
+    __slots__ = ("max_tokens", "max_pixels", "fingerprint")
+    MAX_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MAX_PIXELS_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    max_tokens: int
+    max_pixels: int
+    fingerprint: str
+    def __init__(self, max_tokens: _Optional[int] = ..., max_pixels: _Optional[int] = ..., fingerprint: _Optional[str] = ...) -> None: ...
+
 class FetchTokenizerRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -49,7 +97,7 @@ class TenantUsage(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ...) -> None: ...
 
 class VerifierDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head", "has_draft_buffers", "takes_columns")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities", "resources", "max_credit", "head", "has_draft_buffers", "takes_columns", "images", "text_only_reason")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +112,8 @@ class VerifierDescription(_message.Message):
     HEAD_FIELD_NUMBER: _ClassVar[int]
     HAS_DRAFT_BUFFERS_FIELD_NUMBER: _ClassVar[int]
     TAKES_COLUMNS_FIELD_NUMBER: _ClassVar[int]
+    IMAGES_FIELD_NUMBER: _ClassVar[int]
+    TEXT_ONLY_REASON_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -78,7 +128,9 @@ class VerifierDescription(_message.Message):
     head: HeadDescription
     has_draft_buffers: bool
     takes_columns: bool
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ..., has_draft_buffers: _Optional[bool] = ..., takes_columns: _Optional[bool] = ...) -> None: ...
+    images: ImageSupport
+    text_only_reason: str
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ..., max_credit: _Optional[int] = ..., head: _Optional[_Union[HeadDescription, _Mapping]] = ..., has_draft_buffers: _Optional[bool] = ..., takes_columns: _Optional[bool] = ..., images: _Optional[_Union[ImageSupport, _Mapping]] = ..., text_only_reason: _Optional[str] = ...) -> None: ...
 
 class HeadDescription(_message.Message):
     __slots__ = ("model_id", "fingerprint")

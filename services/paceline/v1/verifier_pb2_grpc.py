@@ -71,6 +71,16 @@ class VerifierServiceStub:
                 request_serializer=paceline_dot_v1_dot_verifier__pb2.DescribeCacheRequest.SerializeToString,
                 response_deserializer=paceline_dot_v1_dot_verifier__pb2.CacheDescription.FromString,
                 _registered_method=True)
+        self.FindImages = channel.unary_unary(
+                '/paceline.v1.VerifierService/FindImages',
+                request_serializer=paceline_dot_v1_dot_verifier__pb2.FindImagesRequest.SerializeToString,
+                response_deserializer=paceline_dot_v1_dot_verifier__pb2.FindImagesResponse.FromString,
+                _registered_method=True)
+        self.PutImage = channel.stream_unary(
+                '/paceline.v1.VerifierService/PutImage',
+                request_serializer=paceline_dot_v1_dot_verifier__pb2.ImageChunk.SerializeToString,
+                response_deserializer=paceline_dot_v1_dot_verifier__pb2.ImageTokens.FromString,
+                _registered_method=True)
 
 
 class VerifierServiceServicer:
@@ -128,6 +138,20 @@ class VerifierServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindImages(self, request, context):
+        """Tells which images must be sent before a session with them can be opened.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutImage(self, request_iterator, context):
+        """Takes one image, and returns the tokens that stand for it in a prompt.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_VerifierServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -165,6 +189,16 @@ def add_VerifierServiceServicer_to_server(servicer, server):
                     servicer.DescribeCache,
                     request_deserializer=paceline_dot_v1_dot_verifier__pb2.DescribeCacheRequest.FromString,
                     response_serializer=paceline_dot_v1_dot_verifier__pb2.CacheDescription.SerializeToString,
+            ),
+            'FindImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindImages,
+                    request_deserializer=paceline_dot_v1_dot_verifier__pb2.FindImagesRequest.FromString,
+                    response_serializer=paceline_dot_v1_dot_verifier__pb2.FindImagesResponse.SerializeToString,
+            ),
+            'PutImage': grpc.stream_unary_rpc_method_handler(
+                    servicer.PutImage,
+                    request_deserializer=paceline_dot_v1_dot_verifier__pb2.ImageChunk.FromString,
+                    response_serializer=paceline_dot_v1_dot_verifier__pb2.ImageTokens.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -357,6 +391,60 @@ class VerifierService:
             '/paceline.v1.VerifierService/DescribeCache',
             paceline_dot_v1_dot_verifier__pb2.DescribeCacheRequest.SerializeToString,
             paceline_dot_v1_dot_verifier__pb2.CacheDescription.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/paceline.v1.VerifierService/FindImages',
+            paceline_dot_v1_dot_verifier__pb2.FindImagesRequest.SerializeToString,
+            paceline_dot_v1_dot_verifier__pb2.FindImagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutImage(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/paceline.v1.VerifierService/PutImage',
+            paceline_dot_v1_dot_verifier__pb2.ImageChunk.SerializeToString,
+            paceline_dot_v1_dot_verifier__pb2.ImageTokens.FromString,
             options,
             channel_credentials,
             insecure,

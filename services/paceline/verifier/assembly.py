@@ -85,11 +85,14 @@ def _load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
             overrides=read_overrides(config),
             requires_context=True,
             step_tokens=config.window_step_tokens,
+            image_tokens=config.images.max_tokens,
         )
         loaded = load_engine(spec, progress, projectors, on_fetched=_parse_tokenizer_early)
     if not resolver.is_fake(config.engine.model):
         info, codec = loaded.engine.info, text.TextCodec(loaded.tokenizer_files)
         progress(f"{NOTE}sampling defaults: {codec.defaults}")
+        if info.images is not None:
+            progress(f"{NOTE}images: each becomes up to {info.images.max_tokens} tokens (images.max_tokens)")
         for warning in check_prompts(codec, info.vocab_size, min(info.context_length, info.kv_tokens)):
             progress(f"{WARNING}{info.model_id}: {warning}")
     if not config.engine.weights:  # a quantised target has another fingerprint, but is close enough for its drafters
@@ -212,6 +215,8 @@ def describe(verifier: Verifier, loaded: LoadedTarget) -> pb.VerifierDescription
         has_draft_buffers=True,
         takes_columns=True,
         head=pb.HeadDescription(**asdict(info.head)) if info.head else None,
+        images=pb.ImageSupport(**asdict(info.images)) if info.images else None,
+        text_only_reason="" if info.images else info.text_only_reason,
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
         incarnation=verifier.incarnation,

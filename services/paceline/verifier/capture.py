@@ -159,7 +159,7 @@ class CapturingEngine:
 
     def admit(self, request: KvRequest) -> int | None:
         """Bypass the prefix cache for captured sessions, because cached pages have no hidden states."""
-        if not self._policy.selects(request.session_id, request.tenant):
+        if request.images or not self._policy.selects(request.session_id, request.tenant):
             return self._engine.admit(request)
         num_cached_tokens = self._engine.admit(replace(request, share=False))
         if num_cached_tokens is not None:

@@ -28,13 +28,14 @@ class SessionLedger:
     Invariant: ``tokens`` starts with ``opening.tokens`` and never shrinks. They are hashed only on demand.
     """
 
-    __slots__ = ("_digest", "_last", "lease_epoch", "opening", "tokens")
+    __slots__ = ("_digest", "_last", "cache_tokens", "lease_epoch", "opening", "tokens")
 
     def __init__(self, opening: SessionOpen) -> None:
         assert 0 < opening.prompt_len <= len(opening.tokens), opening
         self.opening = opening
         self.lease_epoch = opening.lease_epoch
         self.tokens = list(opening.tokens)
+        self.cache_tokens = list(opening.cache_tokens) if opening.images else self.tokens  # as in ``SessionOpen``
         self._digest = PrefixDigest(opening.tokens)
         self._last: tuple[Fence, Verdict] | None = None
 
@@ -80,6 +81,8 @@ class SessionLedger:
         assert fence.base_len == len(self.tokens), (fence, len(self.tokens))
         assert self._last is None or fence.round_id > self._last[0].round_id, (fence, self._last)
         self.tokens += verdict.tokens
+        if self.cache_tokens is not self.tokens:
+            self.cache_tokens += verdict.tokens
         self._last = (fence, verdict)
 
     def _digest_of(self, length: int) -> bytes:

@@ -9,16 +9,19 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import grpc
 
+from paceline.config.verifier import ImagesConfig
 from paceline.engine.interface import Engine
+from paceline.engine.vision.images import NativeImages
 from paceline.prefix_cache.tiers import TieredCache
-from paceline.runtime.rpc.calls import Context
+from paceline.runtime.rpc.calls import Context, abort_on_error
 from paceline.runtime.rpc.trust import OPEN, Connect
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.runtime.worker.service import HOUSEKEEPING_S, WorkerService
 from paceline.runtime.worker.streams import RouterStream
 from paceline.types import wire
-from paceline.types.errors import Described, InvalidRequest
+from paceline.types.errors import Described, InvalidRequest, Unavailable
 from paceline.types.facts import StepRun
+from paceline.types.images import Pixels
 from paceline.types.messages import Resync, ResyncReason, SessionOpen
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
@@ -29,6 +32,7 @@ from paceline.verifier.delegating.result_loop import ResultLoop
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.executor import STEP_TIMEOUT_S, Executor
 from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
+from paceline.verifier.image_store import ImageStore
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.step_loop import StepLoop
 from paceline.verifier.native.verifier import NativeVerifier
@@ -40,6 +44,7 @@ log = logging.getLogger(__name__)
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["VerifierService"].full_name
 FILE_CHUNK_BYTES = 256 * 1024
+DEFAULT_IMAGE_BYTES = ImagesConfig().cache_bytes
 
 
 def check_prompt_logprobs_size(opening: SessionOpen) -> None:
@@ -62,6 +67,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiles grammars. Without one, requests with a grammar are refused.
         connect: Opens channels to draft workers that need context features.
         tiers: The prefix cache tiers outside the engine.
+        native_images: Those of a native engine that takes images.
+        image_bytes: The memory budget for images.
         observe: Called after every step.
         clock: Returns monotonic seconds.
     """
@@ -77,6 +84,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiler | None = None,
         connect: Connect = OPEN.channel,
         tiers: TieredCache | None = None,
+        native_images: NativeImages | None = None,
+        image_bytes: int = DEFAULT_IMAGE_BYTES,
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -95,7 +104,9 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         else:
             assert isinstance(verifier, NativeVerifier), verifier
             assert not isinstance(engine, RemoteEngine), engine
-            executor = NativeExecutor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
+            executor = NativeExecutor(
+                verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake, images=native_images
+            )
             self._step_loop = StepLoop(
                 verifier,
                 executor,
@@ -110,6 +121,10 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         self._tiers = tiers
         self._results = streams
         self._executor = executor
+        images, support = engine.images if isinstance(engine, RemoteEngine) else native_images, verifier.info.images
+        self._image_store = None
+        if images is not None and support is not None:
+            self._image_store = ImageStore(images, support, image_bytes, verifier.image_digests)
         self._grammars = AsyncGrammarCompiler(compiler)
         cache_runners = () if tiers is None else (CacheTierReporter(streams, tiers),)
         super().__init__(
@@ -149,6 +164,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         check_prompt_logprobs_size(opening)
         grammar = await self._grammars.state(opening)
         self._require_not_draining()
+        if opening.images:
+            opening = self._images().bind(opening)
         if self._verifier.open(opening, self._clock(), grammar):
             self._executor.on_open(opening)
         return self._verifier.info.model_id
@@ -173,6 +190,23 @@ class VerifierService(WorkerService, VerifierServiceServicer):
             tiers=[pb.CacheTierCounters(name=name, counters=counters) for name, counters in tiers],
             tenants=[pb.TenantUsage(tenant=name, bytes=usage.bytes, hits=usage.hits) for name, usage in tenants],
         )
+
+    async def FindImages(self, request: pb.FindImagesRequest, context: Context) -> pb.FindImagesResponse:  # noqa: N802
+        async with abort_on_error(context):
+            missing = self._images().missing(request.cache_scope, request.digests)
+        return pb.FindImagesResponse(missing=missing)
+
+    async def PutImage(self, chunks: AsyncIterator[pb.ImageChunk | None], context: Context) -> pb.ImageTokens:  # noqa: N802
+        async with abort_on_error(context):
+            store = self._images()
+            first, pixels = await _read_image(chunks, store.support.max_pixels)
+            tokens = await store.put(first.cache_scope, first.digest, pixels)
+        return pb.ImageTokens(**tokens._asdict())
+
+    def _images(self) -> ImageStore:
+        if self._image_store is None:  # a router asks only if the verifier has restarted since it was described
+            raise Unavailable(f"this verifier takes no images: {self._verifier.info.text_only_reason}")
+        return self._image_store
 
     def _take(self, message: pb.VerifyBatch, stream: RouterStream) -> None:
         response = pb.VerifyBatchResult()
@@ -205,6 +239,21 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     def _on_router_gone(self, router_id: str, dropped: int) -> None:
         log.info("router %s disconnected; released %d sessions", router_id, dropped)
         self._changed()
+
+
+async def _read_image(chunks: AsyncIterator[pb.ImageChunk | None], max_pixels: int) -> tuple[pb.ImageChunk, Pixels]:
+    first = pb.ImageChunk()
+    rgb = bytearray()
+    async for chunk in chunks:
+        if chunk is None:
+            raise InvalidRequest("image", problem="a part of it cannot be decoded")
+        first = first if rgb else chunk
+        rgb += chunk.rgb
+        if len(rgb) > 3 * max_pixels:
+            raise InvalidRequest("image", expected=f"at most {max_pixels} pixels", got=Described("more"))
+    if not 0 < len(rgb) == 3 * first.width * first.height:
+        raise InvalidRequest("image", expected=f"{first.width} by {first.height} pixels", got=len(rgb) // 3)
+    return first, Pixels(first.width, first.height, bytes(rgb))
 
 
 def add_to(service: VerifierService) -> Callable[[grpc.aio.Server], None]:

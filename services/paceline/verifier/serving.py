@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from dataclasses import replace
 from functools import partial
 
 from paceline.config.verifier import VerifierConfig
@@ -33,8 +34,8 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     with loading(), reusing_tokenizers(), Reminders(progress, "loading the model") as report:
         loaded = await thread.run(partial(load, config, report))
         capture = build_capture(config, loaded.engine) if isinstance(loaded, LoadedEngine) else None
-        if capture is not None:
-            loaded = LoadedEngine(capture.engine, loaded.tokenizer_files)
+        if capture is not None and isinstance(loaded, LoadedEngine):
+            loaded = replace(loaded, engine=capture.engine)
         verifier = build_verifier(config, loaded, incarnation)
         description = describe(verifier, loaded)
         compiler = build_grammar_compiler(loaded)
@@ -57,6 +58,8 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         compiler=compiler,
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
+        native_images=loaded.images if isinstance(loaded, LoadedEngine) else None,
+        image_bytes=config.images.cache_bytes,
         observe=spans if metrics is None else combine_observers(spans, metrics.record_step),
     )
     server = create_worker_server(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))

@@ -149,6 +149,7 @@ class VerifierSession:
         "arrival_index",
         "buffer",
         "cache_load_s",
+        "image_wait_s",
         "is_open",
         "last_active_s",
         "ledger",
@@ -188,6 +189,7 @@ class VerifierSession:
         self.num_reserved_tokens = 0  # KV positions that follow-up steps may fill
         self.num_cached_tokens = 0  # prefix cache hits at admission
         self.cache_load_s: float | None = 0.0  # None once a result has reported it
+        self.image_wait_s: float | None = None  # set once it has waited for the vision tower
         self.num_preempted_tokens = 0  # num_computed_tokens at preemption
         # None if they were not requested or have been reported.
         self.prompt_logprobs: list[common_pb2.TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
@@ -204,11 +206,16 @@ class VerifierSession:
     def record_cache_load(self, duration_s: float) -> None:
         self.cache_load_s = duration_s
 
+    def record_image_wait(self, duration_s: float) -> None:
+        self.image_wait_s = duration_s
+
     def report_cache_load(self, timing: Timing) -> Timing:
         """Complete the times of the lease's first round."""
         cache_load_us = to_us(self.cache_load_s or 0.0)
         self.cache_load_s = None
-        return Timing(timing.queue_us, timing.step_us, timing.residence_us, cache_load_us)
+        return Timing(
+            timing.queue_us, timing.step_us, timing.residence_us, cache_load_us, to_us(self.image_wait_s or 0.0)
+        )
 
     def admit(self, num_cached_tokens: int) -> int:
         """Record that it holds KV pages, and return how many tokens it must recompute after a preemption."""

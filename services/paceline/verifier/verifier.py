@@ -122,6 +122,10 @@ class Verifier(ABC):
         session = self._table.get(session_id)
         return tuple(session.ledger.tokens) if session else None
 
+    def image_digests(self) -> set[bytes]:
+        """Return the images of the open sessions."""
+        return {image.digest for session in self._table for image in session.ledger.opening.images}
+
     def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> bool:
         """Open a session as ``SessionTable.open`` does. Return False if this lease was already open."""
         existing = self._table.get(opening.session_id)

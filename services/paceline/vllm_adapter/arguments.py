@@ -85,7 +85,6 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         "speculator_options": speculator_options([Path(name).expanduser() for name in config.projectors], projectors),
     }
     args.speculative_config.setdefault("num_speculative_tokens", engine.vllm.num_speculative_tokens)
-    args.language_model_only = True  # requests are text, so a multimodal model needs no encoder
     if args.dtype == "auto" and engine.dtype != "bfloat16":  # bfloat16 is only the default, which older GPUs lack
         args.dtype = engine.dtype
     if args.max_num_seqs is None:

@@ -17,6 +17,7 @@ from vllm.v1.request import Request, RequestStatus
 from paceline.engine.interface import EngineInfo
 from paceline.engine.round_engine import NewRequest
 from paceline.engine.round_requests import CompileGrammar, RoundRequest, RoundRequests
+from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.requests import make_request
 
 HELD = 2**62  # a step number that the scheduler never reaches
@@ -39,13 +40,16 @@ class Entry(RoundRequest):
 
 
 class Batch:
-    def __init__(self, core: EngineCore, info: EngineInfo, compile_grammar: CompileGrammar) -> None:
+    def __init__(
+        self, core: EngineCore, info: EngineInfo, compile_grammar: CompileGrammar, images: VllmImages | None
+    ) -> None:
         self.entries = RoundRequests(Entry, info, compile_grammar, self.forget)
         self.by_name: dict[str, Entry] = {}  # those that vLLM knows
         self.has_aborts = False  # of which the workers hear with the next step
         self.num_preemptions = 0
         self._core = core
         self._info = info
+        self._images = images
         self._names = map(str, count())  # vLLM's request ids, which are never reused
         managers = core.scheduler.kv_cache_manager.coordinator.single_type_managers
         self._windows = [one for one in managers if type(one) is SlidingWindowManager and one.enable_caching]
@@ -116,7 +120,8 @@ class Batch:
     def _add(self, entry: Entry) -> Request | None:
         self.forget(entry)
         try:
-            request = make_request(next(self._names), entry, self._info, self._core.request_block_hasher)
+            features = self._images.features(entry.source.images) if self._images else ()
+            request = make_request(next(self._names), entry, self._info, self._core.request_block_hasher, features)
             self._core.add_request(request)
         except Exception as error:  # noqa: BLE001  # vLLM rejected an option
             self.entries.fail(entry, error)

@@ -21,6 +21,8 @@ from vllm.v1.request import Request
 from paceline.engine.kv_cache.block_cache import STAGING_BYTES, Block, BlockLayout, LayerGroup
 from paceline.engine.kv_cache.sizes import block_pages
 from paceline.prefix_cache.blocks import make_layout_digest
+from paceline.types.images import ImageSpan
+from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.page_copies import COPIED, GroupPages
 from paceline.vllm_adapter.requests import cache_salt
 
@@ -57,11 +59,14 @@ class VllmBlockCache:
         restart_requests: Makes vLLM free the running requests, which caches their checkpoints, and add them again.
     """
 
-    def __init__(self, core: EngineCore, head: Sequence[object], restart_requests: Callable[[], None]) -> None:
+    def __init__(
+        self, core: EngineCore, head: Sequence[object], restart_requests: Callable[[], None], images: VllmImages | None
+    ) -> None:
         self.core = core
         self.pool = core.scheduler.kv_cache_manager.block_pool
         self.layout = BlockLayout(unsupported=why_unsupported(core))
         self._restart_requests = restart_requests
+        self._images = images
         all_groups = core.scheduler.kv_cache_config.kv_cache_groups
         self.group_ids = [index for index, group in enumerate(all_groups) if group.prefix_cacheable]  # by our groups
         self.page_tokens = [all_groups[index].block_size for index in self.group_ids]
@@ -75,12 +80,13 @@ class VllmBlockCache:
         while self._descriptors:
             os.close(self._descriptors.pop())
 
-    def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> VllmPrefix:
+    def new_prefix(self, cache_scope: str, tokens: Sequence[int], images: Sequence[ImageSpan]) -> VllmPrefix:
         request = Request(  # never scheduled: it only hashes the pages as a session's request does
             request_id="prefix",
             prompt_token_ids=list(tokens),
             sampling_params=SamplingParams(),
             pooling_params=None,
+            mm_features=self._images.positions(images) if self._images else None,
             cache_salt=cache_salt(cache_scope),
             block_hasher=self.core.request_block_hasher,
         )

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import torch
 from vllm import envs
@@ -32,6 +33,7 @@ from paceline.engine.loader.resolver import LocalModel, Progress
 from paceline.engine.loader.tokenizer import end_token_ids, served_files
 from paceline.engine.round_engine import NewRequest
 from paceline.engine.round_requests import CompileGrammar
+from paceline.engine.vision.limits import describe_support
 from paceline.runtime.programs.process import NOTE
 from paceline.runtime.threads.shares import FairExecutor
 from paceline.sampling.logits_processors import GrammarState
@@ -41,6 +43,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments, head
 from paceline.vllm_adapter.block_heads import restore_batch_size
 from paceline.vllm_adapter.engine import VllmEngine
+from paceline.vllm_adapter.images import enable_images
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.missing_settings import as_mapping, with_missing_settings
 from paceline.vllm_adapter.registration import register
@@ -117,6 +120,7 @@ def start(
     weights = fingerprint(model.folder)
     rank_died = threading.Event()
     try:
+        images, text_only_reason = enable_images(args, model.folder, config.images.max_tokens)
         vllm_config = _engine_config(args, config.engine.vllm)
         model_config = vllm_config.model_config
         full_context = model_config.max_model_len
@@ -140,7 +144,7 @@ def start(
         batch_sizes=captured_batch_sizes(schedule) if captured else (),
         head_depths=sorted(width for _, _, width in schedule if 0 < width <= head_depth),
     )
-    info = describe(vllm_config, model, model_id, weights)
+    info = _with_images(describe(vllm_config, model, model_id, weights), text_only_reason, args, config)
     try:
         info = _with_context(
             replace(info, head=head_info), config, full_context, progress, round_down=has_default_context
@@ -150,11 +154,11 @@ def start(
         raise
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
     compile_grammar = compile_grammar or _grammar_compiler(model, info, config.max_sessions)
-    engine = VllmEngine(core, replace(info, features=features), widths, compile_grammar, rank_died)
+    engine = VllmEngine(core, replace(info, features=features), widths, compile_grammar, rank_died, images=images)
     if model_config.use_mla:
         engine.needs_exact_lengths = not all(core.model_executor.collective_rpc("mla_decodes_any_width"))
     if config.share_prefixes and config.cache.serves_gpus:
-        engine.block_cache = VllmBlockCache(core, head_facts, engine.restart_requests)
+        engine.block_cache = VllmBlockCache(core, head_facts, engine.restart_requests, engine.images)
     return engine
 
 
@@ -186,6 +190,13 @@ def _grammar_compiler(model: LocalModel, info: EngineInfo, max_sessions: int) ->
         return threads.submit(request.tenant, partial(grammars.state, request.sampling.grammar, committed))
 
     return compile_grammar
+
+
+def _with_images(info: EngineInfo, text_only_reason: str, args: EngineArgs, config: VerifierConfig) -> EngineInfo:
+    if text_only_reason:
+        return replace(info, text_only_reason=text_only_reason)
+    facts = info.numerics_class, args.mm_processor_kwargs
+    return replace(info, images=describe_support(Path(args.model), config.images.max_tokens, *facts))
 
 
 def _with_context(

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from vllm.multimodal.inputs import MultiModalFeatureSpec
 from vllm.sampling_params import SamplingParams
 from vllm.v1.outputs import LogprobsLists, ModelRunnerOutput
 from vllm.v1.request import Request
@@ -29,7 +30,13 @@ def cache_salt(cache_scope: str) -> str:
     return f"tenant:{cache_scope}"
 
 
-def make_request(name: str, item: RoundRequest, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
+def make_request(
+    name: str,
+    item: RoundRequest,
+    info: EngineInfo,
+    block_hasher: Callable[..., Any] | None,
+    images: Sequence[MultiModalFeatureSpec] = (),
+) -> Request:
     """Build a request that continues the tokens so far. To vLLM, committed output looks like a preempted request's.
 
     vLLM applies logit bias and penalties, in the same order as the native engine. Stop conditions are the verifier's.
@@ -58,6 +65,7 @@ def make_request(name: str, item: RoundRequest, info: EngineInfo, block_hasher: 
         prompt_token_ids=item.tokens[:prompt_len],
         sampling_params=sampling_params,
         pooling_params=None,
+        mm_features=list(images),
         cache_salt=cache_salt(source.cache_scope),
         block_hasher=block_hasher,
     )

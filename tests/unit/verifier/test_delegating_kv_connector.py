@@ -69,7 +69,7 @@ class Engine(ScriptedRoundEngine):
         self.broken = self.breaks and bool(running)
         return super().step()
 
-    def new_prefix(self, tenant, tokens):
+    def new_prefix(self, tenant, tokens, images):
         self.prefixes.add(prefix := Prefix(self, list(tokens)))
         return prefix
 

@@ -190,7 +190,7 @@ class Resync(_message.Message):
     def __init__(self, reason: _Optional[_Union[Resync.Reason, str]] = ..., known_len: _Optional[int] = ...) -> None: ...
 
 class SessionOpen(_message.Message):
-    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k")
+    __slots__ = ("session_id", "lease_epoch", "router_id", "tokens", "prompt_len", "sampling", "choice", "tenant", "request_id", "drafter", "numerics_class", "trace", "without_continuations", "tokenizer_fingerprint", "prediction", "defer_prefill", "more", "cache_salt", "prediction_variants", "rewritten_prompt", "has_fixed_k", "images")
     SESSION_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -212,6 +212,7 @@ class SessionOpen(_message.Message):
     PREDICTION_VARIANTS_FIELD_NUMBER: _ClassVar[int]
     REWRITTEN_PROMPT_FIELD_NUMBER: _ClassVar[int]
     HAS_FIXED_K_FIELD_NUMBER: _ClassVar[int]
+    IMAGES_FIELD_NUMBER: _ClassVar[int]
     session_id: str
     lease_epoch: int
     router_id: str
@@ -233,7 +234,18 @@ class SessionOpen(_message.Message):
     prediction_variants: _containers.RepeatedScalarFieldContainer[int]
     rewritten_prompt: _containers.RepeatedScalarFieldContainer[int]
     has_fixed_k: bool
-    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ...) -> None: ...
+    images: _containers.RepeatedCompositeFieldContainer[ImageSpan]
+    def __init__(self, session_id: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., router_id: _Optional[str] = ..., tokens: _Optional[_Iterable[int]] = ..., prompt_len: _Optional[int] = ..., sampling: _Optional[_Union[SamplingOptions, _Mapping]] = ..., choice: _Optional[int] = ..., tenant: _Optional[str] = ..., request_id: _Optional[str] = ..., drafter: _Optional[str] = ..., numerics_class: _Optional[str] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., without_continuations: _Optional[bool] = ..., tokenizer_fingerprint: _Optional[str] = ..., prediction: _Optional[_Iterable[int]] = ..., defer_prefill: _Optional[bool] = ..., more: _Optional[_Iterable[_Union[SessionOpen, _Mapping]]] = ..., cache_salt: _Optional[str] = ..., prediction_variants: _Optional[_Iterable[int]] = ..., rewritten_prompt: _Optional[_Iterable[int]] = ..., has_fixed_k: _Optional[bool] = ..., images: _Optional[_Iterable[_Union[ImageSpan, _Mapping]]] = ...) -> None: ...
+
+class ImageSpan(_message.Message):
+    __slots__ = ("digest", "start", "end")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    start: int
+    end: int
+    def __init__(self, digest: _Optional[bytes] = ..., start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class OpenResponse(_message.Message):
     __slots__ = ("incarnation", "model_id", "takes_more", "more")
@@ -355,16 +367,18 @@ class ComputeResources(_message.Message):
     def __init__(self, host: _Optional[str] = ..., cpus: _Optional[_Iterable[int]] = ..., threads: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Timing(_message.Message):
-    __slots__ = ("queue_us", "step_us", "residence_us", "cache_load_us")
+    __slots__ = ("queue_us", "step_us", "residence_us", "cache_load_us", "image_us")
     QUEUE_US_FIELD_NUMBER: _ClassVar[int]
     STEP_US_FIELD_NUMBER: _ClassVar[int]
     RESIDENCE_US_FIELD_NUMBER: _ClassVar[int]
     CACHE_LOAD_US_FIELD_NUMBER: _ClassVar[int]
+    IMAGE_US_FIELD_NUMBER: _ClassVar[int]
     queue_us: int
     step_us: int
     residence_us: int
     cache_load_us: int
-    def __init__(self, queue_us: _Optional[int] = ..., step_us: _Optional[int] = ..., residence_us: _Optional[int] = ..., cache_load_us: _Optional[int] = ...) -> None: ...
+    image_us: int
+    def __init__(self, queue_us: _Optional[int] = ..., step_us: _Optional[int] = ..., residence_us: _Optional[int] = ..., cache_load_us: _Optional[int] = ..., image_us: _Optional[int] = ...) -> None: ...
 
 class FileChunk(_message.Message):
     __slots__ = ("name", "data", "last")

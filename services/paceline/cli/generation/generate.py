@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from paceline_client import Client, InvalidRequestError, Stream
+from paceline_client import Client, InvalidRequestError, Message, Stream
 
 from paceline.cli.common.ingress_tls import IngressTls
 from paceline.cli.common.streaming import (
@@ -26,7 +26,8 @@ from paceline.files.schemas import read_schema
 from paceline.terminal.controls import escape_json_controls
 from paceline.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, reading
 from paceline.types.chat import NO_TEMPLATE
-from paceline.types.errors import Described, InvalidRequest
+from paceline.types.errors import Described, InvalidRequest, reason_of
+from paceline.types.images import MAX_FILE_BYTES
 
 MAX_PROMPT_CHARS = 4_000_000
 
@@ -49,6 +50,14 @@ MAX_PROMPT_CHARS = 4_000_000
     metavar="FILE",
     help="Constrain the output to this JSON schema.",
 )
+@click.option(
+    "--image",
+    "image_files",
+    type=click.Path(dir_okay=False, path_type=Path),
+    multiple=True,
+    metavar="FILE",
+    help="Show the model a PNG, JPEG, WebP or GIF image before the prompt. May be repeated.",
+)
 @click.option("--regex", metavar="PATTERN", help="Constrain the whole output to match this regular expression.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object when generation finishes.")
 @handle_cli_errors
@@ -62,6 +71,7 @@ def command(
     chat: bool | None,
     as_json: bool,
     json_schema: str | None,
+    image_files: tuple[Path, ...],
     **options: Any,
 ) -> None:
     """Stream a completion for PROMPT, or for stdin if PROMPT is - or omitted.
@@ -70,6 +80,9 @@ def command(
     within a round may be estimated. Control characters are escaped there, but not in a pipe. A summary line goes to
     stderr. Ctrl-C stops and keeps the partial output.
     """
+    if image_files and chat is False:
+        raise BadInput("--image needs the chat template, so it cannot be combined with --raw")
+    images = list(map(_read_image, image_files))
     text = _prompt(prompt)
     request = build_request(**options)
     if json_schema is not None:
@@ -78,14 +91,14 @@ def command(
     with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
 
         def complete(*, as_chat: bool) -> tuple[Stream, StreamedOutput]:
-            request["messages"] = [{"role": "user", "content": text}] if as_chat else None
+            request["messages"] = [Message("user", text, images=images)] if as_chat else None
             stream = client.stream(None if as_chat else text, **request)
             return stream, show(stream, color=color, write=_discard if as_json else None)
 
         try:
             stream, output = complete(as_chat=chat is not False)
         except InvalidRequestError as error:
-            if NO_TEMPLATE not in str(error):
+            if NO_TEMPLATE not in str(error) or images:
                 raise
             if chat:
                 raise BadInput(f"{NO_TEMPLATE}; use --raw, or serve it with --chat-template FILE") from error
@@ -115,6 +128,14 @@ def _prompt(prompt: str) -> str:
             hint="give the prompt as an argument or pipe it in",
         )
     return text
+
+
+def _read_image(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(MAX_FILE_BYTES + 1)  # the server refuses a longer one
+    except OSError as error:
+        raise InvalidRequest("--image", problem=f"{path} cannot be read: {reason_of(error)}") from error
 
 
 def _schema_text(name: str) -> str:

@@ -18,6 +18,7 @@ from paceline.cli.provenance import render
 from paceline.terminal.errors import FAILED, handle_cli_errors
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
+from paceline.types.images import MARKER
 from paceline.types.requests import REPLAY_CONTENT, REPLAY_OF
 
 
@@ -60,11 +61,8 @@ def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
     """Return whether recorded tokens are reproduced, and a report."""
     request = response.request
     recorded = response.tokens()
-    if request["content"] == "hashes":
-        hint = "`paceline audit --token-ids` checks an output against its hash"
-        return False, f"tenant {request['tenant']} keeps hashes only, so its requests cannot be replayed; {hint}"
-    if not any(map(request.get, ("prompt", "text", "messages"))):
-        return False, "cannot replay: it was rejected before tokenisation, and its text was too long or not logged"
+    if obstacle := _obstacle(request):
+        return False, obstacle
     try:
         rerun = client.generate(**_request_arguments(request, answered=bool(recorded)))
     except (InvalidRequestError, NotFoundError) as error:
@@ -79,6 +77,18 @@ def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
         return False, "\n".join([where, *_version_diff(client, response, pairing, rerun), *advice])
     identical = f"identical: {len(recorded)} tokens{'' if _finished(response) else f'; {now}'}"
     return True, "\n".join([identical, *advice])
+
+
+def _obstacle(request: dict[str, Any]) -> str:
+    """Return why a request cannot be sent again, if it cannot."""
+    if request["content"] == "hashes":
+        hint = "`paceline audit --token-ids` checks an output against its hash"
+        return f"tenant {request['tenant']} keeps hashes only, so its requests cannot be replayed; {hint}"
+    if request.get("images") or MARKER.search(str(request.get("messages"))):
+        return "cannot replay: the request had images, whose pixels are never recorded"
+    if not any(map(request.get, ("prompt", "text", "messages"))):
+        return "cannot replay: it was rejected before tokenisation, and its text was too long or not logged"
+    return ""
 
 
 def _class_advice(response: AuditedResponse, served: str | None) -> list[str]:

@@ -9,6 +9,7 @@ from paceline.drafters.interface import DraftSession
 from paceline.drafters.translation.fragments import RECENT_TOKENS, FragmentRates
 from paceline.drafters.translation.spelling import split_partial_character, starts_inside_character
 from paceline.drafters.translation.translator import Translator
+from paceline.drafters.window import Cut
 
 OPEN_TOKENS = 6  # the last tokens, which are encoded again when text is appended
 _MAX_CHARACTER_TOKENS = 4
@@ -33,7 +34,7 @@ class DraftContext:
         self._source = source
         self._max_tokens = max_tokens
         self._num_read = 0  # of the source's tokens
-        self.session = replace(source, tokens=[])
+        self.session = replace(source, tokens=[], images=())
         self.num_final = 0
         self.remainder = b""
         self.fragments = FragmentRates(translator)
@@ -46,7 +47,8 @@ class DraftContext:
         translator, draft = self._translator, self._translator.draft
         if not 0 < self._num_read < base_len:
             self._num_read, self.remainder = min(base_len, self._source.prompt_len), b""
-            self._restart(translator.draft_prompt(self._source.tokens[: self._num_read], self._max_tokens))
+            prompt = Cut(0, 0, self._source.images).apply(self._source.tokens[: self._num_read])
+            self._restart(translator.draft_prompt(prompt, self._max_tokens))
         tokens = self.session.tokens
         added = translator.draft_text(self._source.tokens[self._num_read : base_len])
         text, partial = split_partial_character(draft.spell(tokens[self.num_final :]) + self.remainder + added)

@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor, nn
 
-from paceline.engine.batch import Batch, Layout
+from paceline.engine.batch import Batch, ImageRows, Layout
 from paceline.engine.interface import DraftSequence, DraftStepper
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
@@ -95,8 +95,8 @@ class FusedModel(Protocol):
     def hold_threads(self, work: Callable[[], T], /) -> T:
         """Run ``work`` with the compute threads kept awake between its kernel calls."""
 
-    def hidden_states(self, tokens: Tensor, positions: Tensor) -> Tensor:
-        """Map tokens and positions, int64 [1, N], to the hidden states after the final norm, [1, N, H]."""
+    def hidden_states(self, tokens: Tensor, positions: Tensor, images: ImageRows | None = None) -> Tensor:
+        """Map tokens, int64 [1, N], and their rotary positions to the hidden states after the final norm, [1, N, H]."""
 
     def logits(self, states: Tensor, rows: Tensor) -> Tensor:
         """Apply the LM head to the given rows (int64 [R]) of ``states``, giving [R, V]."""

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from paceline.types.images import ImageSpan
+
 # Or one block, if that is larger. A copy may wait for two steps, which are long while prompts are prefilled.
 STAGING_BYTES = 128 << 20
 
@@ -97,7 +99,7 @@ class BlockCache(Protocol):
     @property
     def layout(self) -> BlockLayout: ...
 
-    def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> CachedPrefix: ...
+    def new_prefix(self, cache_scope: str, tokens: Sequence[int], images: Sequence[ImageSpan]) -> CachedPrefix: ...
 
     def wait_for_copy(self) -> None:
         """Block until the last read or write has ended, and raise if it failed. Not for the engine's thread."""

@@ -26,6 +26,7 @@ from paceline.engine.kv_cache.states import StateCapacity, StateTable
 from paceline.engine.kv_cache.windows import WindowCapacity, WindowTable
 from paceline.types.cache_salt import tenant_of
 from paceline.types.errors import InvalidRequest
+from paceline.types.images import ImageSpan
 
 
 def context_exceeded(max_len: int, context_length: int) -> InvalidRequest:
@@ -47,6 +48,7 @@ class KvRequest:
     cache_scope: str = ""  # the authenticated tenant and any cache salt; pages are shared only within it
     share: bool = True  # use the prefix cache; False if the prompt's logits are needed
     headroom: int = 0  # positions that must stay free for running sessions to grow into
+    images: Sequence[ImageSpan] = ()  # ``tokens`` then come from ``with_image_digests``, as do those of ``publish``
 
     def __post_init__(self) -> None:
         assert 0 < len(self.tokens) <= self.max_len, (len(self.tokens), self.max_len)

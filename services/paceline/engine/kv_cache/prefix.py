@@ -11,11 +11,12 @@ cannot reveal how another tenant's prompts begin. A request's cache salt only na
 from __future__ import annotations
 
 import hashlib
-import struct
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import takewhile
+
+from paceline.types.images import pack_for_hash
 
 SCHEMA = 1  # increment when the meaning of a hash changes
 
@@ -26,8 +27,8 @@ def make_salt(numerics_class: str, cache_scope: str, *, page: int) -> bytes:
 
 
 def hash_page(parent: bytes, tokens: Sequence[int]) -> bytes:
-    """Hash a page of uint32 tokens. ``parent`` is the previous page's hash, or the salt."""
-    return hashlib.sha256(parent + struct.pack(f"<{len(tokens)}I", *tokens)).digest()
+    """Hash a page of tokens. ``parent`` is the previous page's hash, or the salt."""
+    return hashlib.sha256(parent + pack_for_hash(tokens)).digest()
 
 
 def hash_pages(salt: bytes, tokens: Sequence[int], *, page: int) -> Iterator[bytes]:

@@ -12,9 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline.router.chat.custom_tools import arguments_of
-from paceline.router.chat.media import TEXT_PARTS, media_note, media_refusal, media_text, newest_index, result_texts
+from paceline.router.chat.media import TEXT_PARTS, Media, media_refusal, newest_index
 from paceline.router.chat.tools import parse_name
-from paceline.router.request_warnings import Warnings
 from paceline.router.validation import (
     MAX_ITEMS,
     UNKNOWN_PARAMETER,
@@ -49,12 +48,12 @@ Messages = tuple[tuple[str, Content], ...]
 
 
 def parse_messages(
-    messages: Sequence[Mapping[str, Any]], field: str = "messages", warnings: Warnings | None = None
+    messages: Sequence[Mapping[str, Any]], field: str = "messages", media: Media | None = None
 ) -> Messages:
-    warnings = Warnings() if warnings is None else warnings
+    media = Media() if media is None else media
     newest = newest_index([message.get("role") for message in messages])
     return tuple(
-        _parse_message(message, f"{field}.{index}", warnings, is_newest=index >= newest)
+        _parse_message(message, f"{field}.{index}", media, is_newest=index >= newest)
         for index, message in enumerate(messages)
     )
 
@@ -70,14 +69,12 @@ def drop_unknown_message_fields(messages: object) -> list[str]:
     return dropped
 
 
-def _parse_message(
-    message: Mapping[str, Any], path: str, warnings: Warnings, *, is_newest: bool
-) -> tuple[str, Content]:
+def _parse_message(message: Mapping[str, Any], path: str, media: Media, *, is_newest: bool) -> tuple[str, Content]:
     check_count(path, len(message))
     if "role" not in message:
         raise missing(f"{path}.role")
     role = normalise_role(message["role"], f"{path}.role")
-    message = _without_media(message, path, warnings, is_newest=is_newest and role != "tool")
+    message = _without_media(message, path, media, is_newest=is_newest and role != "tool")
     _check_fields(message, role, path)
     name = parse_text(message.get("name") or "", f"{path}.name")
     if role == "assistant":
@@ -86,7 +83,7 @@ def _parse_message(
     if "content" not in message:
         raise missing(f"{path}.content")
     if role == "tool":
-        result = _parse_result(message["content"], f"{path}.content", warnings)
+        result = _parse_result(message["content"], f"{path}.content", media)
         return role, ToolResult(result, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
     text = parse_content(message["content"], f"{path}.content")
     if role == "system":
@@ -94,26 +91,31 @@ def _parse_message(
     return role, MessageBody(text, name=name) if name else text
 
 
-def _without_media(message: Mapping[str, Any], path: str, warnings: Warnings, *, is_newest: bool) -> Mapping[str, Any]:
-    """Return a message with notes in its content, for the media there and in its other fields."""
+def _without_media(message: Mapping[str, Any], path: str, media: Media, *, is_newest: bool) -> Mapping[str, Any]:
+    """Return a message with markers and notes in its content, for the media there and in its other fields."""
     content = message.get("content")
     if isinstance(content, list):
         check_count(f"{path}.content", len(content))
         content = [
-            media_text(part, f"{path}.content.{index}", warnings, is_newest=is_newest) if medium_of(part) else part
+            media.text(part, f"{path}.content.{index}", is_newest=is_newest) if medium_of(part) else part
             for index, part in enumerate(content)
         ]
     for name in filter(message.get, MEDIA_FIELDS):
-        if is_newest:
-            raise media_refusal(f"{path}.{name}", MEDIA_FIELDS[name])
-        parts = content if isinstance(content, list) else filter(None, [content])
-        content = [*parts, media_note(MEDIA_FIELDS[name], f"{path}.{name}", warnings)]
+        field, value = f"{path}.{name}", message[name]
+        parts = list(content if isinstance(content, list) else filter(None, [content]))
+        if MEDIA_FIELDS[name] == "image" and isinstance(value, list):  # Ollama's form
+            markers = [media.image(item, f"{field}.{index}", is_required=is_newest) for index, item in enumerate(value)]
+            content = [*markers, *parts]
+        elif is_newest:
+            raise media_refusal(field, MEDIA_FIELDS[name])
+        else:
+            content = [*parts, media.note(MEDIA_FIELDS[name], field)]
     return {**message, "content": content} if isinstance(content, list) else message
 
 
-def _parse_result(content: object, field: str, warnings: Warnings) -> Text:
+def _parse_result(content: object, field: str, media: Media) -> Text:
     if isinstance(content, list):
-        return result_texts(content, field, warnings)
+        return media.result_texts(content, field)
     return "" if content is None else parse_text(content, field)
 
 
@@ -182,7 +184,7 @@ def _parse_part(part: object, field: str) -> str:
     kind = part.get("type")
     key = "refusal" if kind == "refusal" else "text"
     if isinstance(kind, str) and kind not in (*TEXT_PARTS, "refusal"):
-        raise Unsupported(f"{field}.type", got=kind, hint="send only text content")
+        raise Unsupported(f"{field}.type", got=kind, hint="send only text and images")
     if not isinstance(kind, str) or key not in part:
         raise InvalidRequest(field, expected='{"type": "text", "text": …}', got=fields_of(part))
     return parse_text(part[key], f"{field}.{key}")

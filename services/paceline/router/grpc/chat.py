@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from paceline.router.chat.media import MAX_SOURCE_IMAGES, Media, newest_index
 from paceline.router.chat.messages import Messages, parse_messages
 from paceline.router.chat.options import dump_template_kwargs, parse_effort
 from paceline.router.chat.tools import MAX_TOOLS_CHARS, parse_tools
@@ -29,16 +31,47 @@ def check_chat_counts(message: generation.GenerateRequest) -> None:
     messages, options = message.chat.messages, message.chat_options
     check_count("messages", len(messages))
     check_count("chat.messages.tool_calls", sum(len(turn.tool_calls) for turn in messages), MAX_TOTAL_CALLS)
+    check_count("images", len(message.images), MAX_SOURCE_IMAGES)
+    num_positions = len(message.resume.images) + sum(len(turn.images) for turn in messages)
+    check_count("images", num_positions, MAX_SOURCE_IMAGES)
     check_count("tools", len(options.tools), MAX_ITEMS["tools"])
     texts = [options.template_kwargs, *(tool.parameters for tool in options.tools)]
     check_count("chat_options (characters of JSON)", sum(map(len, texts)), MAX_TOOLS_CHARS)
     check_count("chat_options (JSON values)", sum(text.count(",") for text in texts), MAX_JSON_SEPARATORS)
 
 
-def from_chat(message: generation.Chat) -> Messages:
+def from_chat(message: generation.Chat, files: Sequence[bytes], media: Media) -> Messages:
     if not message.messages:
         raise InvalidRequest("chat.messages", expected="at least one message", got=[])
-    return parse_messages([_message_json(turn) for turn in message.messages], "chat.messages")
+    indices = [image.index for turn in message.messages for image in turn.images]
+    if indices != list(range(len(files))):
+        raise InvalidRequest(
+            "chat.messages.images", expected="each of the request's images once, in order", got=indices
+        )
+    newest = newest_index([turn.role for turn in message.messages])
+    turns = [_message_json(turn) for turn in message.messages]
+    for number, turn in enumerate(message.messages):
+        if turn.images:
+            is_required = number >= newest and turn.role != "tool"
+            turns[number]["content"] = _with_markers(
+                turn, f"chat.messages.{number}.images", files, media, is_required=is_required
+            )
+    return parse_messages(turns, "chat.messages")
+
+
+def _with_markers(
+    turn: generation.ChatMessage, field: str, files: Sequence[bytes], media: Media, *, is_required: bool
+) -> str:
+    content = turn.content
+    pieces: list[str] = []
+    offset = 0
+    for number, image in enumerate(turn.images):
+        if not offset <= image.offset <= len(content):
+            raise InvalidRequest(f"{field}.{number}.offset", expected=f"{offset} to {len(content)}", got=image.offset)
+        marker = media.add(files[image.index], f"{field}.{number}", is_base64=False, is_required=is_required)
+        pieces += content[offset : image.offset], marker
+        offset = image.offset
+    return "".join(pieces) + content[offset:]
 
 
 def with_chat_options(request: Request, message: generation.ChatOptions) -> Request:

@@ -8,10 +8,12 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
+import grpc
 from paceline_client.transport import GATHER_KEY, IDEMPOTENCY_KEY, KEEP_ALIVE_KEY, RETRY_NUMBER_KEY, ROUNDS_KEY
 
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
+from paceline.router.grpc.large_requests import MAX_REQUEST_BYTES, LargeRequestGuard, TooLarge
 from paceline.router.grpc.token_texts import TokenTexts
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
@@ -21,7 +23,7 @@ from paceline.router.tenants.meter import Meter
 from paceline.router.validation import longest_context
 from paceline.runtime.rpc.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.rpc.certificates import Certificates
-from paceline.runtime.rpc.server import WorkerServer
+from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES, WorkerServer
 from paceline.runtime.threads.offload import offload
 from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, NotFound
 from paceline.types.requests import EACH_ROUND, MAX_CHUNK_ROUNDS, Delivery, Request, Started
@@ -51,8 +53,11 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         self._slow_reader_s = slow_reader_s
         self._http_port = http_port
 
-    async def Generate(self, message: generation.GenerateRequest, context: Context) -> None:  # noqa: N802
+    async def Generate(self, message: generation.GenerateRequest | TooLarge, context: Context) -> None:  # noqa: N802
         """Write responses instead of yielding them, so that cancelling the call closes the generator at once."""
+        if isinstance(message, TooLarge):
+            details = f"Received message larger than max ({message.num_bytes} vs. {MAX_MESSAGE_BYTES})"  # as gRPC does
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, details)
         try:
             headers = merge_headers(context.invocation_metadata() or ())
             request, meter = await self._parse_request(message, headers, context)
@@ -150,7 +155,11 @@ def grpc_ingress(
         max_calls=max_calls,
         reuse_port=shared,
         certificates=certificates,
-        interceptors=[AuthInterceptor(lambda metadata: keys.authenticate(merge_headers(metadata)))],
+        interceptors=[
+            AuthInterceptor(lambda metadata: keys.authenticate(merge_headers(metadata))),
+            LargeRequestGuard(),
+        ],
+        max_request_bytes=MAX_REQUEST_BYTES,
     )
 
 

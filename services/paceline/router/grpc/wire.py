@@ -7,6 +7,7 @@ from dataclasses import asdict
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from paceline.router.chat.media import Media
 from paceline.router.grpc.chat import add_delta, check_chat_counts, from_chat, with_chat_options
 from paceline.router.grpc.token_texts import TokenTexts
 from paceline.router.tenants.auth import Caller
@@ -99,17 +100,24 @@ def from_generate(
     _check_counts(message, max_input_tokens)
     reject_unknown_fields(message)
     kind = message.WhichOneof("input")
-    resume = _resume(message.resume) if message.HasField("resume") else None
+    resume = _resume(message.resume, len(message.images)) if message.HasField("resume") else None
     if kind is None and resume is None:
         raise InvalidRequest("input", expected="one of text, chat and tokens", got=Described("none of them"))
     if kind is not None and resume is not None:
         problem = f"it contains the prompt, so it cannot be combined with {kind}"
         raise InvalidRequest("resume", problem=problem, hint="send only one of them")
+    media = Media()
+    if resume is not None:
+        for index, file in enumerate(message.images):
+            media.add(file, f"images.{index}", is_base64=False, is_required=True)
+    elif message.images and kind != "chat":
+        raise InvalidRequest("images", problem=f"they apply only to a chat, not to {kind}", hint="send a chat")
     request = Request(
         request_id=validate_id(message.request_id, "request_id"),
         model=message.model,
         text=message.text if kind == "text" else None,
-        messages=from_chat(message.chat) if kind == "chat" else None,
+        messages=from_chat(message.chat, message.images, media) if kind == "chat" else None,
+        images=tuple(media.images),
         tokens=_tokens(message.tokens) if kind == "tokens" else None,
         sampling=_sampling(message.sampling),
         speculation=_speculation(message.speculation),
@@ -172,12 +180,16 @@ def _unwrapped(grammar: Grammar | None) -> Grammar | None:
     return Grammar(grammar.kind, unwrap_schema_text(grammar.source))
 
 
-def _resume(message: generation.Resume) -> Resume:
+def _resume(message: generation.Resume, num_images: int) -> Resume:
     if not message.prompt_token_ids:
         raise InvalidRequest("resume.prompt_token_ids", expected="the prompt of the interrupted request", got=[])
     if not message.session_id:
         raise InvalidRequest("resume.session_id", expected="the session of the interrupted request", got=None)
+    for image in message.images:
+        if image.index >= num_images:
+            raise InvalidRequest("resume.images", expected=f"an index below {num_images}", got=image.index)
     return Resume(
+        images=tuple((image.index, image.offset) for image in message.images),
         prompt_tokens=tuple(message.prompt_token_ids),
         committed=tuple(message.committed_token_ids),
         seed=message.seed,
@@ -228,6 +240,7 @@ def _started(event: Started) -> generation.Started:
         class_changed=event.class_changed,
         route=None if event.route is None else generation.Route(**asdict(event.route)),
         traceparent=event.traceparent,
+        images=[generation.ImagePosition(index=image.source.index, offset=image.span.start) for image in event.images],
     )
 
 
@@ -307,4 +320,5 @@ def to_model(model: Model) -> generation.ModelInfo:
         unsupported_options=model.unsupported_options,
         routes_to=model.routes_to,
         is_default_route=model.is_default_route,
+        takes_images=model.takes_images,
     )

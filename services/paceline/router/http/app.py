@@ -384,6 +384,7 @@ class _Api:
             "engines": list(model.engines),
             "identical_text": model.identical_text,
             "unsupported_options": list(model.unsupported_options),
+            **({"takes_images": True} if model.takes_images else {}),
             **({"base_model": True} if self._is_base_model(model) else {}),
             **({"routes_to": list(model.routes_to)} if model.routes_to else {}),
         }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, TypeVar
 
@@ -15,7 +15,7 @@ from paceline.runtime.rpc.server import MAX_MESSAGE_BYTES
 from paceline.runtime.strict_json import parse_json
 from paceline.runtime.threads.offload import offload
 from paceline.runtime.threads.shares import RETRY_AFTER_S, Shares
-from paceline.text.media import without_media
+from paceline.text.media import restore_media, separate_media
 from paceline.text.pool import TextPool
 from paceline.types.errors import DeadlineExceeded, Described, InvalidRequest, Overloaded
 
@@ -35,8 +35,8 @@ class BodyReader:
     """Reads the request bodies of one frontend, whose tenants share a memory budget.
 
     Args:
-        text_pool: counts the values of large bodies and removes their media in another process, before this one parses
-            them. Without it, values are not counted.
+        text_pool: counts the values of large bodies and separates their media in another process, before this one
+            parses them. Without it, values are not counted.
     """
 
     def __init__(self, text_pool: TextPool | None, *, max_buffered_bytes: int = MAX_BUFFERED_BYTES) -> None:
@@ -58,7 +58,7 @@ class BodyReader:
         For a large body, ``parse`` runs in another thread. The body counts against the budget until the block ends.
 
         Args:
-            has_media: the body may exceed its limit by the media in its messages, which ``parse`` then does not get.
+            has_media: the body may exceed its limit by the media in its messages, which ``parse`` then gets as bytes.
 
         Raises:
             InvalidRequest: the body is not a JSON object, or is too large (BodyTooLarge).
@@ -78,9 +78,9 @@ class BodyReader:
         except TimeoutError:
             raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from None
         else:
-            body = content if len(content) <= MAX_BODY_BYTES else await self._without_media(tenant, content)
+            body, media = (content, ()) if len(content) <= MAX_BODY_BYTES else await self._separate(tenant, content)
             await self._check_values(tenant, body, MAX_JSON_VALUES + max_token_ids)
-            yield await offload(tenant, lambda: parse(_json_object(body)), num_bytes=len(body))
+            yield await offload(tenant, lambda: parse(_json_object(body, media)), num_bytes=len(content))
         finally:
             self._memory.release(tenant, _charged_bytes(len(content)))
 
@@ -93,15 +93,16 @@ class BodyReader:
             raise Overloaded("too many large request bodies are being read", retry_after_s=RETRY_AFTER_S)
         content += chunk
 
-    async def _without_media(self, tenant: str, content: bytearray) -> bytes:
+    async def _separate(self, tenant: str, content: bytearray) -> tuple[bytes, Sequence[bytes | memoryview]]:
+        parts: Sequence[bytes | memoryview]
         if self._text_pool is None:
-            reduced = without_media(content, MAX_BODY_BYTES)
+            parts = separate_media(content, MAX_BODY_BYTES)
         else:
-            reduced = await self._text_pool.without_media(content, MAX_BODY_BYTES, tenant)
-        if reduced is None:
+            parts = await self._text_pool.separate_media(content, MAX_BODY_BYTES, tenant)
+        if not parts:
             expected = f"at most {MAX_BODY_BYTES} bytes besides the media in its messages"
             raise BodyTooLarge("body", expected=expected, got=Described("more"))
-        return reduced
+        return bytes(parts[0]), parts[1:]
 
     async def _check_values(self, tenant: str, content: bytes | bytearray, max_values: int) -> None:
         pool = self._text_pool if content.count(b",") > MAX_UNCHECKED_COMMAS else None
@@ -142,8 +143,10 @@ async def _chunks(request: HttpRequest, max_bytes: int) -> AsyncGenerator[bytes,
         raise InvalidRequest("body", expected="one complete gzip stream", got=Described("truncated or trailing data"))
 
 
-def _json_object(content: bytes | bytearray) -> dict[str, Any]:
+def _json_object(content: bytes | bytearray, media: Sequence[bytes | memoryview]) -> dict[str, Any]:
     value = parse_json(content, "body")
     if not isinstance(value, dict):
         raise InvalidRequest("body", expected="a JSON object", got=value)
+    if media:
+        restore_media(value, media)
     return value

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
+from paceline.router.chat.media import Media
 from paceline.router.chat.messages import Messages, drop_unknown_message_fields, parse_content, parse_messages
 from paceline.router.chat.options import dump_template_kwargs
 from paceline.router.http.chat_tools import parse_chat_tools
@@ -28,6 +29,7 @@ from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.chat import ChatOptions
 from paceline.types.errors import InvalidRequest
+from paceline.types.images import SourceImage
 from paceline.types.params import (
     MAX_BAD_WORDS,
     MAX_STOP_STRING_CHARS,
@@ -71,6 +73,7 @@ class ParsedRequest:
     echo_only: bool = False  # return only the prompt; one token is still sampled, and discarded
     prompts: tuple[Prompt, ...] = ()
     messages: Messages | None = None
+    images: tuple[SourceImage, ...] = ()
     tools: Toolbox | None = None
     custom_tools: frozenset[str] = frozenset()  # the names of those that take free text
     namespaced_tools: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # namespace and name, by flat name
@@ -95,6 +98,7 @@ class ParsedRequest:
         return Request(
             model=self.model,
             messages=self.messages,
+            images=self.images,
             tools=self.tools,
             template_kwargs=self.template_kwargs,
             chat=self.chat,
@@ -263,7 +267,8 @@ def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None)
         for path in drop_unknown_message_fields(body.get("messages")):
             field_filter.ignore(path)
     fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL))
-    messages = parse_messages(fields.messages, warnings=field_filter.warnings)
+    media = Media(field_filter.warnings)
+    messages = parse_messages(fields.messages, media=media)
     max_tokens = fields.max_tokens if fields.max_completion_tokens is None else fields.max_completion_tokens
     if fields.max_tokens not in (None, max_tokens):
         raise InvalidRequest("max_tokens", expected="the same value as max_completion_tokens", got=fields.max_tokens)
@@ -277,6 +282,7 @@ def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None)
         _parse_common(fields, max_tokens, logprobs),
         requested_max_tokens=max_tokens,
         messages=messages,
+        images=tuple(media.images),
         tools=tools.toolbox,
         custom_tools=tools.custom_names,
         chat=replace(options, tools=tools.options),

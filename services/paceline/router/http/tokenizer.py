@@ -89,7 +89,13 @@ class TokenizerEndpoints:
         try:
             make_turn = partial(ChatTurn, parsed.to_request(), self._backend.chat_format(model))
             turn = await offload(self._caller.tenant, make_turn)
-            return await self._encode(codec, texts_to_encode(turn, codec))
+            texts = texts_to_encode(turn, codec)
+            if parsed.images:
+                request = replace(turn.request, model=model, tenant=self._caller.tenant)
+                chat = await self._backend.prepare_images(request)
+                parsed.warnings.add_omitted(chat.omitted)
+                codec, texts = chat.codec or codec, chat.add_to(texts)
+            return await self._encode(codec, texts)
         except InvalidRequest as error:
             raise parsed.client_error(error) from None
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Set
 from dataclasses import replace
 from typing import Any
 
+from paceline.router.chat.media import Media
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest, parse_chat
 from paceline.router.http.tool_list import ToolList
 from paceline.router.request_warnings import Warnings
@@ -34,6 +35,7 @@ class Translation:
         self.messages: list[dict[str, Any]] = []
         self.tools = ToolList(warnings, tool_types)
         self.warnings = warnings
+        self.media = Media(warnings)
         self._origins: list[str] = []
         self._renamed = renamed
 
@@ -51,12 +53,15 @@ class Translation:
         self.warnings.extend(parsed.warnings, self._client_field)
         return replace(
             parsed,
+            images=tuple(self.media.images),
             include_usage=True,
             warnings=self.warnings,
             client_field=lambda field: self._client_field(parsed.client_field(field)),
         )
 
     def _client_field(self, field: str) -> str:
+        if any(image.field == field for image in self.media.images):
+            return field
         head, _, rest = field.partition(".")
         index, _, inner = rest.partition(".")
         if head == "messages" and index.isdecimal():

@@ -32,6 +32,7 @@ class WarningReporter:
         if requested is not None and granted < requested:
             message = f"Lowered to {granted}, the most that the context and this server's limits allow."
             parsed.warnings.add("clamped", parsed.client_field("max_tokens"), message)
+        parsed.warnings.add_omitted(started.omitted_images)
         for option in self._ineffective_options(parsed, started.model):
             message = "This model does not reason. If it does, set router.reasoning_parser."
             parsed.warnings.add("ignored_option", parsed.client_field(option), message)

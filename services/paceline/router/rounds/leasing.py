@@ -63,6 +63,7 @@ class Leasing:
             prediction=spec.prediction if side is Side.DRAFT else (),
             rewritten_prompt=spec.rewritten_prompt if side is Side.DRAFT else (),
             has_fixed_k=spec.speculation.mode is SpeculationMode.FIXED,
+            images=spec.image_spans,
         )
         worker.sessions.add(spec.session_id)
         self._state.counters.opened(side)

@@ -228,6 +228,8 @@ class VerifierPlacement:
             lease_epoch=session.epoch,
             class_changed=changed,
             sampling=spec.sampling,
+            images=spec.images,
+            omitted_images=spec.omitted_images,
         )
         self._state.actions.events.append((spec.session_id, started))
 

@@ -84,6 +84,7 @@ class Receipt:
     def __init__(self, store: ReceiptStore, model: str, spec: SessionSpec, key_digest: str) -> None:
         options = sampling_options(spec.sampling)
         identity = [spec.tenant, spec.session_id, model, spec.choice, hash_tokens(spec.prompt), options]
+        identity += [image.span.digest.hex() for image in spec.images]
         self.key = hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:32]
         self.session_id = spec.session_id
         self.output: list[int] = []

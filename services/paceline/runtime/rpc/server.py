@@ -86,6 +86,7 @@ class WorkerServer:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         accept_timeout_s: int = ACCEPT_TIMEOUT_S,
         request_timeout_s: float = REQUEST_TIMEOUT_S,
+        max_request_bytes: int = MAX_MESSAGE_BYTES,
     ) -> None:
         self.host = host
         self.port = port
@@ -94,7 +95,7 @@ class WorkerServer:
         self._server = server(
             interceptors=[*interceptors, CallLimiter(services, max_calls, request_timeout_s=request_timeout_s)],
             options=[
-                *SERVER_OPTIONS,
+                *(dict(SERVER_OPTIONS) | {"grpc.max_receive_message_length": max_request_bytes}).items(),
                 ("grpc.server_handshake_timeout_ms", round(1000 * handshake_timeout_s)),
                 ("grpc.max_allowed_incoming_connections", cap_by_open_files(MAX_CONNECTIONS, share=4)),
                 ("grpc.server_max_unrequested_time_in_server", accept_timeout_s),

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -43,6 +44,8 @@ class ComputeThread:
 
     def __init__(self, name: str) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=name, initializer=partial(_name_thread, name))
+        self._queued: deque[Callable[[], None]] = deque()
+        self._is_closed = False
 
     async def run(self, work: Callable[[], T], *, limit_s: float | None = None) -> T:
         """Run ``work`` and return its result. See ``start``."""
@@ -70,15 +73,32 @@ class ComputeThread:
             with suppress(RuntimeError):  # the loop is closed, so nothing is waiting
                 loop.call_soon_threadsafe(_settle, future, settle)
 
+        self._queued.append(job)
         try:
-            self._executor.submit(job)
+            self._executor.submit(self._run_next)
         except RuntimeError as error:  # closed
+            self._queued.clear()
             raise Unavailable("this process is about to end") from error
         return future
 
+    def run_queued(self) -> None:
+        """From within a long job, run those that are waiting now. Raises Unavailable after ``close``, to end it."""
+        if self._is_closed:
+            raise Unavailable("this process is about to end")
+        for _ in range(len(self._queued)):
+            self._run_next()
+
     def close(self) -> None:
         """Cancel queued jobs without waiting for the running one."""
+        self._is_closed = True
         self._executor.shutdown(wait=False, cancel_futures=True)
+
+    def _run_next(self) -> None:
+        try:
+            job = self._queued.popleft()
+        except IndexError:  # ``run_queued`` has taken it
+            return
+        job()
 
 
 def with_time_limit(future: asyncio.Future[T], limit_s: float) -> asyncio.Future[T]:

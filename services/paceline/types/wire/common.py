@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from paceline.types import images
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.messages import (
     DIGEST_BYTES,
@@ -263,6 +264,7 @@ def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
         prediction=prediction[:num_given],
         prediction_variants=prediction[num_given:],
         rewritten_prompt=opening.rewritten_prompt,
+        images=[common_pb2.ImageSpan(**image._asdict()) for image in opening.images],
         sampling=to_sampling(opening.sampling),
         trace=to_trace(opening.trace),
         without_continuations=not opening.continuations,
@@ -285,7 +287,19 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
         continuations=not message.without_continuations,
         prediction=(*message.prediction, *message.prediction_variants),
         rewritten_prompt=tuple(message.rewritten_prompt[:MAX_REWRITTEN_TOKENS]),
+        images=_from_image_spans(message.images, message.prompt_len),
     )
+
+
+def _from_image_spans(messages: Sequence[common_pb2.ImageSpan], prompt_len: int) -> tuple[images.ImageSpan, ...]:
+    previous_end = 0
+    for message in messages:
+        is_in_order = previous_end <= message.start < message.end <= prompt_len
+        require(is_in_order, "images", "ascending spans within the prompt", [message.start, message.end])
+        size = len(message.digest)
+        require(size == images.DIGEST_BYTES, "images.digest", f"{images.DIGEST_BYTES} bytes", size)
+        previous_end = message.end
+    return tuple(images.ImageSpan(message.digest, message.start, message.end) for message in messages)
 
 
 def to_timing(timing: Timing, into: common_pb2.Timing | None = None) -> common_pb2.Timing:
@@ -295,12 +309,13 @@ def to_timing(timing: Timing, into: common_pb2.Timing | None = None) -> common_p
     message.residence_us = timing.residence_us
     if timing.cache_load_us is not None:
         message.cache_load_us = timing.cache_load_us
+        message.image_us = timing.image_us
     return message
 
 
 def from_timing(message: common_pb2.Timing) -> Timing:
     cache_load_us = message.cache_load_us if message.HasField("cache_load_us") else None
-    return Timing(message.queue_us, message.step_us, message.residence_us, cache_load_us)
+    return Timing(message.queue_us, message.step_us, message.residence_us, cache_load_us, message.image_us)
 
 
 def to_resync(resync: Resync) -> common_pb2.Resync:

@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from paceline.types.capabilities import DECLARED_OPTIONS, Capabilities
 from paceline.types.errors import InvalidRequest
+from paceline.types.images import TEXT_ONLY, ImageSupport
 from paceline.types.messages import (
     Proposal,
     Proposer,
@@ -50,6 +51,7 @@ _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict, excluding="verified_leaves")
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
 _CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
+_IMAGE_FIELDS = scalar_fields(verifier_pb2.ImageSupport)
 _UNDECLARED = Capabilities(unsupported_options=DECLARED_OPTIONS)
 _step_values = attrgetter(*StepReport.__match_args__[:-1])  # in constructor order, without the curve
 
@@ -229,6 +231,8 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         vocabulary=from_vocabulary(model.vocabulary),
         capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else _UNDECLARED,
         resources=from_resources(message.resources),
+        images=ImageSupport(**select(message.images, _IMAGE_FIELDS)) if message.HasField("images") else None,
+        text_only_reason=message.text_only_reason or TEXT_ONLY,
         max_credit=message.max_credit or 1,
         head=HeadInfo(message.head.model_id, message.head.fingerprint) if message.HasField("head") else None,
     )

@@ -176,6 +176,7 @@ class DelegatingVerifier(Verifier):
             cache_scope=opening.cache_scope,
             max_draft_tokens=session.buffer.max_drafts,
             has_fixed_k=opening.has_fixed_k,
+            images=opening.images,
         )
 
     def _grant(self, request: _Request) -> Grant:
@@ -315,7 +316,7 @@ class DelegatingVerifier(Verifier):
             self._features[session] = {name: cache.new_session(scope) for name, cache in self._feature_caches.items()}
         for name, features in self._features[session].items():
             rows = step.rows[name][: (end - step.start) * self.info.features[name]]
-            self._feature_caches[name].extend(features, session.ledger.tokens, step.start, rows)
+            self._feature_caches[name].extend(features, session.ledger.cache_tokens, step.start, rows)
         self.feeds.set_computed(session.session_id, end)
         span = self.feeds.step_range(session.session_id, step.start, end)
         if span is not None and (data := self.read_features(span)) is not None:

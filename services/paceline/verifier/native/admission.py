@@ -56,7 +56,7 @@ class KvAdmission:
 
     def publish(self, session: VerifierSession) -> None:
         """Add the session's computed tokens to the prefix cache."""
-        self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)
+        self._kv.publish(session.session_id, session.ledger.cache_tokens, session.num_computed_tokens)
 
     def free(self, session: VerifierSession, *, keep: bool = True, finished: bool = True) -> None:
         """Free a session's KV pages, after the step if it is pinned. They stay cached if ``keep`` is set."""
@@ -108,11 +108,12 @@ class KvAdmission:
             headroom = sum(min(HEADROOM_TOKENS, other.output.remaining) for other in (*running, session))
             request = KvRequest(
                 session_id=session.session_id,
-                tokens=session.ledger.tokens,
+                tokens=session.ledger.cache_tokens,
                 max_len=len(session.ledger.tokens),
                 cache_scope=session.ledger.opening.cache_scope,
                 share=self._share_prefixes and session.prompt_logprobs is None,
                 headroom=headroom if running else 0,
+                images=session.ledger.opening.images,
             )
             num_cached_tokens = self._kv.admit(request)
             if num_cached_tokens is not None:
@@ -123,6 +124,11 @@ class KvAdmission:
             self._preempt(idle)
         self.num_recomputed_tokens += session.admit(num_cached_tokens)
         return True
+
+    def withdraw(self, session: VerifierSession) -> None:
+        """Undo the admission of a session that has computed nothing since."""
+        self.free(session, finished=False)
+        session.preempt()
 
     def count_decode_tokens(self, now: float) -> tuple[int, int]:
         """Return the decode tokens of queued rounds, and an estimate for the rounds still in flight from routers."""

@@ -9,12 +9,14 @@ from functools import partial
 
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
+from paceline.engine.vision.images import NativeImages
 from paceline.prefix_cache.tiers import TieredCache
 from paceline.runtime.rpc.trust import Connect
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.follow_up import FollowUp
+from paceline.verifier.native.image_encoder import ImageEncoder
 from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.verifier import StepOutput
@@ -32,7 +34,7 @@ class StepOutcome:
 
 
 class NativeExecutor(Executor):
-    """``wake`` is called when a session's prefix has been loaded."""
+    """``wake`` is called when a session's prefix has been loaded, or its images have been encoded."""
 
     _kv_connector: KvConnector | None
 
@@ -45,12 +47,25 @@ class NativeExecutor(Executor):
         connect: Connect,
         tiers: TieredCache | None,
         wake: Callable[[], None],
+        images: NativeImages | None = None,
     ) -> None:
         kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
         super().__init__(verifier.feeds, kv_connector, connect)
         self._verifier = verifier
         self._engine = engine
         self._thread = thread
+        self._image_encoder = None if images is None else ImageEncoder(verifier, images, thread, wake)
+
+    def plan(self, now: float) -> StepPlan | None:
+        """Return the verifier's next step, and start to encode the images that it has held sessions back for."""
+        plan = self._verifier.plan(now)
+        if self._image_encoder is not None:
+            self._image_encoder.start_new()
+        return plan
+
+    def close(self) -> None:
+        if self._image_encoder is not None:
+            self._image_encoder.close()
 
     def prepare(self, plan: StepPlan) -> Callable[[], StepOutcome]:
         """Return the function that runs a step in the engine's thread."""

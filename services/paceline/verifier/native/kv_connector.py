@@ -76,7 +76,7 @@ class KvConnector(KvConnectorBase):
         super().start_load(opening)
 
     async def _load_prefix(self, opening: SessionOpen) -> float:
-        page_hashes = self._blocks.page_hashes(opening.cache_scope, opening.tokens)
+        page_hashes = self._blocks.page_hashes(opening.cache_scope, opening.cache_tokens)
         keys = self._prompt_keys(tuple(page_hashes))
         count_resident = partial(self._blocks.count_resident, page_hashes)
         load = partial(self._load_blocks, opening.tenant, page_hashes)
@@ -106,7 +106,7 @@ class KvConnector(KvConnectorBase):
     async def _save_recent(self) -> None:
         while self._recent:
             opening = self._recent.popleft()
-            await self._save_prefix(opening.tenant, self._blocks.page_hashes(opening.cache_scope, opening.tokens))
+            await self._save_prefix(opening.tenant, self._blocks.page_hashes(opening.cache_scope, opening.cache_tokens))
 
     async def _save_prefix(self, tenant: str, page_hashes: Sequence[bytes]) -> None:
         """Write the blocks that a store lacks, as far as the memory tier or the engine has them."""

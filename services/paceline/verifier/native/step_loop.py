@@ -100,6 +100,7 @@ class StepLoop:
 
     def close(self) -> None:
         """Close the engine's thread without interrupting a running step."""
+        self._executor.close()
         self._thread.close()
 
     async def run(self) -> None:
@@ -116,7 +117,7 @@ class StepLoop:
                     send_results()
                 send_results = None
                 await self._wait_for_decodes(wait_s)
-            if self._running is None and (plan := self._verifier.plan(self._clock())) is not None:
+            if self._running is None and (plan := self._executor.plan(self._clock())) is not None:
                 self._running = _RunningStep(plan, self._executor.prepare(plan), self._thread, loop)
                 self._running.hand_over()
             self._plan_follow_up()

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
 from paceline.text.output_processor import Detokenizer
+from paceline.types.images import ImageSpan
 from paceline.types.messages import StepReport
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.follow_up import FollowUp
@@ -21,6 +23,13 @@ from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, VerifierLimit
 from paceline.verifier.verifier import StepOutput, Verifier
 
 SHARE_REVIEW_STEPS = 4
+
+
+class ImageWait(NamedTuple):
+    """A session that stays out of steps until ``end_image_wait``."""
+
+    session: VerifierSession
+    images: Sequence[ImageSpan]  # those that its cached prefix does not cover
 
 
 class NativeVerifier(Verifier):
@@ -53,6 +62,8 @@ class NativeVerifier(Verifier):
         self._follow_up: FollowUp | None = None
         self._num_steps = 0
         self._loading_kv: set[str] = set()
+        self._awaiting_images: set[str] = set()
+        self._new_image_waits: list[ImageWait] = []
 
     @property
     def num_used_kv_tokens(self) -> int:
@@ -67,7 +78,7 @@ class NativeVerifier(Verifier):
         return session.ledger.opening.tenant if session else None
 
     def scopes_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
-        return [(session.ledger.opening.cache_scope, tuple(session.ledger.tokens)) for session in self._table]
+        return [(session.ledger.opening.cache_scope, tuple(session.ledger.cache_tokens)) for session in self._table]
 
     def estimate_prefill_s(self, num_tokens: int) -> float:
         return num_tokens * self._pacer.prefill_token_s()
@@ -78,6 +89,16 @@ class NativeVerifier(Verifier):
 
     def end_kv_load(self, session_id: str) -> None:
         self._loading_kv.discard(session_id)
+
+    def take_image_waits(self) -> list[ImageWait]:
+        """Return the sessions that ``plan`` has held back since the last call."""
+        waits, self._new_image_waits = self._new_image_waits, []
+        return waits
+
+    def end_image_wait(self, session: VerifierSession, duration_s: float) -> None:
+        if session.is_open:
+            session.record_image_wait(duration_s)
+            self._awaiting_images.discard(session.session_id)
 
     def decode_wait_s(self, now: float) -> float:
         """Return how long the next step should wait for decodes in flight: 0 unless it would be prefill-only."""
@@ -157,7 +178,7 @@ class NativeVerifier(Verifier):
                     output.add(session, pending, num_rows)
                     continue
                 outcome = session.commit(pending, piece.samples - 1, samples, details, self.info.model_id)
-                self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)
+                self._kv.publish(session.session_id, session.ledger.cache_tokens, session.num_computed_tokens)
             except BaseException as error:  # noqa: BLE001  # any error fails only this session
                 output.add(session, pending, num_rows, self._fail_session(session, error))
                 continue
@@ -210,7 +231,8 @@ class NativeVerifier(Verifier):
         assert num_queued == len(self._queue), f"{num_queued=}; {state}"
 
     def _schedulable(self) -> list[str]:
-        return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
+        held = self._loading_kv | self._awaiting_images
+        return [session_id for session_id in self._queue.order() if session_id not in held]
 
     def _look_for_light_tenants(self, now: float) -> None:
         """Make the scheduler plan the next step if a tenant now qualifies for shorter steps (see ``step_share``).
@@ -244,10 +266,22 @@ class NativeVerifier(Verifier):
         """Try to admit a waiting session, and deduct its prefix cache hits from ``allocation``."""
         if not self._admission.admit(session, now):
             return False
+        if session.image_wait_s is None and self._hold_for_images(session):
+            allocation.num_uncomputed_tokens = allocation.num_draft_tokens = 0
+            return True
         self.feeds.set_computed(session.session_id, session.num_computed_tokens)
         allocation.num_uncomputed_tokens = session.num_uncomputed_tokens
         allocation.num_draft_tokens = self._admission.reserve_drafts(session, allocation.num_draft_tokens)
         return True
+
+    def _hold_for_images(self, session: VerifierSession) -> bool:
+        """Only admission tells which images the prefix cache covers. Encoding is slow, so the pages are given back."""
+        images = [image for image in session.ledger.opening.images if image.end > session.num_computed_tokens]
+        if images:
+            self._admission.withdraw(session)
+            self._awaiting_images.add(session.session_id)
+            self._new_image_waits.append(ImageWait(session, images))
+        return bool(images)
 
     def _on_round(self, session: VerifierSession) -> None:
         self._queue.push(session.router_id, session.session_id)
@@ -257,11 +291,13 @@ class NativeVerifier(Verifier):
 
     def _on_replace(self, session: VerifierSession) -> None:
         self._queue.remove(session.router_id, session.session_id)
+        self._awaiting_images.discard(session.session_id)
         self._admission.free(session, finished=False)
 
     def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
         self._queue.remove(session.router_id, session.session_id)
         self.end_kv_load(session.session_id)
+        self._awaiting_images.discard(session.session_id)
         self._admission.free(session, keep=not failed)
 
     def _continue_prefill(self, session: VerifierSession, num_tokens: int, result: SliceResult, now: float) -> None:

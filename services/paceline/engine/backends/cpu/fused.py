@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any, TypeVar
 
@@ -219,13 +219,19 @@ class FusedNorm(nn.Module):
 class FusedRotary(nn.Module):
     """The rotary tables of a stack. Each has fixed frequencies [rotary_dim / 2], and a factor for cosines and sines.
 
+    Args:
+        sections: how many frequencies follow each axis of Qwen3.5's positions. The axes take turns.
+
     Attributes:
         frequencies: those of all tables, one after another.
         dims: each table's rotary_dim.
     """
 
-    def __init__(self, frequencies: list[Tensor], scalings: list[float], kernels: Kernels) -> None:
+    def __init__(
+        self, frequencies: list[Tensor], scalings: list[float], kernels: Kernels, sections: Sequence[int] | None = None
+    ) -> None:
         super().__init__()
+        self._sections = sections
         self.frequencies = torch.cat(frequencies).detach().to(torch.float32)
         self.scalings = torch.tensor(scalings, dtype=torch.float64)
         self.dims = [2 * len(table) for table in frequencies]
@@ -234,8 +240,15 @@ class FusedRotary(nn.Module):
 
     def rotations(self, position_ids: Tensor) -> list[Rotation]:
         """Return each table's cosines and sines, [N, rotary_dim]."""
-        positions = position_ids.flatten(0, -2)[0]  # a multimodal model has several axes, which are equal for text
-        return [self._kernels.rotary(positions.contiguous(), *table) for table in self._tables]
+        axes = position_ids.flatten(0, -2).contiguous()
+        rotations = [self._kernels.rotary(axes[0], *table) for table in self._tables]
+        if self._sections is not None and len(axes) > 1:  # the axes differ only within images
+            [table] = self._tables
+            for axis in (1, 2):
+                own = slice(axis, 3 * self._sections[axis], 3)
+                for values, others in zip(rotations[0], self._kernels.rotary(axes[axis], *table), strict=True):
+                    values.view(len(values), 2, -1)[..., own] = others.view(len(others), 2, -1)[..., own]
+        return rotations
 
     def forward(self, _states: Tensor, position_ids: Tensor, layer_type: str = "") -> Rotation:
         """Return the cosines and the sines of all tables, flattened."""

@@ -26,7 +26,7 @@ from paceline.engine.backends.cpu.native import Kernels, ModelArguments
 from paceline.engine.backends.cpu.prediction_step import NativePredictionStep
 from paceline.engine.backends.interface import PredictionInput
 from paceline.engine.backends.unfused import kernel_check
-from paceline.engine.batch import Layout
+from paceline.engine.batch import ImageRows, Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import attention_function, use_attention
@@ -64,9 +64,11 @@ class NativeModel:
     def hold_threads(self, work: Callable[[], T]) -> T:
         return self._kernels.team.hold(work)
 
-    def hidden_states(self, tokens: Tensor, positions: Tensor) -> Tensor:
+    def hidden_states(self, tokens: Tensor, positions: Tensor, images: ImageRows | None = None) -> Tensor:
         rotation = self._rotary(self._embedding.weight, positions)
         embedded, decoder, layer_inputs = self._embedding(tokens), self._decoder, None
+        if images is not None:
+            embedded = images.replace_in(embedded)
         if _has_layer_inputs(decoder):
             layer_inputs = decoder.project_per_layer_inputs(embedded, decoder.get_per_layer_inputs(tokens))
         states: Tensor = self._norm(self._stack(embedded, layer_inputs, position_embeddings=rotation))
@@ -290,7 +292,8 @@ def _fused_rotary(model: Any, trace: probe.ModelTrace, kernels: Kernels) -> tupl
         return None
     if not all(isinstance(scaling, float | int) for scaling in scalings):
         return None
-    rotary, layer_tables = FusedRotary(frequencies, scalings, kernels), list(map(prefixes.index, layer_prefixes))
+    rotary = FusedRotary(frequencies, scalings, kernels, getattr(original, "mrope_section", None))
+    layer_tables = list(map(prefixes.index, layer_prefixes))
     tolerance = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
 
     def matches(index: int) -> bool:

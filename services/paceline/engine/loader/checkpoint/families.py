@@ -11,11 +11,15 @@ from paceline.types.errors import InvalidRequest
 
 _VISION = re.compile(r"(model\.)?(vision_tower|multi_modal_projector|visual)\.")
 _VISION_AND_AUDIO = re.compile(r"(model\.)?((vision|audio)_tower|embed_(vision|audio)|vision_embedder)\.")
-_MULTIMODAL = {  # their tensors that are left out
+_SMOLVLM_VISION = re.compile(r"model\.(vision_model|connector)\.")
+_MULTIMODAL = {  # their tensors that are not the language model's
+    **dict.fromkeys(("idefics3", "smolvlm"), _SMOLVLM_VISION),
     **dict.fromkeys(("gemma3", "mistral3", "qwen3_vl", "qwen3_5", "qwen3_5_moe"), _VISION),
     **dict.fromkeys(("gemma4", "gemma4_unified"), _VISION_AND_AUDIO),
 }
-_TEXT_PREFIX = re.compile(r"^(language_model\.model|model\.language_model)\.|^language_model\.(?=lm_head)")
+_TEXT_PREFIX = re.compile(
+    r"^(language_model\.model|model\.language_model|model\.text_model)\.|^language_model\.(?=lm_head)"
+)
 _MIXTRAL_NAMES = {".block_sparse_moe.": ".mlp.", ".w1.": ".gate_proj.", ".w3.": ".up_proj.", ".w2.": ".down_proj."}
 
 

@@ -10,7 +10,7 @@ KNOWN_MODEL_TYPES = frozenset({
     "deepseek_v2", "deepseek_v3", "gemma2", "gemma3", "gemma3_text", "gpt2", "granite", "lfm2", "llama", "ministral3",
     "mistral", "mistral3", "mixtral", "olmo2", "opt", "phi", "phi3", "qwen2", "qwen3", "qwen3_5", "qwen3_5_moe",
     "qwen3_5_moe_text", "qwen3_5_text", "qwen3_moe", "qwen3_next", "qwen3_vl", "smollm3",
-    "gemma4", "gemma4_text", "gemma4_unified", "gemma4_unified_text", "gpt_oss", "olmo3",
+    "gemma4", "gemma4_text", "gemma4_unified", "gemma4_unified_text", "gpt_oss", "olmo3", "idefics3", "smolvlm",
 })  # fmt: skip
 OWN_MODEL_TYPES = ("llama", "smollm3")  # ``models.llama`` defines them
 RECURRENT_LAYER_TYPES = frozenset({"conv", "linear_attention"})  # other families use these names for other layers

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from paceline.router.chat.media import media_text, newest_index, result_texts
+from paceline.router.chat.media import newest_index
 from paceline.router.http.anthropic.signatures import omitted_thinking
 from paceline.router.http.anthropic.tools import SUPPORTED_TYPES, TOOL_CHANGES, Located, add_tools
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
@@ -189,7 +189,9 @@ def _text_parts(content: object, field: str) -> list[str]:
 
 def _text(block: Mapping[str, Any], field: str) -> str:
     if block.get("type") != "text":
-        raise Unsupported(f"{field}.type", got=block.get("type"), hint="send only text, thinking and tool blocks")
+        raise Unsupported(
+            f"{field}.type", got=block.get("type"), hint="send only text, image, thinking and tool blocks"
+        )
     return parse_text(block.get("text"), f"{field}.text")
 
 
@@ -203,7 +205,7 @@ def _add_block(translation: Translation, role: str, block: Mapping[str, Any], fi
         return
     if role == "user" and kind == "tool_result":
         blocks = [inner for _, inner in _blocks(block.get("content") or "", f"{field}.content")]
-        parts = result_texts(blocks, f"{field}.content", translation.warnings)
+        parts = translation.media.result_texts(blocks, f"{field}.content")
         text = ("Error: " if block.get("is_error") else "") + "\n".join(parts)
         translation.add_message(field, role="tool", tool_call_id=block.get("tool_use_id"), content=text)
         return
@@ -216,6 +218,6 @@ def _add_block(translation: Translation, role: str, block: Mapping[str, Any], fi
         thinking = block.get("thinking") or omitted_thinking(block.get("signature"), f"{field}.signature")
         message.setdefault("thinking_blocks", []).append({**block, "thinking": thinking})
     elif medium_of(block):
-        message["content"].append(media_text(block, field, translation.warnings, is_newest=is_newest))
+        message["content"].append(translation.media.text(block, field, is_newest=is_newest))
     else:
         message["content"].append(_text(block, field))

@@ -25,7 +25,7 @@ _CSP = {
     "default-src": "'none'",
     "script-src": "'self'",
     "style-src": "'self'",
-    "img-src": "'self'",
+    "img-src": "'self' data:",  # the user's own images
     "connect-src": "'self'",
     "base-uri": "'none'",
     "form-action": "'none'",

@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from paceline.router.chat.custom_tools import arguments_of
-from paceline.router.chat.media import TEXT_PARTS, media_text, newest_index, result_texts
+from paceline.router.chat.media import TEXT_PARTS, Media, newest_index
 from paceline.router.http.responses.tools import ResponseTools
 from paceline.router.http.translation import Translation
-from paceline.router.request_warnings import Warnings
 from paceline.router.validation import check_count
 from paceline.text.media import medium_of
 from paceline.types.errors import InvalidRequest, Unsupported
@@ -53,7 +52,7 @@ def _add_item(
     last = translation.messages[-1] if translation.messages else {}
     assistant = last if last.get("role") == "assistant" else None
     if kind == "message":
-        content = _to_chat_content(item.get("content"), f"{field}.content", translation.warnings, is_newest=is_newest)
+        content = _to_chat_content(item.get("content"), f"{field}.content", translation.media, is_newest=is_newest)
         if item.get("role") == "assistant" and assistant is not None and assistant["content"] is None:
             assistant["content"] = content
         else:
@@ -76,7 +75,7 @@ def _add_item(
 def _add_output(translation: Translation, item: Mapping[str, Any], field: str, tools: ResponseTools) -> None:
     output, call_id = item.get("output"), item.get("call_id")
     if isinstance(output, list):
-        output = list(result_texts(output, f"{field}.output", translation.warnings))
+        output = list(translation.media.result_texts(output, f"{field}.output"))
     if call_id is None and item.get("name"):  # a tool reports unasked, so only its name shows what this is
         name = tools.flat_name(item, field)
         output = [f"{name} reported:", *(output if isinstance(output, list) else [output or ""])]
@@ -90,20 +89,20 @@ def _to_chat_call(item: Mapping[str, Any], field: str, tools: ResponseTools) -> 
     return {"id": item.get("call_id"), "function": {"name": tools.flat_name(item, field), "arguments": arguments}}
 
 
-def _to_chat_content(value: object, field: str, warnings: Warnings, *, is_newest: bool) -> object:
+def _to_chat_content(value: object, field: str, media: Media, *, is_newest: bool) -> object:
     if not isinstance(value, list):
         return value
     check_count(field, len(value))
-    return [_to_chat_part(part, f"{field}.{index}", warnings, is_newest=is_newest) for index, part in enumerate(value)]
+    return [_to_chat_part(part, f"{field}.{index}", media, is_newest=is_newest) for index, part in enumerate(value)]
 
 
-def _to_chat_part(part: object, field: str, warnings: Warnings, *, is_newest: bool) -> dict[str, Any]:
+def _to_chat_part(part: object, field: str, media: Media, *, is_newest: bool) -> dict[str, Any]:
     if not isinstance(part, dict):
         raise InvalidRequest(field, expected="a content part", got=part)
     if part.get("type") == "refusal":
         return part
     if medium_of(part):
-        return {"type": "text", "text": media_text(part, field, warnings, is_newest=is_newest)}
+        return {"type": "text", "text": media.text(part, field, is_newest=is_newest)}
     if part.get("type") not in TEXT_PARTS:
-        raise Unsupported(f"{field}.type", got=part.get("type"), hint="send only text content")
+        raise Unsupported(f"{field}.type", got=part.get("type"), hint="send only text and images")
     return {"type": "text", "text": part.get("text")}

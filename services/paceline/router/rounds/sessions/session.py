@@ -16,9 +16,10 @@ from paceline.speculation.head import HeadAcceptance
 from paceline.speculation.prediction import PredictionWatch
 from paceline.speculation.request_pricing import DrafterStats, RequestPricing
 from paceline.types.cache_salt import cache_scope
-from paceline.types.capabilities import required_options
+from paceline.types.capabilities import IMAGES, required_options
 from paceline.types.deadline import Deadline
 from paceline.types.facts import UNPAIRED, Pairing
+from paceline.types.images import ImageSpan, OmittedImage, PromptImage, with_image_digests
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, RoundStats, Trace, Verdict, round_trace
 from paceline.types.moving_average import Ema
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
@@ -74,6 +75,17 @@ class SessionSpec:
     special_stops: tuple[str, ...] = ()  # the special tokens that its stop strings depend on
     cache_salt: str = ""  # see ``digest_cache_salt``
     retry_number: int = 0  # earlier calls that may have opened this session, at epochs that the client never saw
+    images: tuple[PromptImage, ...] = ()  # in the order of the prompt
+    omitted_images: tuple[OmittedImage, ...] = ()
+
+    @property
+    def image_spans(self) -> tuple[ImageSpan, ...]:
+        return tuple([image.span for image in self.images])
+
+    @property
+    def cache_prompt(self) -> tuple[int, ...]:
+        """What identifies the prompt in a prefix cache."""
+        return tuple(with_image_digests(self.prompt, self.image_spans))
 
     @property
     def cache_scope(self) -> str:
@@ -99,11 +111,13 @@ class Session:
         self.is_auto = spec.speculation.mode is SpeculationMode.AUTO
         self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
         self.required_options = required_options(spec.sampling, spec.cache_salt, spec.special_stops)
+        if spec.images:
+            self.required_options[IMAGES] = len(spec.images)
         self.model = model  # from its current verifier, or from a candidate before placement
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.tokens = [*spec.prompt, *spec.committed]
         self._digest = PrefixDigest()
-        self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.prompt)
+        self.prefix_hashes = prefix_hashes(spec.cache_scope, spec.cache_prompt)
         self.stats = RoundStats()
         self.phase = Phase.OPENING
         self.started = False

@@ -13,7 +13,7 @@ from paceline.router.rounds.workers.membership import Membership
 from paceline.runtime.rpc.breaker import Breaker, BreakerState
 from paceline.speculation.cost import CostCurve
 from paceline.speculation.processors import may_draft_ahead
-from paceline.types.capabilities import NATIVE
+from paceline.types.capabilities import IMAGES, NATIVE
 from paceline.types.errors import NotFound, quoted
 from paceline.types.messages import HEAD, StepReport
 from paceline.types.requests import Model
@@ -274,6 +274,9 @@ class Workers:
         """Return whether any verifier of the model that supports the options is up and not draining."""
         return bool(self.serving(model_id, options=options))
 
+    def takes_images(self, model_id: str) -> bool:
+        return bool(self._known(model_id, [IMAGES]))
+
     def all_support(self, model_id: str, option: str) -> bool:
         """Return whether every verifier to which a session of the model could move supports the option."""
         return all(verifier.info.capabilities.supports([option]) for verifier in self.serving(model_id))
@@ -287,7 +290,7 @@ class Workers:
         return [
             verifier
             for verifier in self.verifiers.values()
-            if verifier.info.model_id == model_id and verifier.info.capabilities.supports(options)
+            if verifier.info.model_id == model_id and verifier.info.supports(options)
         ]
 
     # Models -----------------------------------------------------------------------------------------------------
@@ -353,6 +356,7 @@ class Workers:
             drafts=len({address for address, _ in compatible}),
             cost_curve=info.cost_curve,
             engines=tuple(sorted({capabilities.engine for capabilities in declared})),
+            takes_images=self.takes_images(name),
             identical_text=all(capabilities.identical_text for capabilities in declared),
             unsupported_options=tuple(
                 sorted(frozenset.intersection(*(capabilities.unsupported_options for capabilities in declared)))

@@ -20,7 +20,9 @@ from paceline.runtime.machine.heap import loading, release_free_memory
 from paceline.runtime.programs import command
 from paceline.runtime.programs.process import PARENT_POLL_S
 from paceline.types.errors import PacelineError, Unavailable, Unsupported
+from paceline.types.images import PLACEHOLDER_FILE
 from paceline.verifier.delegating.process.channel import Channel, Loading, Sockets
+from paceline.verifier.delegating.process.images import serve_images
 from paceline.verifier.delegating.process.server import EngineServer
 from paceline.verifier.model_files import read_overrides, read_projectors
 from paceline.vllm_adapter.engine import VllmEngine
@@ -59,6 +61,9 @@ def _serve(sockets: Sockets) -> int:
             channel.send(Loading(error=str(error)))
         return command.EXIT_USAGE
     release_free_memory()
+    if engine.images is not None:
+        tokenizer_files[PLACEHOLDER_FILE] = engine.images.placeholder.encode()
+        serve_images(engine.images, sockets.images)
     with closing(engine):
         EngineServer(engine, engine.block_cache, sockets).run(tokenizer_files)
     return 0

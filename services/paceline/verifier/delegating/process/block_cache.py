@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 import numpy as np
 
 from paceline.engine.kv_cache.block_cache import Block, BlockCache, BlockLayout, CachedPrefix
+from paceline.types.images import ImageSpan
 from paceline.verifier.delegating.process.channel import Channel, Sockets
 
 T = TypeVar("T")
@@ -29,6 +30,7 @@ class _Call(NamedTuple):
     start: int = 0  # the position of ``tokens``, which the engine may lack
     tokens: Sequence[int] = ()
     dropped: Sequence[int] = ()  # ids of prefixes that will not be used again
+    images: Sequence[ImageSpan] = ()
 
 
 class _Reply(NamedTuple):
@@ -58,9 +60,9 @@ class RemoteBlockCache:
     def staging(self) -> np.ndarray[Any, Any]:
         return np.asarray(np.memmap(self.layout.staging_path, np.uint8, "r+"))
 
-    def new_prefix(self, cache_scope: str, tokens: Sequence[int]) -> RemotePrefix:
+    def new_prefix(self, cache_scope: str, tokens: Sequence[int], images: Sequence[ImageSpan] = ()) -> RemotePrefix:
         prefix_id = next(self._prefix_ids)
-        prefix = RemotePrefix(self, prefix_id, cache_scope, tokens)
+        prefix = RemotePrefix(self, prefix_id, cache_scope, tokens, images)
         weakref.finalize(prefix, self._dropped.append, prefix_id)
         return prefix
 
@@ -84,7 +86,15 @@ class RemoteBlockCache:
 class RemotePrefix:
     """Like ``CachedPrefix``, but it waits for its copies. New tokens travel with the next call."""
 
-    def __init__(self, cache: RemoteBlockCache, prefix_id: int, cache_scope: str, tokens: Sequence[int]) -> None:
+    def __init__(
+        self,
+        cache: RemoteBlockCache,
+        prefix_id: int,
+        cache_scope: str,
+        tokens: Sequence[int],
+        images: Sequence[ImageSpan],
+    ) -> None:
+        self._images = images
         self._cache = cache
         self._prefix_id = prefix_id
         self._cache_scope = cache_scope
@@ -120,7 +130,8 @@ class RemotePrefix:
     def _call(self, method: Method, numbers: Sequence[int] = (), blocks: Sequence[Block] = ()) -> Sequence[int]:
         start = self._num_sent
         tokens = self._tokens[start:]
-        values = self._cache.call(_Call(method, numbers, blocks, self._prefix_id, self._cache_scope, start, tokens))
+        call = _Call(method, numbers, blocks, self._prefix_id, self._cache_scope, start, tokens, images=self._images)
+        values = self._cache.call(call)
         self._num_sent = start + len(tokens)
         return values
 
@@ -189,6 +200,6 @@ class BlockCacheServer:
                 if new_tokens := call.tokens[length - call.start :]:
                     prefix.extend(new_tokens)
             else:
-                prefix, length = self._cache.new_prefix(call.cache_scope, call.tokens), 0
+                prefix, length = self._cache.new_prefix(call.cache_scope, call.tokens, call.images), 0
             self._prefixes[call.prefix_id] = prefix, max(length, call.start + len(call.tokens))
             return prefix

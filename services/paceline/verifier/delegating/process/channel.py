@@ -25,6 +25,7 @@ class Sockets(NamedTuple):
     steps: socket.socket  # at first, the configuration and the progress of loading
     lookups: socket.socket  # in the KV cache
     copies: socket.socket  # of KV blocks
+    images: socket.socket
 
     @classmethod
     def pair(cls) -> tuple[Sockets, Sockets]:

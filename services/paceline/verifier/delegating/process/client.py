@@ -28,6 +28,7 @@ from paceline.verifier.delegating.process.channel import (
     decode,
     encode_frame,
 )
+from paceline.verifier.delegating.process.images import RemoteImages
 from paceline.vllm_adapter import environment
 
 MODULE = "paceline.verifier.delegating.process"
@@ -69,6 +70,7 @@ class RemoteEngine:
         self.info = description.info
         self.max_draft_tokens = description.max_draft_tokens
         self.block_cache = None if description.blocks is None else RemoteBlockCache(description.blocks, sockets)
+        self.images = RemoteImages(sockets.images)
         self._sockets = sockets
         self._reap = reap
 

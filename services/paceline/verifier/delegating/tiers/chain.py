@@ -11,6 +11,7 @@ from paceline.engine.kv_cache.prefix import hash_page, hash_pages, make_salt
 from paceline.engine.round_engine import NewRequest
 from paceline.prefix_cache.blocks import PIECE_BYTES, make_key
 from paceline.prefix_cache.tiers import ChainedKey
+from paceline.types.images import with_image_digests
 from paceline.types.messages import SessionOpen
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache
 
@@ -41,7 +42,8 @@ class Chain:
         self.tokens = source.tokens  # the session may append to them
         self.prompt_len = source.prompt_len
         self.end = 0  # of the blocks that have keys
-        self.prefix = cache.new_prefix(source.cache_scope, ())
+        self.prefix = cache.new_prefix(source.cache_scope, (), source.images)
+        self._images = source.images
         self._layout = cache.layout
         self._unit = math.gcd(*(group.block_tokens for group in cache.layout.groups))
         self._hashes = [make_salt(numerics_class, source.cache_scope, page=self._unit)]  # at each multiple of the unit
@@ -59,7 +61,7 @@ class Chain:
     def update(self) -> None:
         """Hash the blocks that have filled since the last call."""
         start, self.end = self.end, self.cacheable_end
-        self._hashes += hash_pages(self._hashes[-1], self.tokens[start : self.end], page=self._unit)
+        self._hashes += hash_pages(self._hashes[-1], self._cache_tokens(start, self.end), page=self._unit)
         parent = self._full[-1].keys[-1].key if self._full else None
         self._full += self._keyed(self._layout.full_blocks(start, self.end), parent)
         self.prefix.extend(self.tokens[self._num_sent :])
@@ -80,8 +82,12 @@ class Chain:
     def key(self, block: Block, piece: int = 0) -> bytes:
         block_hash = self.hash_at(block.end)
         if lookahead := self._layout.lookahead:
-            block_hash = hash_page(block_hash, self.tokens[block.end : block.end + lookahead])
+            block_hash = hash_page(block_hash, self._cache_tokens(block.end, block.end + lookahead))
         return make_key(block_hash, self._layout.digest, f"{block.group} {piece}" if block.group or piece else "")
+
+    def _cache_tokens(self, start: int, end: int) -> Sequence[int]:
+        within = [image._replace(start=image.start - start) for image in self._images if start <= image.start < end]
+        return with_image_digests(self.tokens[start:end], within)
 
     def _parent(self, block: Block) -> bytes | None:
         count = len(self._full) * self.align(block.end) // self.end

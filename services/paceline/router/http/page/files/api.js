@@ -26,7 +26,7 @@ export const apiKey = {
  *   id: string,
  *   paceline: {
  *     context_length: number, drafters: string[], verifiers: number, drafts: number, identical_text: boolean,
- *     base_model?: boolean,
+ *     base_model?: boolean, takes_images?: boolean,
  *   },
  * }} Model
  * @typedef {{

@@ -3,6 +3,7 @@
 import { ApiError, apiKey, fetchStatus } from "./api.js";
 import { showCluster, showClusterMessage } from "./cluster.js";
 import { byId, el, setText } from "./dom.js";
+import { contentOf, enableImages, hasImages, setImages, takeImages } from "./images.js";
 import { enableTokenCard } from "./text.js";
 import { runTurn } from "./turn.js";
 
@@ -27,7 +28,7 @@ const statsPanel = byId("stats", HTMLElement);
 const toggleStats = byId("toggle-stats", HTMLButtonElement);
 const welcome = byId("welcome", HTMLElement);
 
-/** @type {{role: string, content: string}[]} */
+/** @type {{role: string, content: string | object[]}[]} */
 let messages = [];
 /** @type {AbortController | null} aborts the running request */
 let activeRequest = null;
@@ -41,7 +42,8 @@ let jaegerUrl = "";
 async function sendPrompt(text) {
   const controller = new AbortController();
   activeRequest = controller;
-  const turns = [...messages, { role: "user", content: text }];
+  const images = isBaseModel() ? [] : takeImages();
+  const turns = [...messages, { role: "user", content: contentOf(text, images) }];
   welcome.hidden = true;
   prompt.value = "";
   setText(send, "Stop");
@@ -51,6 +53,7 @@ async function sendPrompt(text) {
   const turnOptions = {
     compare: compare.checked,
     identicalText: claimsIdenticalText(),
+    images,
     jaegerUrl,
     signal: controller.signal,
     /** @param {import("./rounds.js").SpeculationStats} stats */
@@ -70,6 +73,7 @@ async function sendPrompt(text) {
   } catch (error) {
     setText(byId("announcement", HTMLElement), error instanceof ApiError ? error.message : "The request failed.");
     prompt.value ||= text;
+    if (!hasImages()) setImages(images);
     if (error instanceof ApiError && error.status === 401) askForKey(error.message);
   } finally {
     if (activeRequest === controller) {
@@ -94,7 +98,7 @@ function requestOptions() {
 
 composer.addEventListener("submit", (event) => {
   event.preventDefault();
-  if (!activeRequest && prompt.value.trim()) sendPrompt(prompt.value.trim());
+  if (!activeRequest && (prompt.value.trim() || hasImages())) sendPrompt(prompt.value.trim());
 });
 
 send.addEventListener("click", (event) => {
@@ -215,6 +219,7 @@ function showModel() {
   byId("claim-rounding", HTMLElement).hidden = claimsIdenticalText();
   byId("examples", HTMLElement).hidden = isBaseModel();
   byId("base-model", HTMLElement).hidden = !isBaseModel();
+  byId("attach", HTMLElement).hidden = !model?.paceline.takes_images;
   prompt.placeholder = isBaseModel() ? "Begin a text" : "Ask something";
   // A base model rarely stops by itself. This leaves a value that the user has entered alone.
   byId("max-tokens", HTMLInputElement).defaultValue = isBaseModel() ? "256" : "4096";
@@ -263,5 +268,6 @@ keyForm.addEventListener("submit", (event) => {
 changeKey.addEventListener("click", () => askForKey(""));
 
 enableTokenCard(conversation);
+enableImages();
 changeKey.hidden = !apiKey.get();
 pollStatus();

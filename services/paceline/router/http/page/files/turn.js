@@ -2,6 +2,7 @@
 
 import { ApiError, streamChat } from "./api.js";
 import { el, setText } from "./dom.js";
+import { thumbnail } from "./images.js";
 import { SpeculationStats } from "./rounds.js";
 import { ResponseText } from "./text.js";
 
@@ -65,19 +66,21 @@ class Run {
  * @param {string} prompt
  * @param {{messages: object[], speculation: object}} request
  * @param {{
- *   compare: boolean, identicalText: boolean, jaegerUrl: string, signal: AbortSignal,
+ *   compare: boolean, identicalText: boolean, images: string[], jaegerUrl: string, signal: AbortSignal,
  *   onUpdate: (stats: SpeculationStats) => void,
  * }} options
  * @returns {Promise<string>} the response text, which is partial if the user stopped it
  */
-export async function runTurn(conversation, prompt, request, { compare, identicalText, jaegerUrl, signal, onUpdate }) {
+export async function runTurn(conversation, prompt, request, options) {
+  const { compare, identicalText, images, jaegerUrl, signal, onUpdate } = options;
   const [seed] = crypto.getRandomValues(new Uint32Array(1));
   const titles = compare ? ["With speculation", "Without speculation"] : [""];
   const runs = titles.map((title) => new Run(title, jaegerUrl));
   const [first, second] = runs;
   const outcome = el("p", { class: "outcome" });
   const responses = el("div", { class: "responses" }, ...runs.map((run) => run.element));
-  conversation.append(el("article", {}, el("p", { class: "prompt" }, prompt), responses, outcome));
+  const question = el("p", { class: "prompt" }, ...images.map(thumbnail), prompt);
+  conversation.append(el("article", {}, question, responses, outcome));
   try {
     await first.stream({ ...request, seed }, signal, onUpdate);
     if (second) {

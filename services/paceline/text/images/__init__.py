@@ -1,0 +1,1 @@
+"""Images in a router: their files, and their place in a chat's prompt."""

@@ -1,0 +1,64 @@
+"""Decodes an image's file to what a viewer would show. It runs in a ``TextPool`` process, since decoders can crash."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import io
+import math
+import warnings
+from contextlib import suppress
+
+from PIL import Image, ImageOps, UnidentifiedImageError
+
+from paceline.text.images.headers import require_few_pixels
+from paceline.types.errors import InvalidRequest, reason_of
+from paceline.types.images import Pixels
+
+FORMATS = ("PNG", "JPEG", "WEBP", "GIF")  # recognised by their content, because clients often mislabel them
+_UPRIGHT_SWAPS_SIDES = frozenset({5, 6, 7, 8})  # EXIF orientations
+_ORIENTATION = 0x0112
+_RESEND = "send a whole PNG, JPEG, WebP or GIF file"
+
+
+def decode_image(data: bytes, max_pixels: int, *, is_base64: bool) -> tuple[Pixels, tuple[int, int]]:
+    """Return its first frame within ``max_pixels``, and its upright size before that. Raises InvalidRequest."""
+    try:
+        content = base64.b64decode(data + b"==", altchars=b"-_") if is_base64 else data
+    except binascii.Error as error:
+        raise InvalidRequest("image", problem="Could not process image: it is not base64", hint=_RESEND) from error
+    try:
+        with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=FORMATS) as image:
+            require_few_pixels(*image.size)
+            return _render(image, max_pixels)
+    except InvalidRequest:
+        raise
+    except Exception as error:  # a corrupt file can raise anything
+        cause = "its format is not recognised" if isinstance(error, UnidentifiedImageError) else reason_of(error)
+        # Some clients recognise Anthropic's "Could not process image", and then drop the image from their history.
+        raise InvalidRequest("image", problem=f"Could not process image: {cause}", hint=_RESEND) from error
+
+
+def _render(image: Image.Image, max_pixels: int) -> tuple[Pixels, tuple[int, int]]:
+    width, height = image.size
+    scale = min(1.0, math.sqrt(max_pixels / (width * height)))
+    short_side = max(1, int(scale * min(width, height)))
+    long_side = min(max(1, int(scale * max(width, height))), max_pixels // short_side)
+    size = (long_side, short_side) if width >= height else (short_side, long_side)
+    image.draft(None, size)  # a JPEG then decodes at a fraction of its size
+    image.load()
+    rgb = _as_rgb(image).resize(size, Image.Resampling.LANCZOS)
+    with suppress(Exception):  # viewers ignore damaged metadata
+        orientation = rgb.getexif()[_ORIENTATION] = image.getexif()[_ORIENTATION]
+        rgb = ImageOps.exif_transpose(rgb)
+        if orientation in _UPRIGHT_SWAPS_SIDES:
+            width, height = height, width
+    return Pixels(*rgb.size, rgb.tobytes()), (width, height)
+
+
+def _as_rgb(image: Image.Image) -> Image.Image:
+    if image.mode.startswith("I"):  # 16 bits of grey, which converting would clip to white
+        return image.convert("I").point(lambda value: value / 256).convert("L").convert("RGB")
+    if not image.has_transparency_data:
+        return image.convert("RGB")
+    return Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA")).convert("RGB")
