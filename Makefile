@@ -304,6 +304,7 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
 	  vllm==$* $(VLLM_PINS_$*) -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
+	: > "$$($(@D)/bin/python $(SITE_PACKAGES))/torchvision/_meta_registrations.py"
 	$(BIN)/python $(SITE_PACKAGES) > "$$($(@D)/bin/python $(SITE_PACKAGES))/beside.pth"
 	touch $@
 

@@ -17,6 +17,8 @@ from paceline.runtime.threads.compute import limit_openmp_spinning
 
 from tests import cpu_time, scheduling, signals, suites
 
+pytest.register_assert_rewrite("tests.congruence.image_cases")
+
 signals.restore_for_children()
 limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy's threads spin after every import

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import io
+import struct
+import zlib
 from typing import Any
 
 from PIL import Image, ImageDraw, ImageFont
@@ -31,3 +33,10 @@ def data_url(image: Image.Image | bytes) -> str:
 def image_part(image: Image.Image | bytes) -> dict[str, Any]:
     """Return a content part of chat completions."""
     return {"type": "image_url", "image_url": {"url": data_url(image)}}
+
+
+def huge_png(width: int, height: int) -> bytes:
+    """Return a small file that declares this size."""
+    file = file_of(Image.new("L", (1, 1)))
+    header = file[12:16] + struct.pack(">II", width, height) + file[24:29]
+    return file[:12] + header + struct.pack(">I", zlib.crc32(header)) + file[33:]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
@@ -44,7 +44,7 @@ async def small_cluster(
 ) -> AsyncIterator[tuple[httpx.AsyncClient, AsyncClient]]:
     """Yield an HTTP client and an SDK client. ``connect`` opens the verifier's channel to the draft worker."""
     async with AsyncExitStack() as stack:
-        verifier_address = await stack.enter_async_context(_verifier(_verifier_config(target), connect))
+        verifier_address = await stack.enter_async_context(served_verifier(_verifier_config(target), connect))
         draft_address = await stack.enter_async_context(_draft_worker(_draft_config(draft)))
         config = RouterConfig(
             verifiers=(verifier_address,),
@@ -93,9 +93,12 @@ def _draft_config(draft: str | EngineConfig | DraftConfig) -> DraftConfig:
 
 
 @asynccontextmanager
-async def _verifier(config: VerifierConfig, connect: Connect) -> AsyncIterator[str]:
+async def served_verifier(
+    config: VerifierConfig, connect: Connect = trust.OPEN.channel, cost_curve: Sequence[tuple[int, float]] = ()
+) -> AsyncIterator[str]:
+    """Yield the address of a verifier in this process. ``cost_curve`` replaces the one that it measures."""
     loaded = await asyncio.to_thread(verifying.load, config, lambda _: None)
-    verifier = verifying.build_verifier(config, loaded, "verifier-1")
+    verifier = verifying.build_verifier(config, loaded, "verifier-1", cost_curve)
     description = verifying.describe(verifier, loaded)
     service = verifier_service.VerifierService(
         verifier,

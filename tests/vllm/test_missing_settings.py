@@ -1,7 +1,4 @@
-"""A Qwen3.5 model that comes from a GGUF file keeps its head's layer and the precision of its states.
-
-vLLM's Qwen3.5 cannot be imported without torchvision, so this ends at the configurations that vLLM derives.
-"""
+"""A Qwen3.5 model that comes from a GGUF file keeps its head's layer and the precision of its states."""
 
 import transformers
 from paceline.vllm_adapter import arguments

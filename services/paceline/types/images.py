@@ -31,7 +31,7 @@ class SourceImage:
     data: bytes | memoryview  # empty if the client only referred to it
     is_base64: bool
     data_digest: str
-    is_required: bool  # it is in the newest message, so it is refused instead of being replaced with a note
+    refused_as: str  # in the newest message, which is refused rather than given a note: the field that is named then
 
     @property
     def marker(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -136,7 +137,9 @@ def _check_projector_target(folder: str, projector: Projector, info: EngineInfo,
         raise InvalidRequest("projectors", expected=expected, got=got)
 
 
-def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: str) -> Verifier:
+def build_verifier(
+    config: VerifierConfig, loaded: LoadedTarget, incarnation: str, cost_curve: Sequence[tuple[int, float]] = ()
+) -> Verifier:
     """Build the verifier for a loaded engine. Raise InvalidRequest if the model's tokenizer is invalid."""
     codec = text.TextCodec(loaded.tokenizer_files)
     limits = VerifierLimits(
@@ -155,7 +158,7 @@ def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: st
             limits=limits,
             incarnation=incarnation,
             detokenizer=codec.detokenizer,
-            cost_curve=loaded.engine.cost_curve(),
+            cost_curve=cost_curve or loaded.engine.cost_curve(),
         )
     engine = loaded.engine
     return NativeVerifier(
@@ -164,7 +167,7 @@ def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: st
         limits=limits,
         incarnation=incarnation,
         detokenizer=codec.detokenizer,
-        cost_curve=engine.cost_curve(),
+        cost_curve=cost_curve or engine.cost_curve(),
     )
 
 

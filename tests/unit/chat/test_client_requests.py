@@ -67,7 +67,7 @@ def test_names_and_bookkeeping_are_accepted():
 
 
 @pytest.mark.parametrize(
-    "fields", [{"audio": {"id": "a"}}, {"function_call": {"name": "f"}}, {"prefix": True}, {"images": ["x"]}]
+    "fields", [{"audio": {"id": "a"}}, {"function_call": {"name": "f"}}, {"prefix": True}, {"videos": ["x"]}]
 )
 def test_message_fields_that_would_change_the_answer_are_refused(fields):
     with pytest.raises(Unsupported) as caught:

@@ -86,7 +86,7 @@ async def test_media_in_other_fields_and_the_text_of_a_document():
         with_images = FOLLOW_UP | {"images": ["QUJD"]}
         spoken = {"role": "assistant", "content": None, "audio": {"id": "a"}}
         warnings = warnings_of((await send(served, CHAT, with_images, spoken, FOLLOW_UP)).json())
-        assert [param for _, param in warnings] == ["messages.0.images", "messages.1.audio"]
+        assert sorted(param for _, param in warnings) == ["messages.0.images", "messages.1.audio"]
         assert "Say hi.\n[The image was left out" in script.prompts[-1]
         assert (await send(served, CHAT, with_images)).json()["error"]["param"] == "messages.0.images"
         document = {"type": "document", "source": {"type": "text", "data": "High tide is at noon."}}

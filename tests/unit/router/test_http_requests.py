@@ -195,7 +195,7 @@ def test_error_names_a_missing_prompt() -> None:
         ({"role": "user", "content": "x", "name": 5}, "messages.0.name"),
         ({"role": "user", "content": "x", "bogus": 1}, "messages.0.bogus"),
         ({"role": "user", "content": [5]}, "messages.0.content.0"),
-        ({"role": "user", "content": [{"type": "image_url"}]}, "messages.0.content.0.type"),
+        ({"role": "user", "content": [{"type": "video_url"}]}, "messages.0.content.0.type"),
         ({"role": "user", "content": [{"type": "text"}]}, "messages.0.content.0"),
         ({"role": "user", "content": [{"type": "text", "text": 5}]}, "messages.0.content.0.text"),
         ({"role": "user", "content": "x", "tool_calls": [{}]}, "messages.0.tool_calls"),

@@ -139,7 +139,7 @@ def test_chat_tool_calls_become_output_items() -> None:
         ({"input": "x", "instructions": "\ud800"}, "instructions"),
         ({"input": ["x"]}, "input.0"),
         ({"input": [{"role": "wizard", "content": "x"}], "instructions": "x"}, "input.0.role"),
-        ({"input": [{"role": "user", "content": [{"type": "input_image"}]}]}, "input.0.content.0.type"),
+        ({"input": [{"role": "user", "content": [{"type": "input_file"}]}]}, "input.0.content.0.type"),
         ({"input": [{"type": "item_reference", "id": "x"}]}, "input.0.type"),
         ({"input": "x", "bogus": 1}, "bogus"),
         ({"input": "x", "max_output_tokens": "5"}, "max_output_tokens"),

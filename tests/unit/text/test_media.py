@@ -1,11 +1,11 @@
-"""Removing media from a request's tool results leaves everything that the model reads."""
+"""Separating the media from a request leaves its text, and loses nothing."""
 
 from __future__ import annotations
 
 import json
 
 import pytest
-from paceline.text.media import without_media
+from paceline.text.media import restore_media, separate_media
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest
 
@@ -23,6 +23,7 @@ def bodies(data):
     return [
         {"messages": [{"role": "tool", "content": [text, {"type": "image_url", "image_url": {"url": data}}]}]},
         {"messages": [{"content": [call, {"type": "tool_result", "content": [image, document, nested, resource]}]}]},
+        {"messages": [{"role": "user", "content": "kept", "images": [data, data], "audio": {"data": data}}]},
         {"input": [{"type": "function_call_output", "output": [{"type": "input_file", "file_data": data}]}]},
         {"input": [{"type": "computer_call_output", "output": {"type": "computer_screenshot", "image_url": data}}]},
     ]
@@ -30,7 +31,11 @@ def bodies(data):
 
 @pytest.mark.parametrize(("body", "expected"), list(zip(bodies(DATA), bodies(""), strict=True)))
 def test_only_encoded_data_is_removed(body, expected):
-    assert json.loads(without_media(json.dumps(body).encode(), MAX_BYTES)) == expected
+    reduced, *media = separate_media(json.dumps(body).encode(), MAX_BYTES)
+    parsed = json.loads(reduced)
+    assert parsed == expected
+    restore_media(parsed, media)
+    assert json.dumps(parsed, default=bytes.decode) == json.dumps(body)
 
 
 @pytest.mark.parametrize(
@@ -43,16 +48,17 @@ def test_only_encoded_data_is_removed(body, expected):
     ],
 )
 def test_a_body_that_is_large_for_another_reason_is_refused(body):
-    assert without_media(json.dumps(body).encode(), MAX_BYTES) is None
+    assert separate_media(json.dumps(body).encode(), MAX_BYTES) == []
 
 
 async def test_the_pool_removes_media_in_its_process():
     pool = TextPool()
     try:
         content = bytearray(json.dumps(bodies(DATA)[0]).encode())
-        assert json.loads(await pool.without_media(content, MAX_BYTES)) == bodies("")[0]
-        assert await pool.without_media(content, 10) is None
+        reduced, *media = map(bytes, await pool.separate_media(content, MAX_BYTES))
+        assert (json.loads(reduced), media[0]) == (bodies("")[0], DATA.encode())
+        assert await pool.separate_media(content, 10) == []
         with pytest.raises(InvalidRequest, match="valid JSON"):
-            await pool.without_media(content[:-1], MAX_BYTES)
+            await pool.separate_media(content[:-1], MAX_BYTES)
     finally:
         pool.close()

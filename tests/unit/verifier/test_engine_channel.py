@@ -18,6 +18,7 @@ from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.draft_buffer import rows_by_lease
 from paceline.types import wire
 from paceline.types.draft_tree import Trees
+from paceline.types.images import ImageSpan
 from paceline.types.messages import Proposer, TokenLogprobs
 from paceline.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.verifier.delegating.process.channel import Channel, decode, encode_frame
@@ -49,7 +50,9 @@ def test_an_update_keeps_every_option_and_a_tree_from_the_wire():
     batch = wire.to_verify_batch("r1", [Trees.of([tree(opening(), paths((1, 2), (1, 3)))])])
     [trees] = wire.read_trees(batch, pytest.fail)
     [rows] = rows_by_lease(trees).values()
-    request = NewRequest(7, [1, 2], 1, EVERY_OPTION, 2, "tenant", "scope", 4, has_fixed_k=True)
+    request = NewRequest(
+        7, [1, 2], 1, EVERY_OPTION, 2, "tenant", "scope", 4, has_fixed_k=True, images=[ImageSpan(b"d", 0, 1)]
+    )
     update = BatchUpdate([5], [request], [Grant(7, 9, 3, 2, (4, 2**32 - 1), [0.1, 1.0])], [(7, rows)])
     assert relayed(update) == update
 

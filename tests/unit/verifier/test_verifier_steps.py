@@ -50,6 +50,9 @@ class Script:
     def follow_up(self):
         return None
 
+    def close(self):
+        pass
+
     def prepare(self, plan):
         return lambda: self.step(plan)
 

@@ -48,25 +48,25 @@ class Media:
     def text(self, part: Mapping[str, Any], field: str, *, is_newest: bool) -> str:
         """Return the text that stands for a part with a medium. Raises Unsupported in the newest message."""
         if _is_image(part):
-            return self.image(part, field, is_required=is_newest)
+            return self.image(part, field, refused_as=f"{field}.type" if is_newest else "")
         if is_newest:
             raise media_refusal(f"{field}.type", str(medium_of(part)))
         return self._part_text(part, field)
 
-    def image(self, value: object, field: str, *, is_required: bool) -> str:
+    def image(self, value: object, field: str, *, refused_as: str = "") -> str:
         """Return the marker of an image that a part, a data URL or plain base64 holds."""
         data = _encoded_data(value)
         if data_url := _DATA_URL.match(data):
             data = data[data_url.end() :]
         elif _OTHER_URL.match(data):
             data = data[:0]
-        return self.add(data, field, is_base64=True, is_required=is_required)
+        return self.add(data, field, is_base64=True, refused_as=refused_as)
 
-    def add(self, data: bytes | memoryview, field: str, *, is_base64: bool, is_required: bool) -> str:
+    def add(self, data: bytes | memoryview, field: str, *, is_base64: bool, refused_as: str) -> str:
         """Return the marker of an image's file."""
         check_count("images", len(self.images) + 1, MAX_SOURCE_IMAGES)
         digest = hashlib.sha256(data).hexdigest()
-        self.images.append(SourceImage(len(self.images), field, data, is_base64, digest, is_required))
+        self.images.append(SourceImage(len(self.images), field, data, is_base64, digest, refused_as))
         return self.images[-1].marker
 
     def note(self, medium: str, field: str) -> str:
@@ -87,7 +87,7 @@ class Media:
         if kind == "tool_reference":
             return f"The tool {parse_text(part.get('tool_name'), f'{field}.tool_name')} is available."
         if _is_image(part):
-            return self.image(part, field, is_required=False)
+            return self.image(part, field)
         if text := self._embedded_text(part, field):
             headings = [part[key] for key in ("title", "source", "context") if isinstance(part.get(key), str)]
             return parse_text("\n".join([*headings, text]), field)

@@ -104,8 +104,7 @@ def _without_media(message: Mapping[str, Any], path: str, media: Media, *, is_ne
         field, value = f"{path}.{name}", message[name]
         parts = list(content if isinstance(content, list) else filter(None, [content]))
         if MEDIA_FIELDS[name] == "image" and isinstance(value, list):  # Ollama's form
-            markers = [media.image(item, f"{field}.{index}", is_required=is_newest) for index, item in enumerate(value)]
-            content = [*markers, *parts]
+            content = [*parts, *(media.image(item, field, refused_as=field if is_newest else "") for item in value)]
         elif is_newest:
             raise media_refusal(field, MEDIA_FIELDS[name])
         else:

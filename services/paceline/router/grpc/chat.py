@@ -68,7 +68,9 @@ def _with_markers(
     for number, image in enumerate(turn.images):
         if not offset <= image.offset <= len(content):
             raise InvalidRequest(f"{field}.{number}.offset", expected=f"{offset} to {len(content)}", got=image.offset)
-        marker = media.add(files[image.index], f"{field}.{number}", is_base64=False, is_required=is_required)
+        marker = media.add(
+            files[image.index], f"{field}.{number}", is_base64=False, refused_as=field if is_required else ""
+        )
         pieces += content[offset : image.offset], marker
         offset = image.offset
     return "".join(pieces) + content[offset:]

@@ -109,7 +109,7 @@ def from_generate(
     media = Media()
     if resume is not None:
         for index, file in enumerate(message.images):
-            media.add(file, f"images.{index}", is_base64=False, is_required=True)
+            media.add(file, f"images.{index}", is_base64=False, refused_as="images")
     elif message.images and kind != "chat":
         raise InvalidRequest("images", problem=f"they apply only to a chat, not to {kind}", hint="send a chat")
     request = Request(

@@ -60,7 +60,7 @@ class Translation:
         )
 
     def _client_field(self, field: str) -> str:
-        if any(image.field == field for image in self.media.images):
+        if any(field in (image.field, image.refused_as) for image in self.media.images):
             return field
         head, _, rest = field.partition(".")
         index, _, inner = rest.partition(".")

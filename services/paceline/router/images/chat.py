@@ -74,7 +74,7 @@ async def prepare_images(
         try:
             prepared[image] = await uploads.prepare(image, model, cache_scope(request.tenant, request.cache_salt))
         except InvalidRequest as error:
-            if image.is_required:
+            if image.refused_as:
                 raise error.renamed(image.field) from None
             notes[image] = _UNREADABLE
             causes[image] = f"{_UNREADABLE} ({error.reason})"

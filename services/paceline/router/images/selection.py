@@ -19,10 +19,10 @@ def select_notes(
 
     A fallback refuses none, because the client did not choose it.
     """
-    required = [] if is_fallback else [image for image in images if image.is_required]
+    required = [] if is_fallback else [image for image in images if image.refused_as]
     if model.images is None:
         if required:
-            raise media_refusal(required[0].field, "image", model.text_only_reason)
+            raise media_refusal(required[0].refused_as, "image", model.text_only_reason)
         return dict.fromkeys(images, model.text_only_reason)
     if len(required) > max_images:
         raise InvalidRequest(
