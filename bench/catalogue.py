@@ -49,7 +49,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "native_peers": Run("bench.native_peers", "Speed beside llama.cpp, ik_llama.cpp and OpenVINO", "bench-peers"),
         "gemma": Run("bench.native_peers.gemma", "Plain decoding of the real Gemma 3 270M beside llama.cpp"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
-        "images": Run("bench.serving.images", "Questions about images with SmolVLM, beside transformers"),
+        "vision": Run("bench.serving.vision", "Questions about images with SmolVLM, beside transformers"),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
