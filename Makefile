@@ -165,7 +165,7 @@ unit: install ## Run the tests that need neither Ray nor the demo model; some st
 e2e: demo-model ## Run the end-to-end tests, with real clusters, Redis servers and a browser
 	$(BIN)/python -m pytest -m 'e2e or chaos'
 
-real-models: bench-extra .tools/ollama ## Compare Gemma 3 270M, OLMo 2 1B and Ollama's conversions with llama.cpp and transformers (needs cmake)
+real-models: bench-extra anthropic-client .tools/ollama ## Compare Gemma 3 270M, OLMo 2 1B, SmolVLM and Ollama's conversions with llama.cpp and transformers (needs cmake)
 	$(BIN)/python -m pytest --real-models tests/real_models
 
 sim: install ## Simulate 2,000 clusters with random faults

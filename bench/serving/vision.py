@@ -61,9 +61,10 @@ class Reference:
     """transformers' model, which is also the streamer that notes when its tokens appear."""
 
     def __init__(self) -> None:
+        transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
         folder = resolver.resolve(MODEL).folder
         auto: Any = transformers.AutoModelForImageTextToText
-        self._model = auto.from_pretrained(folder, dtype=torch.bfloat16)
+        self.model = auto.from_pretrained(folder, dtype=torch.bfloat16)
         self.processor = transformers.AutoProcessor.from_pretrained(folder)  # type: ignore[no-untyped-call]
         self.processor.image_processor = Idefics3ImageProcessorPil.from_pretrained(folder)
         self._times: list[float] = []
@@ -74,7 +75,7 @@ class Reference:
         chat = [{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": DESCRIBE}]}]
         text = self.processor.apply_chat_template(chat, add_generation_prompt=True)
         inputs = self.processor(text=text, images=[image], return_tensors="pt")
-        self._model.generate(
+        self.model.generate(
             **inputs, do_sample=False, min_new_tokens=NUM_TOKENS, max_new_tokens=NUM_TOKENS, streamer=self
         )
         return Timed([at - started for at in self._times[1:]], num_tokens=NUM_TOKENS)  # the first is the prompt

@@ -11,6 +11,9 @@ import pytest_asyncio
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import CacheConfig, ImagesConfig, TargetEngineConfig, VerifierConfig
+from paceline.telemetry import names
+from paceline.telemetry.provider import setup
+from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.v1 import generation_pb2 as pb
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 from paceline_client import InvalidRequestError, Message, Speculation
@@ -25,7 +28,8 @@ from tests.scripted_model import frontend
 from tests.unit.chat.kit import warnings_of
 from tests.unit.provenance.kit import ended
 from tests.unit.router.routes import kit as routes
-from tests.waiting import PATIENT_ROUTER, until
+from tests.unit.telemetry.telemetry_collector import collecting
+from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -221,6 +225,19 @@ async def test_budgets_the_audit_log_and_a_fallback_to_a_text_model(qwen, tmp_pa
             await until(lambda: routes.models_up(served) == {"small"})
             body = (await post("a")).json()
             assert (body["model"], warnings_of(body)) == ("small", [("omitted_content", "messages.0.content.0")])
+
+
+async def test_a_trace_describes_an_image_and_has_no_pixels(qwen):
+    async with collecting() as collector, served_verifier(target(qwen)) as address:
+        tracing = setup(collector.config(), "router", "i")
+        settings = {**PATIENT_ROUTER, "verifiers": [address], "content": "text"}
+        async with frontend(settings, spans=OtelRouterSpans(tracing)) as served:
+            await until(lambda: routes.models_up(served) == {"big"})
+            await ask(served.http, [user(noise(1), "What?")])
+        await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
+    [[image]] = [json.loads(one.attributes[names.IMAGES]) for one in collector.spans if names.IMAGES in one.attributes]
+    assert (image["width"], image["height"], image["tokens"], len(image["digest"])) == (96, 64, 26, 64)
+    assert data_url(noise(1))[100:140] not in repr(collector.spans)
 
 
 async def accepted_length(client, chat, drafter):

@@ -58,7 +58,7 @@ class TinyVision:
         parts = [part for message in messages for part in message["content"]]
         images = [part for part in parts if isinstance(part, Image.Image)]
         tokenizer = transformers.AutoTokenizer.from_pretrained(self.folder)
-        text = tokenizer.apply_chat_template(list(map(_for_template, messages)), tokenize=False)
+        text = tokenizer.apply_chat_template(list(map(for_template, messages)), tokenize=False)
         if not images:
             return dict(tokenizer(text, return_tensors="pt"))
         if self.placeholder != QWEN_PLACEHOLDER:
@@ -89,7 +89,7 @@ class TinyVision:
         return prompt, tokens, logprobs
 
 
-def _for_template(message):
+def for_template(message):
     if isinstance(message["content"], str):
         return message
     return message | {"content": [{"type": "image"} if isinstance(p, Image.Image) else p for p in message["content"]]}

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from bench.lib.pictures import file_of
 from tests.installed import missing, program
 from tests.waiting import PATIENCE_S
 
@@ -38,3 +39,13 @@ async def blank_page(browser, errors, is_allowed, **device):
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         page.on("request", lambda request: None if is_allowed(request) else errors.append(request.url))
         yield page
+
+
+async def paste_image(page, image):
+    script = """bytes => {
+        const clipboardData = new DataTransfer();
+        clipboardData.items.add(new File([new Uint8Array(bytes)], "image.png", { type: "image/png" }));
+        document.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
+    }"""
+    await page.evaluate(script, list(file_of(image)))
+    await page.get_by_title("Remove this image").wait_for()

@@ -17,7 +17,8 @@ from paceline.runtime.machine.ports import shared_socket
 from paceline.telemetry import names
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from tests.e2e.browser import PHONE, blank_page, on_browser_loop
+from bench.lib.pictures import sign
+from tests.e2e.browser import PHONE, blank_page, on_browser_loop, paste_image
 from tests.scripted_model import Script, scripted_cluster, tokenizer_files
 from tests.unit.provenance.kit import watched
 from tests.unit.router.router_kit import ask, cluster, collect
@@ -46,7 +47,7 @@ async def open_page(
             yield page
     finally:
         await server.stop()
-    assert not [text for text in errors if "401 (Unauthorized)" not in text]
+    assert not [text for text in errors if "401 (Unauthorized)" not in text and "400 (Bad Request)" not in text]
 
 
 async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str]:
@@ -74,6 +75,14 @@ async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
         await page.keyboard.press("Escape")
         assert float(await page.locator("#tau").text_content()) > 1
         assert await page.locator("#positions li").count() > 1
+
+
+async def test_a_text_only_model_says_why_it_refuses_a_pasted_image(browser: Any) -> None:
+    async with scripted_cluster(Script("Hi.")) as served, open_page(browser, served.router) as page:
+        await paste_image(page, sign("STOP", "red"))
+        await page.get_by_label("Message").fill("What is this?")
+        await page.get_by_role("button", name="Send").click()
+        assert "the model reads only text" in await page.locator(".outcome.failed").text_content()
 
 
 async def test_a_base_model_continues_a_text(browser: Any) -> None:
