@@ -19,8 +19,10 @@ _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
+    ".mjs": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
+_VENDORED = ("vendor/markdown-it.esm.min.mjs",)  # its licence and its types are not served
 _CSP = {
     "default-src": "'none'",
     "script-src": "'self'",
@@ -48,11 +50,12 @@ class Page:
     def __init__(self, names: AllowedHosts | None = None) -> None:
         self._names = names
         self._files: dict[str, tuple[bytes, dict[str, str]]] = {}  # content and response headers
-        for file in (files(__package__) / "files").iterdir():
-            content = file.read_bytes()
+        folder = files(__package__) / "files"
+        for name in (*(file.name for file in folder.iterdir() if file.is_file()), *_VENDORED):
+            content = (folder / name).read_bytes()
             etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-            headers = {**_HEADERS, "content-type": _CONTENT_TYPES[PurePath(file.name).suffix], "etag": etag}
-            self._files["/" if file.name == "index.html" else f"/page/{file.name}"] = (content, headers)
+            headers = {**_HEADERS, "content-type": _CONTENT_TYPES[PurePath(name).suffix], "etag": etag}
+            self._files["/" if name == "index.html" else f"/page/{name}"] = (content, headers)
         self.paths = tuple(self._files)
 
     async def serve(self, request: Request) -> Response:
