@@ -54,7 +54,7 @@ async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str
     """Send a prompt, wait for ``texts`` responses, and return their texts."""
     await page.get_by_label("Message").fill(prompt)
     await page.get_by_role("button", name="Send").click()
-    await page.locator("[aria-busy=false] .text").nth(texts - 1).wait_for()
+    await page.locator("[aria-busy=false]").nth(texts - 1).wait_for()
     await page.get_by_role("button", name="Send").wait_for()
     responses: Sequence[str] = await page.locator(".text").all_text_contents()
     return responses
@@ -69,6 +69,7 @@ async def test_a_chat_shows_the_provenance_of_its_tokens(browser: Any) -> None:
         assert len(plain) == MAX_TOKENS, "expected one letter per token, up to the page's max_tokens"
         await page.get_by_text("Identical output").wait_for()
         assert await page.locator(".text").nth(1).locator(".accepted").count() == 0
+        await page.get_by_label("Token sources").check()
         await page.locator(".text .accepted").first.hover()
         card = page.locator("#card")
         assert "Drafted byguess (ngram)Accepted byscripted" in await card.text_content()
@@ -130,6 +131,7 @@ async def test_fired_rules_canaries_and_a_refused_file_are_shown(browser: Any, t
 
 async def test_tokens_can_be_navigated_by_keyboard(browser: Any) -> None:
     async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(browser, router) as page:
+        await page.get_by_label("Token sources").check()
         await page.get_by_label("Message").fill("Ride")
         await page.keyboard.press("Enter")
         await page.locator("[aria-busy=false] .text").wait_for()

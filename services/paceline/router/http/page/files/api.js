@@ -58,7 +58,10 @@ export const apiKey = {
  *   confidence: number[],
  * }} Round
  * @typedef {"accepted" | "corrected" | "bonus" | "target_only"} Source
- * @typedef {{text: string, round: Round | null}} Chunk
+ * @typedef {{text: string, reasoning: string, round: Round | null}} Chunk
+ * @typedef {{
+ *   finishReason: string, outputTokens: number, totalTokens: number, traceId: string,
+ * }} Ending traceId is empty unless the request is traced
  */
 
 /**
@@ -73,26 +76,35 @@ export async function fetchStatus(signal) {
  * Streams a chat or text completion round by round. Throws ApiError if it does not complete.
  * @param {object} request
  * @param {AbortSignal} signal
- * @param {(traceId: string) => void} onTrace called if the request is traced
+ * @param {(ending: Ending) => void} onEnd called if the response completes
  * @returns {AsyncGenerator<Chunk, void>}
  */
-export async function* streamChat(request, signal, onTrace) {
+export async function* streamChat(request, signal, onEnd) {
   const streamOptions = { include_provenance: true, include_usage: true }; // the trace id comes with the usage
   const isChat = "messages" in request;
-  // The page shows every token, so reasoning stays in the text.
-  const options = { stream: true, stream_options: streamOptions, ...(isChat ? { reasoning_format: "raw" } : {}) };
+  // The router knows each model's reasoning markers. The provenance has the text of every token, including those.
+  const format = isChat ? { reasoning_format: "separate" } : {};
+  const options = { stream: true, stream_options: streamOptions, ...format };
   const body = JSON.stringify({ ...request, ...options });
   const headers = { "content-type": "application/json" };
   const path = isChat ? "v1/chat/completions" : "v1/completions";
   const response = await fetchApi(path, { method: "POST", body, headers, signal });
+  let finishReason = "";
   for await (const data of readEvents(response)) {
     if (data === "[DONE]") return;
-    const { error, choices = [], paceline } = JSON.parse(data);
+    const { error, choices = [], usage, paceline } = JSON.parse(data);
     if (error) throw new ApiError(error.message);
-    if (paceline?.trace_id) onTrace(paceline.trace_id);
-    for (const { delta, text, provenance } of choices) {
-      yield { text: delta?.content ?? text ?? "", round: provenance ?? null };
+    for (const { delta, text, provenance, finish_reason } of choices) {
+      finishReason ||= finish_reason ?? "";
+      yield {
+        text: delta?.content ?? text ?? "",
+        reasoning: delta?.reasoning_content ?? "",
+        round: provenance ?? null,
+      };
     }
+    if (!usage) continue;
+    const traceId = paceline?.trace_id ?? "";
+    onEnd({ finishReason, outputTokens: usage.completion_tokens, totalTokens: usage.total_tokens, traceId });
   }
   throw new ApiError("The connection closed before the response was complete.");
 }

@@ -4,8 +4,10 @@ import { ApiError, apiKey, fetchStatus } from "./api.js";
 import { showCluster, showClusterMessage } from "./cluster.js";
 import { byId, el, setText } from "./dom.js";
 import { contentOf, enableImages, hasImages, setImages, takeImages } from "./images.js";
+import { followOutput } from "./scroll.js";
 import { enableTokenCard } from "./text.js";
 import { runTurn } from "./turn.js";
+import { enableViewSwitch } from "./view.js";
 
 const POLL_INTERVAL_MS = 2000;
 const BUSY_POLL_INTERVAL_MS = 500; // while a response is streaming
@@ -49,24 +51,19 @@ async function sendPrompt(text) {
   setText(send, "Stop");
   setText(byId("announcement", HTMLElement), "Generating a response.");
   pollStatus();
-  const scrollToEnd = () => conversation.scrollTo({ top: conversation.scrollHeight });
   const turnOptions = {
     compare: compare.checked,
     identicalText: claimsIdenticalText(),
+    contextLength: selectedModel()?.paceline.context_length ?? Infinity,
     images,
     jaegerUrl,
     signal: controller.signal,
-    /** @param {import("./rounds.js").SpeculationStats} stats */
-    onUpdate: (stats) => {
-      const { scrollHeight, scrollTop, clientHeight } = conversation;
-      if (scrollHeight - scrollTop - clientHeight < clientHeight / 4) scrollToEnd(); // unless the user has scrolled up
-      showSpeculation(stats);
-    },
+    onUpdate: showSpeculation,
   };
+  const input = isBaseModel() ? { prompt: text } : { messages: turns };
+  const response = runTurn(conversation, text, { ...requestOptions(), ...input }, turnOptions);
+  const stopFollowing = followOutput(conversation);
   try {
-    const input = isBaseModel() ? { prompt: text } : { messages: turns };
-    const response = runTurn(conversation, text, { ...requestOptions(), ...input }, turnOptions);
-    scrollToEnd();
     const content = await response;
     if (activeRequest === controller && input.messages) messages = [...turns, { role: "assistant", content }];
     setText(byId("announcement", HTMLElement), content);
@@ -81,7 +78,7 @@ async function sendPrompt(text) {
       setText(send, "Send");
     }
     restart.hidden = false;
-    scrollToEnd();
+    stopFollowing();
   }
 }
 
@@ -269,5 +266,6 @@ changeKey.addEventListener("click", () => askForKey(""));
 
 enableTokenCard(conversation);
 enableImages();
+enableViewSwitch();
 changeKey.hidden = !apiKey.get();
 pollStatus();

@@ -1,51 +1,9 @@
-// Maps output text to tokens and computes speculation statistics. This module does not use the DOM.
+// Describes tokens and computes speculation statistics. This module does not use the DOM.
 
 /**
  * @typedef {import("./api.js").Round} Round
  * @typedef {{round: Round, offset: number}} Token offset is the token's index within the round
- * @typedef {{text: string, token: Token}} Piece
  */
-
-/** Splits streamed text into one piece per token. */
-export class TextSplitter {
-  /** @type {Token[]} */
-  #pending = [];
-  #text = "";
-
-  /**
-   * Adds a round, and returns the pieces whose text is now complete.
-   * @param {string} text
-   * @param {Round} round
-   * @returns {Piece[]}
-   */
-  add(text, round) {
-    this.#text += text;
-    this.#pending.push(...round.token_ids.map((_, offset) => ({ round, offset })));
-    /** @type {Piece[]} */
-    const pieces = [];
-    while (this.#pending.length > 0) {
-      const token = this.#pending[0];
-      const tokenText = round.texts ? (token.round.texts?.[token.offset] ?? "") : this.#text;
-      if (this.#text.startsWith(tokenText)) {
-        if (tokenText) pieces.push({ text: tokenText, token });
-        this.#text = this.#text.slice(tokenText.length);
-      } else if (tokenText.startsWith(this.#text)) {
-        break; // the server holds back text that may be the start of a stop string
-      } // otherwise it is a special token, which the output text omits
-      this.#pending.shift();
-    }
-    return pieces;
-  }
-
-  /**
-   * Returns what remains at the end of the stream: a token that a stop string cut short.
-   * @returns {Piece[]}
-   */
-  end() {
-    const [token] = this.#pending;
-    return token && this.#text ? [{ text: this.#text, token }] : [];
-  }
-}
 
 /** Totals over rounds, as in docs/design/architecture.md. Ratios without a denominator are null. */
 export class SpeculationStats {

@@ -1,58 +1,41 @@
-// Renders output text with each token styled by its source, and the card that shows a token's details.
+// The view of token sources: every token of a response styled by its source, and the card that shows a token's details.
 
 import { byId, el } from "./dom.js";
-import { describeToken, TextSplitter } from "./rounds.js";
+import { describeToken } from "./rounds.js";
 
 const MARGIN_PX = 8; // between the card and the edge of the window
 
 /** @type {WeakMap<Element, import("./rounds.js").Token>} */
 const tokens = new WeakMap();
 
-/** The text of a response, rendered as it streams in. */
-export class ResponseText {
-  #splitter = new TextSplitter();
-  /** @type {{data: import("./api.js").Round | null, element: HTMLElement}} the round being rendered */
-  #round = { data: null, element: el("span") };
+/** The tokens of a response, rendered as they stream in. */
+export class TokenText {
+  element = el("div", {
+    class: "text",
+    tabindex: "0",
+    role: "group",
+    "aria-label": "Response",
+    "aria-describedby": "token-keys",
+  });
 
-  constructor() {
-    this.element = el("div", {
-      class: "text",
-      tabindex: "0",
-      role: "group",
-      "aria-label": "Response",
-      "aria-describedby": "token-keys",
-    });
-  }
-
-  /** @param {import("./api.js").Chunk} chunk */
-  add({ text, round }) {
-    if (round) this.#show(this.#splitter.add(text, round));
-    else this.element.append(text);
-  }
-
-  /** Renders the text that remains at the end of the stream. */
-  end() {
-    this.#show(this.#splitter.end());
+  /** @param {import("./api.js").Round} round */
+  add(round) {
+    const group = el("span", { class: "round" });
+    for (const [offset, text] of (round.texts ?? []).entries()) {
+      if (!text) continue; // part of a character, which a later token completes
+      // Underlined whitespace would look like underscores.
+      const word = text.trim() || text;
+      const start = text.indexOf(word);
+      const element = el("span", { class: `token ${round.sources[offset]}${word.trim() ? "" : " blank"}` }, word);
+      tokens.set(element, { round, offset });
+      (group.hasChildNodes() ? group : this.element).append(text.slice(0, start));
+      group.append(element, text.slice(start + word.length));
+    }
+    this.element.append(group);
   }
 
   get text() {
     return this.element.textContent ?? "";
-  }
-
-  /** @param {import("./rounds.js").Piece[]} pieces */
-  #show(pieces) {
-    for (const { text, token } of pieces) {
-      const word = text.trimStart() || text; // leading whitespace is not underlined
-      const space = text.slice(0, text.length - word.length);
-      const element = el("span", { class: `token ${token.round.sources[token.offset]}` }, word);
-      tokens.set(element, token);
-      if (this.#round.data === token.round) {
-        this.#round.element.append(space, element);
-      } else {
-        this.#round = { data: token.round, element: el("span", { class: "round" }, element) };
-        this.element.append(space, this.#round.element);
-      }
-    }
   }
 }
 

@@ -1,29 +1,37 @@
 // One turn of the conversation: the prompt, and one response (two in comparison mode).
 
 import { ApiError, streamChat } from "./api.js";
-import { el, setText } from "./dom.js";
+import { el, pluralise, setText } from "./dom.js";
+import { FormattedText } from "./formatted.js";
 import { thumbnail } from "./images.js";
 import { SpeculationStats } from "./rounds.js";
-import { ResponseText } from "./text.js";
+import { TokenText } from "./text.js";
 
 /** One streamed response and its statistics. */
 class Run {
   stats = new SpeculationStats();
-  #text = new ResponseText();
+  answer = ""; // without the reasoning
+  #hasReasoning = false;
+  #tokens = new TokenText();
+  #formatted;
+  #cutOff = el("p", { class: "cut-off", role: "note" });
   #summary = el("p", { class: "run-summary" });
-  #jaegerUrl;
+  #options;
 
   /**
    * @param {string} title empty if the turn has only one response
-   * @param {string} jaegerUrl empty if the router knows none
+   * @param {{isChat: boolean, contextLength: number, jaegerUrl: string}} options jaegerUrl is empty if there is none
    */
-  constructor(title, jaegerUrl) {
-    this.#jaegerUrl = jaegerUrl;
+  constructor(title, options) {
+    this.#options = options;
+    this.#formatted = new FormattedText(options.isChat);
     this.element = el(
       "section",
       { "aria-busy": "true" },
       ...(title ? [el("h3", {}, title)] : []),
-      this.#text.element,
+      this.#formatted.element,
+      this.#tokens.element,
+      this.#cutOff,
       this.#summary,
     );
   }
@@ -35,24 +43,35 @@ class Run {
    * @param {(stats: SpeculationStats) => void} onUpdate
    */
   async stream(request, signal, onUpdate) {
+    const { contextLength, jaegerUrl } = this.#options;
     let traceId = "";
+    /** @param {import("./api.js").Ending} ending */
+    const onEnd = (ending) => {
+      traceId = ending.traceId;
+      setText(this.#cutOff, describeCutOff(ending, contextLength, this.#hasReasoning && !this.answer));
+    };
     try {
-      for await (const chunk of streamChat(request, signal, (id) => (traceId = id))) {
-        this.#text.add(chunk);
-        if (chunk.round) this.stats.add(chunk.round, performance.now());
+      for await (const chunk of streamChat(request, signal, onEnd)) {
+        this.answer += chunk.text;
+        this.#hasReasoning ||= Boolean(chunk.reasoning);
+        this.#formatted.add(chunk);
+        if (!chunk.round) continue;
+        this.#tokens.add(chunk.round);
+        this.stats.add(chunk.round, performance.now());
         onUpdate(this.stats);
       }
     } finally {
-      this.#text.end();
+      this.#formatted.end();
       this.element.setAttribute("aria-busy", "false");
       setText(this.#summary, summarise(this.stats));
-      if (this.#jaegerUrl && traceId) this.#summary.append(" · ", traceLink(this.#jaegerUrl, traceId));
+      if (jaegerUrl && traceId) this.#summary.append(" · ", traceLink(jaegerUrl, traceId));
       onUpdate(this.stats);
     }
   }
 
+  /** The text of every token, including the reasoning. */
   get text() {
-    return this.#text.text;
+    return this.#tokens.text;
   }
 }
 
@@ -64,18 +83,18 @@ class Run {
  *
  * @param {HTMLElement} conversation
  * @param {string} prompt
- * @param {{messages: object[], speculation: object}} request
+ * @param {{messages?: object[], prompt?: string, speculation: object}} request
  * @param {{
- *   compare: boolean, identicalText: boolean, images: string[], jaegerUrl: string, signal: AbortSignal,
- *   onUpdate: (stats: SpeculationStats) => void,
+ *   compare: boolean, identicalText: boolean, contextLength: number, images: string[], jaegerUrl: string,
+ *   signal: AbortSignal, onUpdate: (stats: SpeculationStats) => void,
  * }} options
- * @returns {Promise<string>} the response text, which is partial if the user stopped it
+ * @returns {Promise<string>} the answer, which is partial if the user stopped it
  */
 export async function runTurn(conversation, prompt, request, options) {
-  const { compare, identicalText, images, jaegerUrl, signal, onUpdate } = options;
+  const { compare, identicalText, contextLength, images, jaegerUrl, signal, onUpdate } = options;
   const [seed] = crypto.getRandomValues(new Uint32Array(1));
   const titles = compare ? ["With speculation", "Without speculation"] : [""];
-  const runs = titles.map((title) => new Run(title, jaegerUrl));
+  const runs = titles.map((title) => new Run(title, { isChat: "messages" in request, contextLength, jaegerUrl }));
   const [first, second] = runs;
   const outcome = el("p", { class: "outcome" });
   const responses = el("div", { class: "responses" }, ...runs.map((run) => run.element));
@@ -92,7 +111,7 @@ export async function runTurn(conversation, prompt, request, options) {
     setText(outcome, signal.aborted ? "Stopped." : error instanceof ApiError ? error.message : `${error}`);
     if (!signal.aborted) throw error;
   }
-  return first.text;
+  return first.answer;
 }
 
 /**
@@ -102,6 +121,20 @@ export async function runTurn(conversation, prompt, request, options) {
  */
 function traceLink(jaegerUrl, traceId) {
   return el("a", { href: `${jaegerUrl}/trace/${traceId}`, target: "_blank" }, "View trace");
+}
+
+/**
+ * Returns a note if a limit ended the response, and otherwise an empty string.
+ * @param {import("./api.js").Ending} ending
+ * @param {number} contextLength
+ * @param {boolean} wasReasoning
+ */
+function describeCutOff({ finishReason, outputTokens, totalTokens }, contextLength, wasReasoning) {
+  if (finishReason !== "length") return "";
+  const what = wasReasoning ? "Cut off during reasoning, before the answer" : "Cut off";
+  return totalTokens >= contextLength
+    ? `${what}: the model's context of ${pluralise(contextLength, "token")} is full. Start a new chat.`
+    : `${what}: the limit of ${pluralise(outputTokens, "token")} was reached. Raise Max tokens under Options.`;
 }
 
 /** @param {SpeculationStats} stats */
