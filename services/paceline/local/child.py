@@ -261,7 +261,7 @@ class Child:
             chunk = _read(log, position)
             position += len(chunk)
             *lines, rest = (rest + chunk).split(b"\n")
-            for line in (part.decode(errors="replace") for part in lines):
+            for line in map(_decode, lines):
                 if (ready := parse_ready(line)) is not None:
                     return ready
                 self._on_log_line(line)
@@ -278,7 +278,7 @@ class Child:
 
     def _failure(self, reason: str, log: BinaryIO, log_offset: int, returncode: int | None) -> StartFailed:
         tail = _read(log, max(log_offset, os.fstat(log.fileno()).st_size - TAIL_BYTES))
-        lines = tail.decode(errors="replace").splitlines()
+        lines = _decode(tail).splitlines()
         disk = os.fstatvfs(log.fileno())
         if disk.f_blocks and not disk.f_bavail:  # the log cannot tell
             reason += "; the log's disk is full, so free some space or use --log-dir"
@@ -334,6 +334,11 @@ async def _wait_for_exit(process: asyncio.subprocess.Process, timeout_s: float) 
         async with asyncio.timeout(timeout_s):
             await process.wait()
     return process.returncode is not None
+
+
+def _decode(output: bytes) -> str:
+    """A child inherits this process's locale, and so writes in the encoding of its streams."""
+    return output.decode(getattr(sys.__stderr__, "encoding", "utf-8"), "replace")
 
 
 def _read(log: BinaryIO, position: int) -> bytes:

@@ -130,4 +130,5 @@ def reading(source: str) -> Iterator[None]:
         yield
     except UnicodeDecodeError as error:
         got = Described(f"byte 0x{error.object[error.start]:02x} at position {error.start}")
-        raise InvalidRequest(source, expected="text in UTF-8", got=got, hint="convert the input with iconv") from error
+        expected = f"text in {error.encoding.upper()}"
+        raise InvalidRequest(source, expected=expected, got=got, hint="convert the input with iconv") from error

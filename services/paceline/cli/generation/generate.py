@@ -23,8 +23,8 @@ from paceline.cli.common.streaming import (
     stdout_uses_color,
 )
 from paceline.files.schemas import read_schema
-from paceline.terminal.controls import escape_json_controls
 from paceline.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, reading
+from paceline.terminal.json_output import print_json
 from paceline.types.chat import NO_TEMPLATE
 from paceline.types.errors import Described, InvalidRequest, reason_of
 from paceline.types.images import MAX_FILE_BYTES
@@ -105,8 +105,7 @@ def command(
             click.echo(f"{NO_TEMPLATE}, so it continues the text, as with --raw", err=True)
             stream, output = complete(as_chat=False)
     if as_json:
-        line = json.dumps(_to_json(stream, output), ensure_ascii=False)
-        click.echo(escape_json_controls(line) if sys.stdout.isatty() else line)
+        print_json(_to_json(stream, output))
     else:
         print_summary(output, color=color)
     if output.interrupted:

@@ -35,6 +35,7 @@ from paceline.redis_client.discovery import usage
 from paceline.runtime.programs.prompt_options import prompt_format_options
 from paceline.runtime.rpc.trust import Trust
 from paceline.terminal.errors import BadInput, Failure, handle_cli_errors
+from paceline.terminal.json_output import print_json
 from paceline.terminal.progress import Step, count_progress, percent_progress
 from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.types.errors import Described, InvalidRequest, PacelineError
@@ -148,7 +149,7 @@ def _print_tiers(cache: pb.CacheDescription, *, as_json: bool) -> None:
     tiers = {tier.name: dict(sorted(tier.counters.items())) for tier in cache.tiers}
     tenants = {entry.tenant: {"bytes": entry.bytes, "hits": entry.hits} for entry in cache.tenants}
     if as_json:
-        click.echo(json.dumps({"tiers": tiers, "tenants": tenants}, ensure_ascii=False))
+        print_json({"tiers": tiers, "tenants": tenants})
         return
     if not tiers:
         click.echo("no cache tiers are enabled: verifier.cache.memory_bytes is 0")
@@ -298,7 +299,7 @@ def plan(
         )
         fields = {name: getattr(planned, name) for name in names}
         sources = {"index_bytes": INDEX_SOURCE, "recovery_s": RECOVERY_SOURCE}
-        click.echo(json.dumps({**fields, "bandwidth_bytes_per_s": bandwidth, "sources": sources}, ensure_ascii=False))
+        print_json({**fields, "bandwidth_bytes_per_s": bandwidth, "sources": sources})
         return
     origin = "" if token_bytes else f": keys and values of {model}, in bf16"
     click.echo(f"per token  {bytes_per_token:,} bytes{origin}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import os
 import shutil
 import time
@@ -22,6 +21,7 @@ from paceline.cli.operations.learning_status import learning_lines
 from paceline.cli.operations.speculation_stats import SpeculationStats
 from paceline.cli.operations.status_details import detail_lines
 from paceline.terminal.errors import Failure, handle_cli_errors, router_tls_problem
+from paceline.terminal.json_output import print_json
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 
@@ -71,7 +71,7 @@ def command(
     while True:
         status = gather(address, api_key, tls, http, timeout_s=timeout_s, token_rate=token_rate)
         if as_json:
-            click.echo(json.dumps(status, ensure_ascii=False))
+            print_json(status)
         if status["models"] is None and status["health"] is None:
             raise Failure(
                 f"cluster unreachable: {'; '.join(status['problems'])}; start a cluster with `paceline serve`"

@@ -12,6 +12,7 @@ from typing import IO, cast
 from rich.console import Console
 
 from paceline.local.child import ChildState
+from paceline.runtime.programs.locales import encode_output, is_utf8
 from paceline.runtime.programs.process import NOTE
 from paceline.runtime.programs.reminders import Reminders
 
@@ -27,7 +28,7 @@ class _LossyStderr:
     def write(self, text: str) -> None:
         with suppress(OSError):
             try:  # unbuffered, or Python would try again at its exit, and change the exit code
-                os.write(self._stream.fileno(), text.encode(self.encoding, "backslashreplace"))
+                os.write(self._stream.fileno(), encode_output(text, self.encoding))
             except io.UnsupportedOperation:  # it is not a file
                 self._stream.write(text)
 
@@ -44,7 +45,7 @@ class StartProgress:
         self._loading: dict[str, float] = {}  # process name -> start time
         self._warned: set[str] = set()
         self._console = Console(file=cast(IO[str], _LossyStderr()), highlight=False)
-        self._status = self._console.status("")
+        self._status = self._console.status("", spinner="dots" if is_utf8(self._console.encoding) else "line")
         self.reminders = Reminders(self.note, "preparing the models")
 
     def __call__(self, name: str, state: ChildState, detail: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import socket
 import time
@@ -26,6 +25,7 @@ from paceline.datasets.verify import IntegrityReport, verify
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.redis_client.shared_hash import RedisHash
 from paceline.terminal.errors import Failure, handle_cli_errors
+from paceline.terminal.json_output import print_json
 from paceline.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.types.errors import InvalidRequest
 
@@ -127,7 +127,7 @@ def plan(
     source = None if tokens or samples else DEEPSPEC_SOURCE
     free = None if out is None else shutil.disk_usage(_nearest_existing(out)).free
     if as_json:
-        click.echo(json.dumps(_plan_json(planned, free, source), ensure_ascii=False))
+        print_json(_plan_json(planned, free, source))
     else:
         click.echo(f"{model}: {layers} layers and the final hidden states, hidden size {width}, bf16")
         click.echo(f"per token  {planned.shape.token_bytes:,} bytes")
@@ -189,7 +189,7 @@ def find(name: str, *, url: str, as_json: bool) -> None:
         raise InvalidRequest("name", expected=f"a registered dataset ({names})", got=name)
     if as_json:
         folders = [asdict(entry) for entry in found.entries]
-        click.echo(json.dumps({**_summary(found), "folders": folders}, ensure_ascii=False))
+        print_json({**_summary(found), "folders": folders})
         return
     click.echo(_format_dataset(found))
     for entry in found.entries:
@@ -206,7 +206,10 @@ def find(name: str, *, url: str, as_json: bool) -> None:
 def ls(*, url: str, as_json: bool) -> None:
     """List registered datasets."""
     for dataset in _registered(url):
-        click.echo(json.dumps(_summary(dataset), ensure_ascii=False) if as_json else _format_dataset(dataset))
+        if as_json:
+            print_json(_summary(dataset))
+        else:
+            click.echo(_format_dataset(dataset))
 
 
 def _registered(url: str) -> Sequence[Dataset]:
