@@ -50,9 +50,19 @@ def manifest_of(file: Path, name: str) -> Path | None:
     return manifests.get(_normalised(name)) or next(iter(manifests.values()), None)
 
 
-def parameters_blob(manifest: Path) -> Path | None:
-    """Return the JSON file with a model's parameters, if it has any."""
-    digest = next(map(BLOB_NAME.fullmatch, _digests(manifest, "params")), None)
+def spellings(name: str) -> list[str]:
+    """Return the names by which Ollama's clients may ask for a stored model or its blob. Other models have none."""
+    path = Path(os.path.expanduser(name))
+    if os.path.exists(path):
+        name = (name_of(path) if BLOB_NAME.fullmatch(path.name) else None) or ""
+    stored = [one for store in _stores() for one in _manifests(store) if one.lower() == _normalised(name)]
+    tagged = [spelling for one in stored for spelling in (one, one.lower())]
+    return list(dict.fromkeys([*tagged, *(one.removesuffix(":latest") for one in tagged)]))
+
+
+def layer_blob(manifest: Path, kind: str) -> Path | None:
+    """Return the file with a model's `params`, `system`, `messages` or `template`, if it has one."""
+    digest = next(map(BLOB_NAME.fullmatch, _digests(manifest, kind)), None)
     return _blob(manifest, digest) if digest else None
 
 

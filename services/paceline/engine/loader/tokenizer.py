@@ -11,6 +11,7 @@ from pathlib import Path
 
 from paceline.engine.loader import resolver
 from paceline.engine.loader.checkpoint.model_files import FROM_GGUF, GENERATION, read_eos_token_ids
+from paceline.engine.loader.defaults import ollama_prompts
 from paceline.engine.loader.defaults.sampling_sources import sampling_sources
 from paceline.engine.loader.defaults.template_files import load_template
 from paceline.engine.loader.overrides import Overrides
@@ -50,6 +51,10 @@ def served_files(model: LocalModel, warn: Progress = lambda line: None) -> dict[
     """
     folder = model.folder
     files, eos = _completed(folder, _read(folder), tuple(read_eos_token_ids(folder)), _user_template(model))
+    if model.ollama_manifest is not None:
+        files = ollama_prompts.with_prompts(files, model.ollama_manifest, warn)
+        if has_chat_template(model) and not _user_template(model):  # `serve` explains a missing template itself
+            ollama_prompts.check_template(model.ollama_manifest, warn)
     sources = {OPERATOR: model.overrides.sampling, **sampling_sources(model, warn)}
     generation = {"eos_token_id": eos} | merge_sources(sources)
     return {**files, GENERATION: json.dumps(generation).encode()}

@@ -31,7 +31,7 @@ _NOT_APPLIED = {"mirostat": 0, "num_predict": -1, "seed": -1, "tfs_z": 1, "typic
 def read(manifest: Path, warn: Callable[[str], None]) -> dict[str, Any]:
     """Return the defaults by ``SamplingParams`` field. The model works without them, so faults are only warnings."""
     try:
-        blob = ollama.parameters_blob(manifest)
+        blob = ollama.layer_blob(manifest, "params")
         stored = read_json(blob) if blob else {}
     except InvalidRequest as error:
         warn(f"the model's Ollama parameters are ignored: {reason_of(error)}")
