@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 from typing import Any
 
 try:
@@ -12,40 +13,54 @@ except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
+from paceline.config.variables import misspelt_variables
 from paceline.runtime.machine.heap import GC_THRESHOLD
 from paceline.runtime.programs.arguments import print_deprecation_warnings
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
+from paceline.runtime.programs.locales import restart_in_utf8_if_ascii, substitute_unencodable_output
 from paceline.runtime.programs.process import exit_on_sigterm_as_pid_1
+from paceline.runtime.programs.suggestions import suggesting
 from paceline.terminal.internal_errors import report_internal_errors
 
-COMMANDS = {
-    "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
-    "adapt": "Fine-tune a draft model for a target, without any traffic.",
-    "serve": "Start a local cluster.",
-    "up": "Another name for `serve`.",
-    "generate": "Stream a completion for one prompt.",
-    "chat": "Chat with a model interactively.",
-    "eval": "Measure drafter acceptance and speed-up on your own prompts.",
-    "status": "Show models, workers and counters of a running cluster.",
-    "drain": "Migrate a worker's sessions and wait until it is safe to stop.",
-    "cache": "Inspect, verify, size and warm the prefix cache.",
-    "dataset": "Capture, size and verify target caches (drafter training data).",
-    "train": "Train a drafter on a target cache.",
-    "learn": "Train the drafter on a cluster's own traffic; pin or roll back its versions.",
-    "drafter": "Convert drafters to and from vLLM speculators and DeepSpec; import EAGLE-3.",
-    "audit": "Show which model produced each token of a request; verify the audit log.",
-    "replay": "Rerun an audited request and compare the output.",
-    "failures": "List failed requests, or show one in detail.",
-    "trace": "Show a request's per-token provenance from its Jaeger trace.",
-    "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
-    "routes": "Validate model routes and train their classifiers.",
-    "usage": "Report tokens and cost by tenant, model, query type and prompt version.",
-    "plan": "Write Helm values for a model and a kind of GPU.",
-    "simulate": "Estimate latency and cost on a simulated cluster.",
-    "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
-    "models": "Fetch, list and remove models on this machine.",
-    "doctor": "Check that this machine can run Paceline.",
+_COMMANDS_BY_HEADING = {
+    "Serve and use a model": {
+        "serve": "Start a local cluster.",
+        "up": "Another name for `serve`.",
+        "chat": "Chat with a model interactively.",
+        "generate": "Stream a completion for one prompt.",
+        "models": "Fetch, list and remove models on this machine.",
+        "doctor": "Check that this machine can run Paceline.",
+    },
+    "Operate a cluster": {
+        "status": "Show models, workers and counters of a running cluster.",
+        "drain": "Migrate a worker's sessions and wait until it is safe to stop.",
+        "cache": "Inspect, verify, size and warm the prefix cache.",
+        "routes": "Validate model routes and train their classifiers.",
+        "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
+        "usage": "Report tokens and cost by tenant, model, query type and prompt version.",
+        "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
+    },
+    "Measure and plan": {
+        "advise": "Predict what speculation gains on your prompts, and recommend a drafter.",
+        "eval": "Measure drafter acceptance and speed-up on your own prompts.",
+        "plan": "Write Helm values for a model and a kind of GPU.",
+        "simulate": "Estimate latency and cost on a simulated cluster.",
+    },
+    "Investigate requests": {
+        "audit": "Show which model produced each token of a request; verify the audit log.",
+        "trace": "Show a request's per-token provenance from its Jaeger trace.",
+        "failures": "List failed requests, or show one in detail.",
+        "replay": "Rerun an audited request and compare the output.",
+    },
+    "Train drafters": {
+        "adapt": "Fine-tune a draft model for a target, without any traffic.",
+        "learn": "Train the drafter on a cluster's own traffic; pin or roll back its versions.",
+        "dataset": "Capture, size and verify target caches (drafter training data).",
+        "train": "Train a drafter on a target cache.",
+        "drafter": "Convert drafters to and from vLLM speculators and DeepSpec; import EAGLE-3.",
+    },
 }
+COMMANDS = {name: summary for commands in _COMMANDS_BY_HEADING.values() for name, summary in commands.items()}
 _COMMANDS_BY_PACKAGE = {
     "serving": ("serve", "up"),
     "generation": ("generate", "chat", "eval"),
@@ -60,8 +75,14 @@ _PACKAGES = {name: package for package, names in _COMMANDS_BY_PACKAGE.items() fo
 class LazyGroup(click.Group):
     """Loads command NAME lazily, as the ``command`` attribute of the module NAME in its package."""
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        with suggesting(list(args)):
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
-        with print_deprecation_warnings():
+        for warning in misspelt_variables(os.environ):
+            click.echo(f"warning: {warning}", err=True)
+        with print_deprecation_warnings(), suggesting(list(ctx.args)):
             return super().invoke(ctx)
 
     def resolve_command(
@@ -85,8 +106,10 @@ class LazyGroup(click.Group):
         return _with_version_option(command)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for heading, commands in _COMMANDS_BY_HEADING.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in commands.items()])
 
 
 def _with_version_option(command: click.Command) -> click.Command:
@@ -106,6 +129,8 @@ def paceline() -> None:
 
 
 def main() -> None:
+    restart_in_utf8_if_ascii()
+    substitute_unencodable_output()
     gc.set_threshold(GC_THRESHOLD)  # or importing a command takes a fifth longer
     exit_on_sigterm_as_pid_1()
     report_internal_errors()

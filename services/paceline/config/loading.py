@@ -20,6 +20,8 @@ from pydantic_core import ErrorDetails
 from paceline.config.aliases import CONFIG_KEYS, rename_keys
 from paceline.config.base import StrictConfig
 from paceline.config.expectations import describe_expected
+from paceline.config.spelling import misspelt
+from paceline.config.unknown_keys import Scope
 from paceline.config.values import Override, find_mistakes, overridden, to_values
 from paceline.files.strict_yaml import Node, YamlError, may_be_secret, parse_yaml, read_yaml
 from paceline.files.text import escaped, open_text
@@ -30,6 +32,7 @@ _INPUT_KEYS = ("_file", "checkpoint", "chat_template")  # endings of the keys th
 _CREDENTIALS = re.compile(r"://|:.*@|password=|bearer |\b[sp]k-", re.DOTALL | re.IGNORECASE)
 _SECRET_FIELDS = re.compile(r"headers|webhook|redis$|api_keys|token_file")  # a secret may be pasted for a file's name
 _HIDDEN = Described("<hidden, as it may contain a password>")
+_MAX_LISTED_FIELDS = 20
 
 ConfigT = TypeVar("ConfigT", bound=StrictConfig)
 _Path = Sequence[str | int]
@@ -74,8 +77,14 @@ def parse_override(override: str) -> Override:
         raise InvalidRequest("--set", problem=f"the value of {quoted(key)} is not valid YAML: {error}") from error
 
 
-def build(kind: type[ConfigT], root: Node, overrides: Iterable[Override] = ()) -> ConfigT:
-    """Apply overrides in order, expand variables and validate. Raises InvalidRequest with the value's origin."""
+def build(
+    kind: type[ConfigT], root: Node, overrides: Iterable[Override] = (), *, scope: Scope | None = None
+) -> ConfigT:
+    """Apply overrides in order, expand variables and validate. Raises InvalidRequest with the value's origin.
+
+    Args:
+        scope: The settings to suggest for an unknown key, if there are more than those of ``kind``.
+    """
     root = overridden(root, kind, overrides)
 
     def locate(path: _Path) -> str:
@@ -90,7 +99,7 @@ def build(kind: type[ConfigT], root: Node, overrides: Iterable[Override] = ()) -
         return deepest_match[-1].location
 
     values = _expand(to_values(root, kind), (), os.environ, locate)
-    return _validate(kind, values, root.source, locate)
+    return _validate(kind, values, root.source, locate, scope)
 
 
 def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration") -> ConfigT:
@@ -98,7 +107,9 @@ def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "conf
     return _validate(kind, values, source, lambda _: source)
 
 
-def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate) -> ConfigT:
+def _validate(
+    kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate, scope: Scope | None = None
+) -> ConfigT:
     values = rename_keys(kind.alias_scope, values)
     for path, expected, got in find_mistakes(values, kind):
         raise InvalidRequest(_known_field_name(kind, path), expected=expected, got=got, hint=f"in {locate(path)}")
@@ -109,8 +120,7 @@ def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locat
         field = _known_field_name(kind, first["loc"]) or source
         hint = f"in {locate(first['loc'])}"
         if first["type"] == "extra_forbidden":
-            names = ", ".join(sorted(_parent_group(kind, first["loc"]).model_fields))
-            raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from None
+            raise _unknown_key(field, first, kind, scope or Scope({"": kind}), hint) from None
         if first["type"] == "missing":
             raise InvalidRequest(field, expected="a value", got=None, hint=hint) from None
         if first["type"] == "value_error":  # our own validators raise whole sentences
@@ -118,6 +128,23 @@ def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locat
         is_secret = first["input"] and _SECRET_FIELDS.search(field)
         got = _HIDDEN if is_secret else _without_credentials(first["input"])
         raise InvalidRequest(field, expected=describe_expected(first), got=got, hint=hint) from None
+
+
+def _unknown_key(field: str, error: ErrorDetails, kind: type[StrictConfig], scope: Scope, where: str) -> InvalidRequest:
+    *parents, name = map(str, error["loc"])
+    unknown = [name]
+    value = error["input"]
+    while isinstance(value, Mapping) and value:  # the keys in an unknown group show which one was meant
+        key, value = next(iter(value.items()))
+        unknown.append(str(key))
+    siblings = _parent_group(kind, error["loc"]).model_fields
+    # A suggestion repeats the user's path, in which there may be a secret.
+    question = scope.suggestion(() if field == _HIDDEN else parents, unknown, siblings)
+    if question:
+        return InvalidRequest(field, expected="a known field", got=field, hint=f"{where}; {question}")
+    if len(siblings) > _MAX_LISTED_FIELDS:
+        return InvalidRequest(field, expected="a known field", got=field, hint=f"{where}; see docs/configuration.md")
+    return InvalidRequest(field, expected=f"a known field ({', '.join(sorted(siblings))})", got=field, hint=where)
 
 
 def _first_error(error: ValidationError) -> ErrorDetails:
@@ -187,6 +214,8 @@ def _expand(value: Any, path: _Path, environment: Mapping[str, str], locate: _Lo
     except KeyError as error:
         problem = f"the environment variable {quoted(error.args[0])} is not set"
         hint = f"set it, or remove it from {locate(path)}"
+        if similar := misspelt(error.args[0], environment):
+            hint += f"; did you mean {escaped(similar)}?"
         raise InvalidRequest(_field_name(path), problem=problem, hint=hint) from None
 
 

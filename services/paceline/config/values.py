@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -14,6 +16,7 @@ from paceline.files.strict_yaml import MAX_DEPTH, Node
 from paceline.files.text import escaped
 from paceline.types.errors import Described, InvalidRequest
 
+_PATH_KEYS = ("folder", "_file", "checkpoint", "anchors")  # endings of the keys that name a path
 _DOTTED_THOUSANDS = re.compile(r"\s*[-+]?0*[1-9]\d*\.000\s*")  # other digits after the point fail as a fraction
 
 
@@ -70,6 +73,8 @@ def to_values(node: Node, annotation: Any) -> Any:
         for key, item in node.value.items():
             if item.text == "" and key in never_blank:
                 values[key] = ""  # for ``find_mistakes``
+            elif item.text == "" and _may_be_empty_text(annotation, key, in_file=bool(item.line)):
+                values[key] = ""  # YAML reads it as null
             elif not _is_empty_section(item, kind := _child(annotation, key)):
                 values[key] = to_values(item, kind)
         return values
@@ -102,7 +107,12 @@ def find_mistakes(value: Any, annotation: Any, path: tuple[str | int, ...] = ())
     elif isinstance(value, list):
         for index, item in enumerate(value):
             yield from find_mistakes(item, _child(annotation, ""), (*path, index))
-    elif isinstance(value, bool):  # `off` would be a limit of 0
+    else:
+        yield from _scalar_mistakes(value, annotation, path)
+
+
+def _scalar_mistakes(value: Any, annotation: Any, path: tuple[str | int, ...]) -> Iterator[Mistake]:
+    if isinstance(value, bool):  # `off` would be a limit of 0
         kinds = _alternatives(annotation)
         if bool not in kinds and any(kind in (int, float, Decimal) for kind in kinds):
             yield Mistake(path, "a whole number" if int in kinds else "a number", value)
@@ -110,10 +120,37 @@ def find_mistakes(value: Any, annotation: Any, path: tuple[str | int, ...] = ())
         kinds = _alternatives(annotation)
         if int in kinds and float not in kinds:
             yield Mistake(path, "a whole number without a point or thousands separators", value)
+    elif isinstance(value, str) and path and _is_unnameable_path(path[-1], value):
+        yield Mistake(path, f"a path in the locale's encoding, {sys.getfilesystemencoding()}", value)
 
 
 def _never_blank(annotation: Any) -> list[str]:
     return [name for kind in _alternatives(annotation) for name in getattr(kind, "never_blank", ())]
+
+
+def _may_be_empty_text(annotation: Any, key: str, *, in_file: bool) -> bool:
+    """Whether a field's help gives empty text a meaning, or ``--set`` restores an empty default.
+
+    Any other blank is a mistake: it would lift a rule's condition, or listen on every address.
+    """
+    for kind in _alternatives(annotation):
+        if _is_model(kind) and (field := kind.model_fields.get(key)):
+            is_described = "empty" in (field.description or "").lower()
+            if field.default == "":
+                return is_described or not in_file
+            return is_described and field.annotation is str
+    return False
+
+
+def _is_unnameable_path(key: str | int, value: str) -> bool:
+    """A configuration file is Unicode, but file names have the locale's encoding."""
+    if not str(key).endswith(_PATH_KEYS) or sys.getfilesystemencoding() == "utf-8":
+        return False
+    try:
+        os.fsencode(value)
+    except UnicodeEncodeError:
+        return True
+    return False
 
 
 def _split_key(schema: type[BaseModel], key: str) -> tuple[list[str], Any]:

@@ -17,9 +17,11 @@ from paceline.config.draft import DraftConfig, DraftEngineConfig
 from paceline.config.learner import LearnerConfig
 from paceline.config.loading import COMMAND_LINE, build, parse_override, read_config
 from paceline.config.router import RouterConfig
+from paceline.config.unknown_keys import Scope
 from paceline.config.values import Override, flatten
 from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
+from paceline.engine.loader import ollama
 from paceline.files.strict_yaml import Node
 from paceline.local.api_keys import check_key
 from paceline.local.cache import CacheSection
@@ -43,6 +45,7 @@ SECTIONS: dict[str, type[StrictConfig]] = {
     "learner": LearnerConfig,
     "autoscaler": AutoscalerConfig,
 }
+_SCHEMAS = {f"{name}.": schema for name, schema in SECTIONS.items()}
 MAX_PROCESSES = 64  # of each kind
 NO_MODEL = NO_CACHE = "none"
 SELF = "self"
@@ -171,7 +174,7 @@ class Configurations:
         self._source = file.source
         assert isinstance(file.value, dict)
         sections = dict(rename_keys("cluster", file.value))
-        build(_Sections, Node(sections, file.source))
+        build(_Sections, Node(sections, file.source), scope=Scope(_SCHEMAS))
         # Deprecated keys are renamed before defaults are merged in, or they would conflict with the defaults' keys.
         self._overrides: dict[str, list[Override]] = {}
         for service in SECTIONS:
@@ -187,6 +190,9 @@ class Configurations:
             service, dot, _ = setting.partition(".")
             if not dot or service not in SECTIONS:
                 expected = "verifier.KEY=VALUE, draft.…, router.…, cache.…, learner.… or autoscaler.…"
+                key = setting.partition("=")[0]
+                if hint := Scope(_SCHEMAS).suggestion((), key.split("."), SECTIONS if dot else ()):
+                    raise InvalidRequest("--set", expected="SECTION.KEY=VALUE", got=key, hint=hint)
                 raise InvalidRequest("--set", expected=expected, got=setting)
         for service in SECTIONS:
             self.of(service, {})
@@ -200,7 +206,7 @@ class Configurations:
             *flatten(Node.of(values, COMMAND_LINE)),
         ]
         try:
-            config = build(SECTIONS[service], Node({}, self._source), overrides)
+            config = build(SECTIONS[service], Node({}, self._source), overrides, scope=Scope(_SCHEMAS, f"{service}."))
         except InvalidRequest as error:
             name = service if error.field == self._source else f"{service}.{error.field}"
             raise error.renamed(name) from error
@@ -341,7 +347,7 @@ class Configurations:
     def _model_aliases(self) -> dict[str, str]:
         engine = self.verifier.engine
         if not engine.model_id:  # vLLM's clients name the model as its command line did, perhaps by a path
-            return {engine.model: ""}
+            return dict.fromkeys([engine.model, *ollama.spellings(engine.model)], "")
         return {name: engine.model_id for name in self._spec.served_model_names if name != engine.model_id}
 
     def _hidden_drafter_settings(self, service: str, threads: int) -> dict[str, Any]:

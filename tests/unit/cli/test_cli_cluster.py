@@ -246,7 +246,7 @@ def test_pools_divide_the_cores() -> None:
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"settings": ("engine.dtype=float32",)}, "--set: expected verifier.KEY=VALUE"),
+        ({"settings": ("engine.dtype=float32",)}, "--set: expected SECTION.KEY=VALUE"),
         ({"settings": ("verifier.engine.dtype=int8",)}, "verifier.engine.dtype: expected"),
         ({"settings": ("router.nonsense=1",)}, "router.nonsense: expected a known field"),
         ({"verifiers": 0}, "verifiers: expected a whole number, 1 to 64, got 0"),

@@ -240,7 +240,7 @@ def test_a_rollback_wins_over_a_promotion_made_during_a_partition() -> None:
         (DRIFT.replace("version: 1", "version: "), "none@"),
         ("rules: [", "is not valid YAML"),
         (DRIFT.replace("version: 1, ", ""), "a `version`"),
-        (DRIFT.replace("window", "windw"), "rules.0.windw: expected a known field (action, "),
+        (DRIFT.replace("window", "windw"), "did you mean rules.0.window?"),
         (DRIFT.replace("limit: 0.1,", ""), "rules.0.limit: expected a value"),
         (DRIFT.replace("0.1", "10"), "a limit below 1"),
         (DRIFT.replace("off", "cap_k"), "`k` with the action cap_k"),

@@ -32,17 +32,16 @@ def test_defaults_are_valid_and_survive_a_file(kind: type[StrictConfig], tmp_pat
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_unknown_key_is_refused_with_the_known_ones(kind: type[StrictConfig]) -> None:
-    error = refused(kind, {"porrt": 1})
-    assert error.field == "porrt"
-    assert "telemetry" in error.expected
+def test_an_unknown_key_is_refused_with_the_nearest_one(kind: type[StrictConfig]) -> None:
+    error = refused(kind, {"telemtry": 1})
+    assert error.field == "telemtry"
+    assert error.hint.endswith("did you mean telemetry?")
 
 
 def test_an_unknown_nested_key_is_refused_with_its_siblings() -> None:
     error = refused(DraftConfig, {"engine": {"threadz": 2}})
     assert error.field == "engine.threadz"
-    assert "threads" in error.expected
-    assert "ngram_min" not in error.expected
+    assert error.hint.endswith("did you mean engine.threads?")
     assert "sample_ratio" in refused(RouterConfig, {"telemetry": {"x": 1}}).expected
 
 

@@ -15,7 +15,7 @@ DRAFTS = {"drafts": ["127.0.0.1:7000"]}
         (None, "drafts: expected a value"),
         ({"drafts": "127.0.0.1:7000"}, "drafts: expected a list"),
         *(({"drafts": bad}, "host:port") for bad in ([], ["pool"], ["pool:0"], ["pool:65536"], ["a..b:1"], ["::1:80"])),
-        (DRAFTS | {"deadline": 5}, r"deadline: expected a known field \(.*deadline_ms"),
+        (DRAFTS | {"deadline": 5}, r"deadline: expected a known field.*deadline_ms"),
         (DRAFTS | {"deadline_ms": 0}, "deadline_ms: expected more than 0"),
         (DRAFTS | {"cluster_token_file": "/no/such/file"}, "cluster_token_file: expected a readable file"),
         ({"drafts": ["pool.invalid:7000"]}, "cluster_token_file: .* not on loopback.*tls and insecure"),

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import click
 
+from paceline.config.spelling import misspelt
 from paceline.local.vllm_launch import parse_context_length
 
 DTYPE_SYNONYMS = {"auto": None, "half": "float16", "float": "float32"}
@@ -90,6 +91,10 @@ def _to_click_syntax(args: Sequence[str], takes_value: Mapping[str, bool]) -> li
 def _unknown_option(name: str, known: Collection[str]) -> click.NoSuchOption:
     if name in _REPLACEMENTS:
         return click.NoSuchOption(name, f"No such option: {name}; {_REPLACEMENTS[name]}.")
+    if meant := misspelt(name, known):
+        return click.NoSuchOption(name, f"No such option: {name}. Did you mean {meant}?")
+    if meant := misspelt(name, _REPLACEMENTS):
+        return click.NoSuchOption(name, f"No such option: {name}. For {meant}, {_REPLACEMENTS[meant]}.")
     advice = f"vLLM's engine arguments go after --, as in `paceline serve MODEL -- {name} ...`."
     similar = difflib.get_close_matches(name, known, n=1, cutoff=_MIN_TYPO_SIMILARITY)
     question = f" Did you mean {similar[0]}?" if similar else ""

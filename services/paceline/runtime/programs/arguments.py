@@ -17,6 +17,8 @@ from typing import Any
 import click
 
 from paceline.runtime.programs.aliases import OPTION_ALIASES
+from paceline.runtime.programs.locales import substitute_unencodable_output
+from paceline.runtime.programs.suggestions import suggesting
 from paceline.types.deprecation import PacelineDeprecationWarning, warn_renamed
 
 _OPTION = re.compile(r"--?[A-Za-z]\S*|--")  # a negative number is a value
@@ -70,8 +72,10 @@ class Command(click.Command):
 
         Unlike click's ``main``, this lets KeyboardInterrupt and OSError through to the caller.
         """
+        substitute_unencodable_output()
+        arguments = sys.argv[1:] if arguments is None else arguments
         try:
-            with self.make_context(self.name, list(sys.argv[1:] if arguments is None else arguments)) as ctx:
+            with suggesting(arguments), self.make_context(self.name, list(arguments)) as ctx:
                 return self.invoke(ctx)
         except click.ClickException as error:
             error.show()

@@ -14,6 +14,7 @@ import click
 
 from paceline.config.base import StrictConfig
 from paceline.config.loading import field_help
+from paceline.config.variables import misspelt_variables
 from paceline.runtime.programs import process
 from paceline.runtime.programs.arguments import Command, redirect_deprecation_warnings
 from paceline.runtime.programs.key_log import ignore_unwritable_key_log
@@ -81,6 +82,8 @@ def init_service(
     options: ServiceOptions = service_command(service, description, kind).run(arguments)
     set_up_logging(level, log_format)
     log_deprecation_warnings()
+    for warning in misspelt_variables(os.environ):
+        logging.getLogger("paceline").warning(warning)
     if options.parent_pid:
         process.follow_parent(options.parent_pid)
     return options
