@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
+import re
 import sys
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import click
-from paceline_client import Client, GenerateOptions, InvalidRequestError
+from paceline_client import Client, GenerateOptions, InvalidRequestError, Model
 from paceline_client import PacelineError as ClientError
 
 from paceline.cli.common.ingress_tls import IngressTls
@@ -20,13 +21,24 @@ from paceline.cli.common.streaming import (
     show,
     stdout_uses_color,
 )
+from paceline.terminal.blocks import message_in
 from paceline.terminal.controls import escape_controls
-from paceline.terminal.errors import INTERRUPTED, BadInput, handle_cli_errors, reading
+from paceline.terminal.errors import INTERRUPTED, BadInput, Failure, handle_cli_errors, reading, require
 from paceline.terminal.paint import legend
+from paceline.terminal.table import printable
 from paceline.types.chat import CONTEXT_LIMIT, NO_TEMPLATE
 
 MAX_MESSAGES = 200
-_HELP = "/reset clears the history, /quit exits; Ctrl-C cancels a response, twice exits"
+_COMMAND = re.compile(r"/[\w?]+( .*)?")  # a path, a comment of code or several lines are a message
+_QUIT = ("/quit", "/exit", "/bye")
+_HELP = '''\
+/reset, /clear      forget the conversation
+/quit, /exit, /bye  exit, as does Ctrl-D
+/help, /?           show this list
+"""                 begin and end a message of several lines, or one that starts with /
+Alt+Enter           start a new line; pasted lines also stay in one message
+Up, Down, Ctrl-R    recall or search this session's messages
+Ctrl-C              cancel a response; press it twice to exit'''
 
 
 @click.command("chat")
@@ -44,17 +56,58 @@ def command(
 ) -> None:
     """Chat with a model interactively. Each request includes as much of the history as fits in the context.
 
-    /reset clears the history and /quit exits. Ctrl-C cancels a response; press it twice to exit.
+    On a terminal, a message can have several lines: paste them, press Alt+Enter, or put them between triple quotes.
+    /help lists the commands and keys. From a pipe, each line is a message.
     """
-    with contextlib.suppress(ImportError):
-        import readline  # noqa: F401, PLC0415  # line editing and history for input(), where Python was built with it
     color = stdout_uses_color(not no_color)
-    if sys.stdin.isatty():
-        click.echo(_HELP, err=True)
+    request = build_request(**options)
+    with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
+        chat = Chat(client, request, system, color=color)
+        if not sys.stdin.isatty():
+            chat.run(_read_piped_line)
+            return
+        model = _describe_model(client.models(timeout=INTERACTIVE_RETRY.budget_s), options["model"])
+        click.echo(f"chatting with {printable(model)}; /help lists the commands, /quit exits", err=True)
         if color:
             click.echo(legend(), err=True, color=True)
-    with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
-        Chat(client, build_request(**options), system, color=color).run()
+        chat.run(_terminal_reader())
+
+
+def _describe_model(listed: Sequence[Model], requested: str) -> str:
+    """Name the model that will answer. Raises if a request that names none would fail."""
+    names = [model.id for model in listed]
+    if not names:
+        raise Failure("the router has no model yet; see `paceline status`")
+    if requested:  # some aliases are not listed, so only a request can tell whether it is wrong
+        return requested if requested in names else f"{requested} (the router lists {', '.join(names)})"
+    defaults = [model for model in listed if model.is_default_route] or [one for one in listed if not one.routes_to]
+    if len(defaults) != 1:
+        raise BadInput(f"the router has several models; choose one with --model: {', '.join(names)}")
+    return defaults[0].id
+
+
+class Entry(NamedTuple):
+    text: str
+    is_command: bool
+
+
+def _read_piped_line() -> Entry:
+    with reading("standard input"):
+        line = input().strip()
+    return Entry(line, is_command=line.startswith("/"))
+
+
+def _terminal_reader() -> Callable[[], Entry]:
+    require("prompt_toolkit", extra="cli")
+    from paceline.terminal.line_editor import LineEditor  # noqa: PLC0415  # slow to import
+
+    editor = LineEditor()
+
+    def read() -> Entry:
+        typed = editor.read()
+        return Entry(message_in(typed), is_command=_COMMAND.fullmatch(typed.strip()) is not None)
+
+    return read
 
 
 class Chat:
@@ -66,31 +119,33 @@ class Chat:
         self._messages: list[dict[str, str]] = []
         self._interrupts = 0  # consecutive Ctrl-C presses
 
-    def run(self) -> None:
+    def run(self, read: Callable[[], Entry]) -> None:
         """Run until end of input, /quit, or two consecutive Ctrl-C presses."""
         while self._interrupts < 2:
             try:
-                with reading("standard input"):
-                    line = input("> " if sys.stdin.isatty() else "").strip()
+                text, is_command = read()
             except EOFError:
                 return
             except KeyboardInterrupt:
                 self._interrupted("press Ctrl-C again to exit")
                 continue
-            if line == "/quit":
+            if is_command and text in _QUIT:
                 return
-            if line:
-                self._handle_line(line)
+            if is_command:
+                self._run_command(text)
+            elif text:
+                self._respond(text)
         sys.exit(INTERRUPTED)
 
-    def _handle_line(self, line: str) -> None:
-        if line == "/reset":
+    def _run_command(self, line: str) -> None:
+        if line in ("/reset", "/clear"):
             self._messages.clear()
             click.echo("history cleared", err=True)
-        elif line.startswith("/"):
-            click.echo(f"{line.split(maxsplit=1)[0]}: expected /reset or /quit; {_HELP}", err=True)
+        elif line in ("/help", "/?"):
+            click.echo(_HELP, err=True)
         else:
-            self._respond(line)
+            name = printable(line.split(maxsplit=1)[0])
+            click.echo(f"{name}: expected /reset or /quit; /help lists the commands and keys", err=True)
 
     def _respond(self, line: str) -> None:
         messages = [*self._messages, {"role": "user", "content": line}][-MAX_MESSAGES:]
