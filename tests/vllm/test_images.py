@@ -60,7 +60,7 @@ async def test_a_restarted_verifier_loads_an_images_blocks_and_never_those_of_an
 
 async def test_the_head_is_accepted_as_often_after_an_image(tmp_path):
     tiny = save_qwen(tmp_path / "target", damping=0.004)
-    options = {"max_tokens": 60, "seed": 1, "temperature": 0.5, "ignore_eos": True}
+    options = {"max_tokens": 60, "temperature": 0.0, "ignore_eos": True}  # vLLM's heads draft greedily
     with cluster_of(tiny) as hosted:
         async with logs_on_failure(hosted.log_tails), AsyncClient(hosted.address) as client:
             lengths = []
