@@ -198,7 +198,7 @@ vllm: $(VLLM_STAMPS) .tools/helm demo-model ## Test the vLLM engine, interpreted
 vllm-quick: $(VLLM_STAMP) demo-model ## Run the part of those tests that CI runs
 	$(VLLM_PYTHON) -m pytest tests/vllm -m quick
 
-clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (MODEL=fake: is faster; ONLY=name selects one)
+clients: $(if $(ONLY),$(if $(ONLY_LIBRARIES),client-libraries) $(if $(ONLY_AGENTS),agents),client-libraries agents) ## Test third-party libraries and coding agents (needs nginx; MODEL=fake: is faster; ONLY=name selects one)
 
 sdk: ## Test the SDK's installation and version ranges, and the grpcurl and Node examples (needs micromamba)
 	$(MAKE) bench NAME=sdk
@@ -276,9 +276,11 @@ suffix-decoding: install
 anthropic-client: install
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt $$(grep ^anthropic tests/acceptance/clients/requirements.txt)
 
-clients-environment:
+clients-environment: | .tools/node
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
+	cp tests/acceptance/clients/package.json .venv-clients
+	PATH="$(CURDIR)/.tools/node/bin:$$PATH" npm install --prefix .venv-clients --ignore-scripts --no-audit --no-fund
 
 speculators-environment: install
 	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators

@@ -50,6 +50,9 @@ GROUPS: dict[str, dict[str, Run]] = {
         "gemma": Run("bench.native_peers.gemma", "Plain decoding of the real Gemma 3 270M beside llama.cpp"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
         "vision": Run("bench.serving.vision", "Questions about images with SmolVLM, beside transformers"),
+        "response_store": Run(
+            "bench.serving.response_store", "The memory and speed that storing responses costs a router"
+        ),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),

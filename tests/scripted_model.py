@@ -22,6 +22,7 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END, IM_START, fake_tokenizer_files
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.http.responses.conversations import Conversations
 from paceline.router.router import Router
 from paceline.router.tenants.auth import OPEN
 from paceline.runtime.rpc.server import WorkerServer
@@ -51,8 +52,10 @@ TEMPLATE = r"""
   {%- endfor %}
   {{- '<|im_end|>\n' }}
 {%- endfor %}
-{{- '<|im_start|>assistant\n' }}
-{%- if enable_thinking is false %}{{ '<think>\n\n</think>\n\n' }}{% endif %}
+{%- if add_generation_prompt %}
+  {{- '<|im_start|>assistant\n' }}
+  {%- if enable_thinking is false %}{{ '<think>\n\n</think>\n\n' }}{% endif %}
+{%- endif %}
 """.strip()
 # Like DeepSeek-R1's, it opens the reasoning block and has no switch. Its tool-call format is unknown.
 OPENING_TEMPLATE = r"""
@@ -168,7 +171,14 @@ async def frontend(settings, *, keys=OPEN, spans=None):
     )
     ingress = grpc_ingress(router, keys, "127.0.0.1", 0, max_calls=64, shared=False, keep_alive_s=config.keep_alive_s)
     address = f"127.0.0.1:{await ingress.start()}"
-    app = http_app(router, keys, unknown_fields=config.unknown_fields, keep_alive_s=config.keep_alive_s)
+    conversations = Conversations(config)
+    app = http_app(
+        router,
+        keys,
+        unknown_fields=config.unknown_fields,
+        keep_alive_s=config.keep_alive_s,
+        conversations=conversations,
+    )
     transport = httpx.ASGITransport(app)
     try:
         async with (
@@ -179,6 +189,7 @@ async def frontend(settings, *, keys=OPEN, spans=None):
     finally:
         await ingress.stop(0)
         await router.close()
+        await conversations.close()
 
 
 @asynccontextmanager

@@ -34,6 +34,7 @@ def main() -> None:
 
 def _compare(page: Page) -> None:
     page.get_by_label("Compare with speculation off").check()
+    page.get_by_label("Token sources").check()
     page.get_by_label("Message").fill(QUESTION)
     page.get_by_role("button", name="Send").click()
     outcome = page.locator(".outcome", has_text="times as fast")

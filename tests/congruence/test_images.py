@@ -81,10 +81,29 @@ async def test_every_api_and_token_counting_see_the_same_prompt(tiny, http):
     parts = [{"type": "input_image", "image_url": data_url(image)}, {"type": "input_text", "text": "What?"}]
     responses = {"input": [{"role": "user", "content": parts}], "max_output_tokens": 1}
     assert (await http.post("/v1/messages/count_tokens", json=anthropic)).json() == {"input_tokens": expected}
-    assert (await http.post("/v1/messages", json=anthropic)).json()["usage"]["input_tokens"] == expected
+    usage = (await http.post("/v1/messages", json=anthropic)).json()["usage"]
+    assert usage["input_tokens"] + usage["cache_read_input_tokens"] == expected
     assert (await http.post("/v1/responses", json=responses)).json()["usage"]["input_tokens"] == expected
     chat = {"messages": as_request([user(image, "What?" + " " * 5000)])}  # long enough for the pool
     assert (await http.post("/tokenize", json=chat)).json()["count"] == expected + 5000
+
+
+async def test_a_stored_response_keeps_its_image(http):
+    image = data_url(file_of(noise(16)) + bytes(5 << 20))  # so large that it is parsed apart from the body
+    question = {"role": "user", "content": [{"type": "input_image", "image_url": image}]}
+    options = {"max_output_tokens": 2, "temperature": 0, "include": ["message.output_text.logprobs"]}
+    first = (await http.post("/v1/responses", json={"input": [question], **options})).json()
+    again = {"role": "user", "content": "Are you sure?"}
+    referring, whole = [
+        (await http.post("/v1/responses", json=body | options)).json()
+        for body in (
+            {"input": [again], "previous_response_id": first["id"]},
+            {"input": [question, *first["output"], again]},
+        )
+    ]
+    assert not warnings_of(referring)
+    assert referring["usage"]["input_tokens"] == whole["usage"]["input_tokens"]
+    assert referring["output"][0]["content"][0]["text"] == whole["output"][0]["content"][0]["text"]
 
 
 async def test_an_image_in_a_tool_result_is_seen(http):

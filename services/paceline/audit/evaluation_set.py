@@ -52,6 +52,8 @@ def _check_usable(response: AuditedResponse) -> None:
         raise _Unusable("uses tools")
     if any(map(request.get("prompt_options", {}).get, ("suffix", "truncate_prompt_tokens"))):
         raise _Unusable("the prompt has a suffix or may have been truncated")
+    if request.get("prompt_options", {}).get("chat_ending"):
+        raise _Unusable("the output does not begin a new turn")
 
 
 def _record(response: AuditedResponse) -> Record:

@@ -86,6 +86,17 @@ class AuditConfig(StrictConfig):
     """Approximate size limit of the log; the oldest files are deleted first. Null means no limit."""
 
 
+class ResponseStoreConfig(StrictConfig):
+    """The responses that `previous_response_id` and `item_reference` can refer to."""
+
+    memory_bytes: int = Field(128 << 20, ge=0)
+    """Memory for them in each router process. A conversation may take a quarter. 0 stores none, even if `shared`."""
+    ttl_s: int = Field(86_400, ge=1)
+    """Time that a response is kept after its last use."""
+    shared: bool = False
+    """Keep them in `registry.redis`, or else `affinity_redis`, for all routers. This puts users' text in Redis."""
+
+
 class RouterConfig(ServiceConfig):
     """A router serves the HTTP and gRPC APIs and schedules rounds on the workers."""
 
@@ -105,7 +116,10 @@ class RouterConfig(ServiceConfig):
     """Port of the OpenAI-compatible HTTP API."""
     http_allowed_hosts: tuple[str, ...] = ()
     """Names accepted in the `Host` header besides IP addresses and localhost. `*` accepts any, and is the default
-    unless `http_host` is loopback."""
+    unless the router is on loopback without API keys."""
+    http_idle_timeout_s: int = Field(620, ge=1)
+    """Time that an idle HTTP connection stays open. It must exceed your proxy's, or a request can meet a closing
+    connection and get status 502."""
     grpc_host: str = "127.0.0.1"
     """Listen address of the gRPC API."""
     grpc_port: int = Field(9000, ge=0, le=65535)
@@ -141,6 +155,7 @@ class RouterConfig(ServiceConfig):
     unknown_fields: UnknownFields = "auto"
     """Whether an unknown field in an HTTP request is rejected (`refuse`) or ignored with a warning (`warn`). `auto`
     ignores it on the Responses and Messages APIs, unless it resembles a known one, and rejects it elsewhere."""
+    response_store: ResponseStoreConfig = ResponseStoreConfig()
     generation_config: bool = True
     """Apply the model's sampling defaults. If false, sampling is untruncated at temperature 1, apart from what
     `verifier.sampling` sets."""
@@ -218,7 +233,8 @@ class RouterConfig(ServiceConfig):
     only that path (`within`), or nowhere (`none`)."""
     audit: AuditConfig = AuditConfig()
     content: ContentPolicy = "ids"
-    """How the audit log and traces record prompts and completions. With `hashes` they cannot be read or replayed."""
+    """How the audit log and traces record prompts and completions. With `hashes` they cannot be read or replayed,
+    and the Responses API stores none."""
     tenant_content: dict[str, ContentPolicy] = Field({})
     """Per-tenant overrides of `content`."""
     guardrails_file: str = ""
@@ -262,6 +278,9 @@ class RouterConfig(ServiceConfig):
         if isinstance(values, dict) and "default_draft_tokens" in values:
             return {"max_lookup_tokens": 0} | values
         return values
+
+    def content_of(self, tenant: str) -> ContentPolicy:
+        return self.tenant_content.get(tenant, self.content)
 
     @property
     def has_latency_target(self) -> bool:

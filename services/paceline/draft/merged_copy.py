@@ -50,7 +50,13 @@ def delete_abandoned_copies() -> None:
 
 
 async def _merge(base: resolver.LocalModel, adapter: Path, folder: Path, engine: DraftEngineConfig) -> None:
-    arguments = (str(base.folder), str(adapter), str(folder), engine.model_dump_json(), str(os.getpid()))
+    arguments = (
+        str(base.folder),
+        str(adapter),
+        str(folder),
+        engine.model_dump_json(ensure_ascii=True),
+        str(os.getpid()),
+    )
     command = module_command("paceline.draft.merging", *arguments)
     process = await asyncio.create_subprocess_exec(
         *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT

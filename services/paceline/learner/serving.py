@@ -105,7 +105,7 @@ def _open_lock(folder: LearningFolder) -> BinaryIO:
 
 def _start_cycle(config: LearnerConfig) -> subprocess.Popen[bytes]:
     limit_openmp_spinning()
-    command = module_command("paceline.learner.cycle", config.model_dump_json(), str(os.getpid()))
+    command = module_command("paceline.learner.cycle", config.model_dump_json(ensure_ascii=True), str(os.getpid()))
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)  # noqa: S603
     if config.low_priority:
         _lower_priority(process.pid)

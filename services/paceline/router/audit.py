@@ -43,7 +43,7 @@ def content_policy(config: RouterConfig, request: Request) -> ContentPolicy:
 
     Any client can claim that, but token ids hide nothing from the operator. No client can ask for ``hashes``.
     """
-    policy = config.tenant_content.get(request.tenant, config.content)
+    policy = config.content_of(request.tenant)
     return "ids" if policy == "text" and request.baggage.get(REPLAY_CONTENT) == "ids" else policy
 
 

@@ -17,11 +17,16 @@ _BAGGAGE_MEMBER = re.compile(r" *([\w.-]{1,128}) *= *([^\s;]{1,256}) *(;.*)?", r
 
 
 def merge_headers(pairs: Iterable[tuple[str, str | bytes]]) -> dict[str, str]:
-    """Join repeated headers with commas (RFC 9110), so that both protocols reject two API keys rather than pick one."""
+    """Join repeated headers with commas (RFC 9110), so that both protocols reject two API keys rather than pick one.
+
+    A gateway may repeat a header that the client sent, so equal values count once.
+    """
     headers: dict[str, str] = {}
     for name, value in pairs:
         if isinstance(value, str):  # binary metadata is unused
-            headers[name] = f"{headers[name]}, {value.strip()}" if name in headers else value.strip()
+            first = headers.setdefault(name, value.strip())
+            if first != value.strip():
+                headers[name] = f"{first}, {value.strip()}"
     return headers
 
 
@@ -29,11 +34,16 @@ def bearer_key(headers: Mapping[str, str]) -> str:
     """Return the API key, or "" if there is no header. Raises Unauthenticated for a malformed or repeated one."""
     header = headers.get("authorization", "")
     if not header:
-        return headers.get("x-api-key", "")  # Anthropic's header; a repeated one is no known key
+        return ""
     scheme, *key = header.split()
     if scheme.lower() != "bearer" or len(key) != 1:
         raise Unauthenticated("there must be one authorization header, and it must read 'Bearer KEY'")
     return key[0]
+
+
+def vendor_key(headers: Mapping[str, str]) -> str:
+    """Return the API key in Anthropic's or Azure's header, if any. A repeated one is no known key."""
+    return headers.get("x-api-key") or headers.get("api-key", "")
 
 
 def parse_trace_context(headers: Mapping[str, str]) -> Trace:

@@ -9,7 +9,9 @@ from typing import Literal
 from paceline.types.errors import QUOTED_CHARS
 from paceline.types.images import OmittedImage
 
-WarningCode = Literal["unknown_field", "ignored_option", "omitted_tool", "omitted_content", "clamped"]
+WarningCode = Literal[
+    "unknown_field", "ignored_option", "omitted_tool", "omitted_content", "clamped", "closed_turn", "not_stored"
+]
 MAX_WARNINGS_PER_CODE = 32  # a long history may have thousands of images
 
 

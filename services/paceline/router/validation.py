@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from paceline.types.errors import Described, InvalidRequest, Unsupported
 from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
 from paceline.types.requests import Model
+from paceline.types.response_ids import ID_CHARACTERS, MAX_ID_CHARS
 
 MAX_ITEMS = {
     "messages": 4096,
@@ -24,8 +25,9 @@ DEFAULT_CONTEXT_LENGTH = 2**17  # assumed until a verifier is connected
 MAX_RESPONSE_LOGPROBS = 2**17  # building a response with this many takes about a second
 MAX_NESTING_DEPTH = 32  # for JSON values that are passed on uninterpreted
 UNKNOWN_PARAMETER = "unknown_parameter"  # OpenAI's error code
+UNKNOWN_FIELD_HINT = "remove it, or have the server ignore such fields with router.unknown_fields=warn"
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
-_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
+_ID = re.compile(f"[{ID_CHARACTERS}]{{1,{MAX_ID_CHARS}}}")
 
 
 def check_count(field: str, count: int, limit: int | None = None) -> None:
@@ -63,7 +65,7 @@ def normalise_role(role: object, field: str) -> str:
 def validate_id(value: str, field: str) -> str:
     """Return a request or session id if it is safe in headers, logs and file names. If empty, the router picks one."""
     if value and not _ID.fullmatch(value):
-        raise InvalidRequest(field, expected="at most 128 of A-Z a-z 0-9 . _ : -", got=value)
+        raise InvalidRequest(field, expected=f"at most {MAX_ID_CHARS} of A-Z a-z 0-9 . _ : -", got=value)
     return value
 
 

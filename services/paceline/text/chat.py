@@ -10,7 +10,7 @@ from typing import Any
 
 from paceline.text.adaptation.adapter import Adapter, Unrenderable
 from paceline.text.images.template import render_with_images
-from paceline.text.messages import Conversation, Message, text_parts
+from paceline.text.messages import Conversation, Message, message_text, text_parts
 from paceline.text.templates import CompiledTemplate, LimitExceeded
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
@@ -18,7 +18,7 @@ from paceline.text.tools.prompts import Tools
 from paceline.types.chat import NO_TEMPLATE
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.images import PLACEHOLDER_FILE
-from paceline.types.requests import Content, MessageBody, Text, Toolbox, ToolResult
+from paceline.types.requests import ChatEnding, Content, MessageBody, Text, Toolbox, ToolResult
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +26,7 @@ NO_KWARGS: Mapping[str, Any] = {}
 RESERVED_TEMPLATE_KWARGS = frozenset({"messages", "tools", "documents", "add_generation_prompt"})
 """Template variables that are always set, and that template kwargs may not override."""
 _MAX_ADAPTERS = 32
+_END_OF_TEXT = "PACELINE_CONTINUES_HERE"
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")  # synonymous keys
 
 
@@ -75,12 +76,17 @@ class ChatTemplate:
             log.warning("%s; chat requests will be rejected", self._unusable_reason)
 
     def render(
-        self, messages: Conversation, tools: Toolbox | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
+        self,
+        messages: Conversation,
+        tools: Toolbox | None = None,
+        kwargs: Mapping[str, Any] = NO_KWARGS,
+        ending: ChatEnding | None = None,
     ) -> str:
-        """Render a conversation and the generation prompt. It is adapted if the template would reject or drop any text.
+        """Render a conversation. It is adapted if the template would reject or drop any text.
 
         Args:
             kwargs: Extra template variables such as ``enable_thinking``, excluding ``RESERVED_TEMPLATE_KWARGS``.
+            ending: None adds the generation prompt.
 
         Raises:
             Unsupported: The model has no usable chat template.
@@ -91,32 +97,48 @@ class ChatTemplate:
             raise Unsupported("messages", problem=self._unusable_reason, hint=hint)
         if not messages:
             raise InvalidRequest("messages", expected="at least one message", got=[])
+        if ending == "continued":
+            return self._render_continued(messages, tools, kwargs)
+        closed = ending == "closed"
         functions = json.loads(tools.functions) if tools else []
         tool_format = (tools.form if tools else "") or self.tool_format
         try:
-            adapter = self._adapter(tool_format, bool(functions), json.dumps(dict(kwargs)))
+            adapter = self._adapter(tool_format, bool(functions), json.dumps(dict(kwargs)), closed)
             try:
                 return adapter.render(messages, functions)
             except Unrenderable as error:
                 field = "messages" if error.index is None else f"messages.{error.index}"
-                if kwargs and not adapter.is_usable and self._adapter(tool_format, bool(functions), "{}").is_usable:
+                without_kwargs = partial(self._adapter, tool_format, bool(functions), "{}", closed)
+                if kwargs and not adapter.is_usable and without_kwargs().is_usable:
                     field = "chat_template_kwargs"
                 raise _rejection(field, error) from error
         except LimitExceeded as error:
             raise _rejection("messages", error) from error
 
-    def _make_adapter(self, tool_format: str, has_tools: bool, kwargs: str) -> Adapter:
-        """Tools and variables select a template's branches, so each combination is probed separately."""
-        return Adapter(partial(self._render, kwargs=json.loads(kwargs)), tool_format, has_tools=has_tools)
+    def _render_continued(self, messages: Conversation, tools: Toolbox | None, kwargs: Mapping[str, Any]) -> str:
+        """Cut the prompt where the last message's text ends. As in transformers, a template may trim that text."""
+        *earlier, last = messages
+        text = message_text(last) + _END_OF_TEXT + " "
+        marked = {**last, "content": text if isinstance(last["content"], str) else text_parts([text])}
+        prompt, found, rest = self.render([*earlier, marked], tools, kwargs, "closed").rpartition(_END_OF_TEXT)
+        if not found:
+            problem = "the model's chat template leaves out the end of this message, so it cannot be continued"
+            raise InvalidRequest(f"messages.{len(earlier)}", problem=problem)
+        return prompt if rest.startswith(" ") or not message_text(last).strip() else prompt.rstrip()
 
-    def _render(self, messages: Conversation, tools: Tools | None, kwargs: Mapping[str, Any]) -> str:
+    def _make_adapter(self, tool_format: str, has_tools: bool, kwargs: str, closed: bool) -> Adapter:
+        """Tools and variables select a template's branches, so each combination is probed separately."""
+        render = partial(self._render, kwargs=json.loads(kwargs), closed=closed)
+        return Adapter(render, tool_format, has_tools=has_tools)
+
+    def _render(self, messages: Conversation, tools: Tools | None, kwargs: Mapping[str, Any], closed: bool) -> str:
         template = self._template if tools is None else self._tool_template
         assert template is not None, "there is no template"
         chat = {
             "messages": list(map(_normalise, messages)),
             "tools": tools,
             "documents": None,
-            "add_generation_prompt": True,
+            "add_generation_prompt": not closed,
         }
         assert chat.keys() == RESERVED_TEMPLATE_KWARGS
         variables = {**self._special, **kwargs, **chat}

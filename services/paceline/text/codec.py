@@ -25,7 +25,7 @@ from paceline.text.token_names import token_names
 from paceline.text.tokenizer_classes import apply_prefix_space
 from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
 from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Toolbox
+from paceline.types.requests import ChatEnding, Toolbox
 from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
@@ -144,9 +144,13 @@ class TextCodec:
         return "".join([detokenizer.feed(token) for token in tokens]) + detokenizer.flush()
 
     def render_chat(
-        self, messages: Sequence[Message], tools: Toolbox | None = None, kwargs: Mapping[str, Any] = NO_KWARGS
+        self,
+        messages: Sequence[Message],
+        tools: Toolbox | None = None,
+        kwargs: Mapping[str, Any] = NO_KWARGS,
+        ending: ChatEnding | None = None,
     ) -> str:
-        return self._chat.render(messages, tools, kwargs)
+        return self._chat.render(messages, tools, kwargs, ending)
 
     @cached_property
     def chat_format(self) -> ChatFormat:

@@ -107,8 +107,9 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int, cache: To
         prompt = _encode_prompt(codec, texts.prompt, texts.options, context_length, "prompt", special=special)
     elif texts.messages is not None:
         messages = [to_template_message(role, body) for role, body in texts.messages]
-        text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
-        if texts.close_reasoning is not None:
+        ending = texts.options.chat_ending
+        text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"), ending)
+        if texts.close_reasoning is not None and ending is None:
             text = texts.close_reasoning.close(text)
         special = bool(texts.options.add_special_tokens)  # the template writes special tokens itself
         if texts.images or any(marker in text for marker in codec.image_markers):

@@ -25,7 +25,7 @@ class Block(Enum):
     ABSENT = auto()  # the model may open it
     OPEN = auto()
     CLOSED = auto()  # the template has turned reasoning off
-    ANSWERING = auto()  # it has also written ``answer_start``
+    ANSWERING = auto()  # it has also written ``answer_start``, or the output continues an answer
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +77,11 @@ class ReasoningMarkers:
         if prompt.endswith(self.start + self.end + self.next_message if self.next_message else self.end):
             return Block.CLOSED
         return Block.OPEN if prompt.endswith(self.start) else Block.ABSENT
+
+    def block_within(self, message: str) -> Block:
+        """Return the state after an assistant's text that the output continues. The text must not be blank."""
+        opened = message.rfind(self.start)
+        return Block.OPEN if opened >= 0 and self.end not in message[opened:] else Block.ANSWERING
 
     def close(self, prompt: str) -> str:
         """End a prompt with an empty reasoning block, which is how templates turn reasoning off."""

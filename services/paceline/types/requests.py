@@ -15,6 +15,7 @@ from paceline.types.params import Grammar, SamplingParams, SpeculationParams, Ve
 from paceline.types.static_frozen import static_frozen_dataclass
 
 ContentPolicy = Literal["text", "ids", "hashes"]
+ChatEnding = Literal["continued", "closed"]  # the state of the last message, if no generation prompt follows it
 DOMAIN, PROMPT_VERSION = "paceline.domain", "paceline.prompt_version"  # keys of baggage
 TENANT_PATTERN = r"[A-Za-z0-9._-]{1,64}"
 DEFAULT_TENANT = "default"  # of a router without API keys
@@ -102,6 +103,7 @@ class PromptOptions:
     truncate_prompt_tokens: int | None = None  # -1 keeps as many as the context allows
     truncation_side: str | None = None  # None cuts on the left, but keeps the tokens that the tokenizer added
     suffix: str | None = None  # the text after the completion; an empty one is like none
+    chat_ending: ChatEnding | None = None  # None begins the assistant's turn
 
     def __post_init__(self) -> None:
         limit = self.truncate_prompt_tokens

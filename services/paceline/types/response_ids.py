@@ -2,18 +2,50 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
+import secrets
 
 CHAT_PREFIX = "chatcmpl-"
 COMPLETION_PREFIX = "cmpl-"
 RESPONSE_PREFIX = "resp_"
 MESSAGE_PREFIX = "msg_"
+MAX_ID_CHARS = 128
+ID_CHARACTERS = "A-Za-z0-9._:-"  # safe in headers, logs and file names
 
-_RESPONSE_ID = re.compile(f"(?:{CHAT_PREFIX}|{COMPLETION_PREFIX}|{RESPONSE_PREFIX}|{MESSAGE_PREFIX})(.+)")
-_OUTPUT_ITEM_ID = re.compile(r"(?:msg|rs|fc|ctc)_(.+)_\d+")  # of the Responses API
+_NONCE = "(?:[0-9a-f]+~)?"
+_NONCE_BYTES = 8
+_DIGEST_CHARS = 16
+_RESPONSE_ID = re.compile(f"(?:{CHAT_PREFIX}|{COMPLETION_PREFIX}|{RESPONSE_PREFIX}|{MESSAGE_PREFIX}){_NONCE}(.+)")
+_OUTPUT_ITEM_ID = re.compile(rf"(?:msg|rs|fc|ctc)_({_NONCE}(.+))_\d+")  # of the Responses API
+_UNSAFE = re.compile(f"[^{ID_CHARACTERS}]")
+
+
+def safe_request_id(given: str) -> str:
+    """Return an id as it is recorded. Gateways add ids of any form, which their callers cannot change."""
+    safe = _UNSAFE.sub("_", given)
+    if len(safe) <= MAX_ID_CHARS:
+        return safe
+    digest = hashlib.sha256(safe.encode()).hexdigest()[:_DIGEST_CHARS]
+    return f"{safe[: MAX_ID_CHARS - _DIGEST_CHARS - 1]}-{digest}"
+
+
+def unique_response_prefix() -> str:
+    """Return a prefix for a response whose request id is not new."""
+    return f"{RESPONSE_PREFIX}{secrets.token_hex(_NONCE_BYTES)}~"
+
+
+def response_id_of_item(item_id: str) -> str:
+    """Return the id of the response that has this output item, or an empty string if no response can have it."""
+    match = _OUTPUT_ITEM_ID.fullmatch(item_id)
+    return RESPONSE_PREFIX + match[1] if match else ""
 
 
 def possible_request_ids(seen_id: str) -> tuple[str, ...]:
     """The id itself comes first, because a client may choose a request id that looks like a derived one."""
-    matches = (pattern.fullmatch(seen_id) for pattern in (_RESPONSE_ID, _OUTPUT_ITEM_ID))
-    return seen_id, *(match[1] for match in matches if match)
+    ids = [seen_id]
+    if response := _RESPONSE_ID.fullmatch(seen_id):
+        ids.append(response[1])
+    if item := _OUTPUT_ITEM_ID.fullmatch(seen_id):
+        ids.append(item[2])
+    return tuple(dict.fromkeys([*ids, safe_request_id(seen_id)]))

@@ -6,6 +6,7 @@ specific to Paceline. The examples run one at a time, each with a deadline, in t
 
 The files in examples/ run against `paceline up`. Those in tool_loops/ run three-turn tool loops against a scripted
 reasoning model behind the real services, and the one in real_tool_loop/ against SmolLM2-1.7B with its draft model.
+Those in conversations/ ask the scripted model three questions, directly and through nginx.
 
 The bar: every example succeeds. The exit status shows this even without --check. Every example runs only once, so
 --quick changes nothing; `--model fake:` tests the API alone in a fraction of the time, without the real loop.
@@ -28,17 +29,19 @@ from importlib.metadata import version as own_version
 from pathlib import Path
 
 import httpx
+from paceline.config.router import RouterConfig
 from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
 from paceline.router.http.app import http_app
-from paceline.router.tenants.auth import OPEN
+from paceline.router.tenants.auth import OPEN, AllowedHosts, load_keys
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.machine.ports import shared_socket
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
 from tests.acceptance.clients import tides
+from tests.acceptance.clients.gateway import nginx
 from tests.acceptance.clients.results import CheckResult, print_table
 from tests.acceptance.status_lines import status_lines
 from tests.e2e.programs import up
@@ -46,10 +49,13 @@ from tests.scripted_model import MODEL_ID, Script, scripted_cluster
 
 EXAMPLES = Path(__file__).with_name("examples")
 TOOL_LOOPS = Path(__file__).with_name("tool_loops")
+CONVERSATIONS = Path(__file__).with_name("conversations")
 REAL_TOOL_LOOP = Path(__file__).with_name("real_tool_loop")
 REAL_PAIR = ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 RUNNER = Path(__file__).with_name("run_example.py")
 VENV = Path(__file__).parents[3] / ".venv-clients"
+NODE = VENV.with_name(".tools") / "node" / "bin"
+API_KEY = "any-key-at-all"
 UP_OPTIONS: Mapping[str, tuple[str, ...]] = {"lm-eval": ("--set", "verifier.engine.dtype=float32")}
 """Extra options of ``paceline up``, by client. The lm-eval example compares with its own results in float32."""
 
@@ -128,12 +134,13 @@ def tokenizer_folder(model: str, scratch: Path) -> Path:
 
 def client_environment(model: str, url: str) -> dict[str, str]:
     return {
-        "PATH": f"{VENV / 'bin'}:{os.defpath}",
+        "PATH": f"{VENV / 'bin'}:{NODE}:{os.defpath}",
+        "NODE_PATH": str(VENV / "node_modules"),
         "MODEL": model,
         "OPENAI_BASE_URL": f"{url}/v1",
-        "OPENAI_API_KEY": "any",
+        "OPENAI_API_KEY": API_KEY,
         "ANTHROPIC_BASE_URL": url,
-        "ANTHROPIC_API_KEY": "any",
+        "ANTHROPIC_API_KEY": API_KEY,
         "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # it would otherwise download the list
     }
 
@@ -141,7 +148,7 @@ def client_environment(model: str, url: str) -> dict[str, str]:
 async def run_clients(
     examples: Path, clients: Sequence[str], scratch: Path, environment: Mapping[str, str], deadline_s: float
 ) -> list[CheckResult]:
-    versions = installed_versions() | {"paceline": own_version("paceline")}
+    versions = installed_versions() | {"paceline": own_version("paceline"), "ai": "6, 7"}
     results: list[CheckResult] = []
     for client in clients:
         print(f"running {examples.name}/{client}", file=sys.stderr, flush=True)
@@ -189,6 +196,40 @@ async def run_on_scripted_model(clients: Sequence[str], deadline_s: float) -> li
             await server.stop()
 
 
+def conversation_turn(conversation: str) -> str:
+    thought = "<think>\nLet me see.\n</think>\n\n"
+    num_calls, num_answers = conversation.count("<|im_start|>tool\n"), conversation.count("At 12:00.")
+    if not num_calls:
+        return f'{thought}<tool_call>\n{{"name": "tide", "arguments": {{"port": "Cork"}}}}\n</tool_call>'
+    if not num_answers:
+        return f"{thought}At 12:00."
+    return f"{thought}I made {num_calls} call and gave {num_answers + conversation.count('I made')} answers."
+
+
+async def run_conversations(clients: Sequence[str], deadline_s: float) -> dict[str, list[CheckResult]]:
+    tables = {}
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "keys.yaml").write_text(f"{API_KEY}: acme")
+        (folder / "keys.yaml").chmod(0o600)
+        config = RouterConfig(api_keys_file=str(folder / "keys.yaml"))
+        async with scripted_cluster(Script(conversation_turn)) as served:
+            listener = shared_socket("127.0.0.1", 0)
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+            server = HttpServer(http_app(served.router, load_keys(config), AllowedHosts(config)), listener, grace_s=1)
+            await server.start()
+            try:
+                async with nginx(url, folder) as proxy_url:
+                    for route, base_url in (("directly", url), ("behind nginx", proxy_url)):
+                        (folder / route).mkdir()
+                        tables[f"three turns with a tool call, {route}"] = await run_clients(
+                            CONVERSATIONS, clients, folder / route, client_environment(MODEL_ID, base_url), deadline_s
+                        )
+            finally:
+                await server.stop()
+    return tables
+
+
 async def measure(arguments: argparse.Namespace) -> bool:
     """Print the tables, and return whether every check succeeded."""
 
@@ -198,6 +239,8 @@ async def measure(arguments: argparse.Namespace) -> bool:
     tables = {
         "tool loops, scripted reasoning model": await run_on_scripted_model(chosen(TOOL_LOOPS), arguments.deadline)
     }
+    if clients := chosen(CONVERSATIONS):
+        tables |= await run_conversations(clients, arguments.deadline)
     if arguments.model.partition(":")[0] != FAKE and (clients := chosen(REAL_TOOL_LOOP)):
         target, draft = REAL_PAIR
         results = await run_on_cluster(REAL_TOOL_LOOP, clients, target, ("--draft-model", draft), arguments.deadline)
@@ -220,7 +263,7 @@ def main() -> int:
     options.add_argument(
         "--only",
         action="append",
-        choices=sorted({*client_packages(), *client_packages(TOOL_LOOPS)}),
+        choices=sorted({*client_packages(), *client_packages(TOOL_LOOPS), *client_packages(CONVERSATIONS)}),
         metavar="NAME",
         help="run only this client; may be repeated",
     )

@@ -4,6 +4,12 @@ QUESTION = "When is high tide in Cork, in Madrid time?"
 ANSWER = "High tide is at 13:00."
 THOUGHTS = ["I need the tide.", "Now the time zone.", "That is all."]
 CALLS = [("tide", {"port": "Cork"}), ("to_madrid_time", {"time": "12:00"})]
+CONVERSATION = [
+    ("When is high tide in Cork?", "At 12:00."),
+    ("What have you said?", "I made 1 call and gave 1 answers."),
+    ("And now?", "I made 1 call and gave 2 answers."),
+]
+"""Three questions, whose answers show whether the model saw all that came before."""
 
 
 def tide(port: str) -> str:

@@ -130,7 +130,7 @@ def _read_message(data: Json, reply: Reply) -> None:
 
 def _finish(reply: Reply, reason: str, usage: Json) -> None:
     reply.finish_reasons[0] = _FINISH_REASONS.get(reason, reason)
-    reply.usage = usage["input_tokens"], usage["output_tokens"]
+    reply.usage = usage["input_tokens"] + usage.get("cache_read_input_tokens", 0), usage["output_tokens"]
 
 
 _READERS = {COMPLETIONS: _read_completion, CHAT: _read_completion, RESPONSES: _read_response, MESSAGES: _read_message}

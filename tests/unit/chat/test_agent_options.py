@@ -129,7 +129,7 @@ async def test_safeguards_are_accepted_without_a_verdict_even_if_unknown_fields_
         refused = (await served.http.post("/v1/messages", json=body | {"novelty": 1})).json()
     assert warnings_of(message) == [("ignored_option", "safeguards")]
     assert not [key for key in message if "safe" in key]
-    assert refused["error"]["message"] == "novelty: Extra inputs are not permitted"
+    assert refused["error"]["message"].startswith("novelty: Extra inputs are not permitted; ")
 
 
 NEW_FIELDS = [
@@ -189,9 +189,9 @@ def test_a_likely_mistake_is_refused_unless_configured(endpoint, fields, param, 
 @pytest.mark.parametrize(
     ("endpoint", "fields", "param"),
     [
-        (RESPONSES, {"previous_response_id": "resp_1"}, "previous_response_id"),
+        (RESPONSES, {"conversation": "conv_1"}, "conversation"),
         (RESPONSES, {"speculation": {"novelty": 1}}, "speculation.novelty"),
-        (ANTHROPIC, {"mcp_servers": [{"name": "s"}]}, "mcp_servers"),
+        (ANTHROPIC, {"compaction": {}}, "compaction"),
         (ANTHROPIC, {"speculation": {"novelty": 1}}, "speculation.novelty"),
     ],
 )

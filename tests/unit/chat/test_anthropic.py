@@ -38,6 +38,9 @@ async def create(served, **fields):
     streamed = assemble(events(await served.http.post("/v1/messages", json=BODY | fields | {"stream": True})))
 
     def without_ids(message):
+        usage = message["usage"]  # the second request finds the first one's prefix
+        total = usage["input_tokens"] + usage["cache_read_input_tokens"]
+        message = message | {"usage": usage | {"input_tokens": total, "cache_read_input_tokens": 0}}
         return message | {"id": "", "content": [block | {"id": ""} for block in message["content"]]}
 
     assert without_ids(streamed) == without_ids(response.json())
@@ -64,7 +67,9 @@ async def test_a_tool_loop_with_thinking():
             "<|im_start|>tool\nError: no data<|im_end|>\n<|im_start|>user\nGuess.<|im_end|>\n"
         )
         count = await served.http.post("/v1/messages/count_tokens", json={"messages": history, "tools": TOOLS})
-        assert count.json() == {"input_tokens": last["usage"]["input_tokens"]}
+        assert count.json() == {
+            "input_tokens": last["usage"]["input_tokens"] + last["usage"]["cache_read_input_tokens"]
+        }
 
 
 async def test_thinking_tool_choice_and_output_format():
@@ -138,7 +143,6 @@ REFUSED = [
     ({"stop_sequences": [""]}, "stop_sequences"),
     ({"system": 5}, "system"),
     ({"messages": [{"role": "tool", "content": "x"}]}, "messages.0.role"),
-    ({"messages": [*ASK, {"role": "assistant", "content": "It is"}]}, "messages.1.role"),
     ({"messages": [{"role": "user", "content": [{"type": "image"}]}]}, "messages.0.content.0.type"),
     ({"messages": [{"role": "user", "content": [{"type": "tool_result"}]}]}, "messages.0.content.0"),
     ({"messages": [{"role": "user", "content": "x" * 40_000}]}, "messages"),
@@ -149,7 +153,7 @@ REFUSED = [
     ),
     ({"tools": TOOLS, "tool_choice": {"type": "tool"}}, "tool_choice.name"),
     ({"thinking": {"type": "enabled"}}, "thinking.budget_tokens"),
-    ({"mcp_servers": [{"name": "x"}]}, "mcp_servers"),
+    ({"compaction": {}}, "compaction"),
 ]
 
 
@@ -178,3 +182,16 @@ async def test_the_key_may_be_in_x_api_key(path, tmp_path):
         for headers in ({}, {"x-api-key": "sk-wrong"}):
             response = await served.http.post(path, json=BODY, headers=headers)
             assert (response.status_code, response.json()["error"]["type"]) == (401, "authentication_error")
+
+
+async def test_cached_tokens_are_reported_apart_from_the_input_also_at_the_start_of_a_stream():
+    body = BODY | {"system": "Be brief. " * 110}
+    async with scripted_cluster(Script("Hi.")) as served:
+        total = (await served.http.post("/v1/messages/count_tokens", json=body)).json()["input_tokens"]
+        first, second = [(await served.http.post("/v1/messages", json=body)).json()["usage"] for _ in range(2)]
+        stream = events(await served.http.post("/v1/messages", json=body | {"stream": True}))
+    assert (first["input_tokens"], first["cache_read_input_tokens"]) == (total, 0)
+    cached = (total - 1) // 16 * 16
+    for usage in (second, stream[0]["message"]["usage"], stream[-2]["usage"]):
+        assert (usage["input_tokens"], usage["cache_read_input_tokens"]) == (total - cached, cached)
+        assert usage["cache_creation_input_tokens"] == 0

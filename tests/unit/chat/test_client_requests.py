@@ -66,9 +66,7 @@ def test_names_and_bookkeeping_are_accepted():
     assert parsed.messages == (("user", MessageBody(("Hi",), name="Ann Lee")), ("tool", ToolResult("", "c")))
 
 
-@pytest.mark.parametrize(
-    "fields", [{"audio": {"id": "a"}}, {"function_call": {"name": "f"}}, {"prefix": True}, {"videos": ["x"]}]
-)
+@pytest.mark.parametrize("fields", [{"audio": {"id": "a"}}, {"function_call": {"name": "f"}}, {"videos": ["x"]}])
 def test_message_fields_that_would_change_the_answer_are_refused(fields):
     with pytest.raises(Unsupported) as caught:
         parse_chat({"messages": [{"role": "assistant", "content": "Hi", **fields}]})

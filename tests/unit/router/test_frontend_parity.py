@@ -99,7 +99,7 @@ async def frontends(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Frontends
         (["Basic alpha"], None),
         (["Bearer alpha beta"], None),
         (["Bearer alpha", "Bearer beta"], None),
-        (["Bearer alpha", "Bearer alpha"], None),
+        (["Bearer alpha", "Bearer alpha"], "alpha"),
         (["Bearer alpha", ""], None),
         (["", "Bearer alpha"], None),
         (["Bearer alpha,Bearer beta"], None),

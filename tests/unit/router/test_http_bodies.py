@@ -99,12 +99,6 @@ async def test_errors_that_quote_input_are_short_valid_json(body: dict[str, Any]
     assert response.headers["x-request-id"] == "mine"
 
 
-async def test_request_id_that_is_unsafe_to_log_is_rejected() -> None:
-    async with app_client() as client:
-        response = await client.post("/v1/completions", json=COMPLETION, headers={"x-request-id": "a b"})
-    assert (response.status_code, response.json()["error"]["param"]) == (400, "x-request-id")
-
-
 @pytest.mark.parametrize(
     ("prompt", "status"),
     [("1,2," * 500_000, 200), ([1] * 60_000, 200), ([1] * 400_000, 413), ([[]] * 400_000, 413), ([{}] * 20_000, 413)],

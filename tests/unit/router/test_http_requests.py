@@ -12,23 +12,17 @@ from paceline.types.params import SpeculationMode, VerificationMode
 COMPLETION = {"prompt": "x"}
 CHAT = {"messages": [{"role": "user", "content": "x"}]}
 
-BOTH_UNSUPPORTED: list[tuple[str, Any]] = [
-    ("store", True),
-    ("service_tier", "flex"),
-]
+BOTH_UNSUPPORTED: list[tuple[str, Any]] = []
 COMPLETION_UNSUPPORTED: list[tuple[str, Any]] = [
     *BOTH_UNSUPPORTED,
     ("prompt_embeds", "AA=="),
 ]
 CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
     *BOTH_UNSUPPORTED,
-    ("audio", {"voice": "x"}),
     ("function_call", {"name": "f"}),
     ("functions", [{"name": "f"}]),
     ("modalities", ["text", "audio"]),
     ("moderation", {"model": "x"}),
-    ("verbosity", "high"),
-    ("web_search_options", {}),
 ]
 
 
@@ -84,7 +78,6 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"stop_token_ids": "5"}, "stop_token_ids"),
     ({"stop_token_ids": [True]}, "stop_token_ids"),
     ({"stop_token_ids": [2**32]}, "stop_token_ids"),
-    ({"stream_options": {"include_usage": True}}, "stream_options"),
     ({"stream": True, "stream_options": {"bogus": True}}, "stream_options.bogus"),
     ({"verification_mode": "trust"}, "verification_mode"),
     ({"speculation": {"mode": "on"}}, "speculation.mode"),

@@ -38,7 +38,7 @@ async def test_non_streaming_response() -> None:
             input=turns,
         )  # fmt: skip
     assert (response.output_text, response.status, response.metadata) == (TEXT, "completed", {"a": "b"})
-    assert response.model_dump()["store"] is False
+    assert response.model_dump()["store"] is True
     assert response.usage is not None
     assert (response.usage.input_tokens, response.usage.output_tokens) == (3, 9)
     [request] = router.requests

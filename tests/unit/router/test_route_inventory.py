@@ -34,6 +34,8 @@ FREE = {
     *(f"GET {path}" for path in ("/load", "/internal/status", "/metrics", "/metrics/vllm", *Page().paths)),
     *(f"GET {path}" for path in ("/v1/models", "/v1/models/{model:path}", "/tokenizer_info")),
     "GET /internal/neighbours",
+    "GET /v1/responses/{id}",
+    "DELETE /v1/responses/{id}",
     "POST /ping",
     "POST /v1/embeddings",  # always refused
     "/paceline.v1.GenerationService/ListModels",

@@ -110,10 +110,10 @@ async def test_http_errors_are_sentences_with_a_code_and_field(body: dict[str, A
 
 
 def test_a_vision_model_is_refused_in_one_sentence(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "idefics3"}))
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "blip"}))
     with pytest.raises(InvalidRequest) as caught:
-        run_reader("architecture", "SmolVLM", [str(tmp_path), "all"])
+        run_reader("architecture", "BLIP", [str(tmp_path), "all"])
     assert str(caught.value) == (
-        "model: SmolVLM cannot be loaded: the native engine does not support the model type 'idefics3'; "
+        "model: BLIP cannot be loaded: the native engine does not support the model type 'blip'; "
         "use a causal language model, or on a GPU, try --engine vllm"
     )

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from paceline.runtime.http.connections import ConnectionTracker, peer_of
-from paceline.runtime.http.server import KEEP_ALIVE_S, SPARE_CONNECTIONS, HttpServer
+from paceline.runtime.http.server import IDLE_TIMEOUT_S, SPARE_CONNECTIONS, HttpServer
 from paceline.runtime.machine.ports import shared_socket
 from starlette.datastructures import Headers
 from starlette.responses import PlainTextResponse
@@ -97,7 +97,7 @@ class SkippingLoop(asyncio.SelectorEventLoop):
 
 
 def test_a_connection_may_idle_between_requests() -> None:
-    head_timeout_s = KEEP_ALIVE_S / 2
+    head_timeout_s = IDLE_TIMEOUT_S / 2
 
     async def converse(loop: SkippingLoop) -> None:
         async with served(head_timeout_s=head_timeout_s) as connect:

@@ -86,6 +86,8 @@ def _obstacle(request: dict[str, Any]) -> str:
         return f"tenant {request['tenant']} keeps hashes only, so its requests cannot be replayed; {hint}"
     if request.get("images") or MARKER.search(str(request.get("messages"))):
         return "cannot replay: the request had images, whose pixels are never recorded"
+    if request.get("prompt_options", {}).get("chat_ending") and not request["prompt_hash"]:
+        return "cannot replay: it was rejected before tokenisation, and only the HTTP API can continue a message"
     if not any(map(request.get, ("prompt", "text", "messages"))):
         return "cannot replay: it was rejected before tokenisation, and its text was too long or not logged"
     return ""

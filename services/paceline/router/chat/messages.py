@@ -16,6 +16,7 @@ from paceline.router.chat.media import TEXT_PARTS, Media, media_refusal, newest_
 from paceline.router.chat.tools import parse_name
 from paceline.router.validation import (
     MAX_ITEMS,
+    UNKNOWN_FIELD_HINT,
     UNKNOWN_PARAMETER,
     check_count,
     missing,
@@ -29,14 +30,14 @@ from paceline.types.requests import Content, MessageBody, Text, ToolCall, ToolRe
 
 MAX_CALL_ID_CHARS = 128
 # These would change the output, so they are accepted only if they are empty.
-_UNSUPPORTED_FIELDS = frozenset({"documents", "function_call", "partial", "prefix", "tools"})
+_UNSUPPORTED_FIELDS = frozenset({"documents", "function_call", "tools"})
+PREFILL_FIELDS = ("partial", "prefix")  # Moonshot's, and Mistral's and DeepSeek's, on the message to continue
 _IGNORED_FIELDS = frozenset({
     "additional_kwargs", "annotations", "cache_control", "id", "metadata", "provider_specific_fields", "status",
     "timestamp", "type",
 })  # fmt: skip
-_KNOWN_FIELDS = (
-    {"role", "content", "name", "tool_calls", "tool_call_id", *MEDIA_FIELDS} | _UNSUPPORTED_FIELDS | _IGNORED_FIELDS
-)
+_READ_FIELDS = {"role", "content", "name", "tool_calls", "tool_call_id", *MEDIA_FIELDS, *PREFILL_FIELDS}
+_KNOWN_FIELDS = _READ_FIELDS | _UNSUPPORTED_FIELDS | _IGNORED_FIELDS
 _RETURNED_ROLES = ("assistant", "tool")
 _REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking", "thinking_blocks", "reasoning_details")
 # Not a set, because the value looked up may be unhashable.
@@ -131,7 +132,8 @@ def _check_fields(message: Mapping[str, Any], role: str, path: str) -> None:
         if value and (misplaced or name in _UNSUPPORTED_FIELDS):
             raise Unsupported(f"{path}.{name}", got=value, hint="remove the field")
         if value and name not in _KNOWN_FIELDS and role not in _RETURNED_ROLES:
-            raise InvalidRequest(f"{path}.{name}", problem="this field is unknown", code=UNKNOWN_PARAMETER)
+            problem = "this field is unknown"
+            raise InvalidRequest(f"{path}.{name}", problem=problem, hint=UNKNOWN_FIELD_HINT, code=UNKNOWN_PARAMETER)
 
 
 def _parse_assistant(message: Mapping[str, Any], name: str, path: str) -> MessageBody:

@@ -11,10 +11,12 @@ from itertools import chain
 
 from paceline.router.chat.tool_plan import plan_tools
 from paceline.router.rounds.sessions.session import SessionSpec
+from paceline.text.chat import to_template_message
 from paceline.text.chat_format import ChatFormat
 from paceline.text.chat_output import ChatOutputParser, ChunkReader, OutputSpec
 from paceline.text.codec import TextCodec
 from paceline.text.efforts import nearest_effort
+from paceline.text.messages import message_text
 from paceline.text.reasoning import Block, ReasoningMarkers, thinking_variables
 from paceline.text.reasoning_grammar import Budget, OutputGrammar
 from paceline.types.chat import ChatOptions, Delta, ParsedText, ReasoningEffort, ReasoningFormat
@@ -90,7 +92,8 @@ class ChatTurn:
             return sampling
         tail = "".join(map(codec.detokenizer(special=True).feed, session.prompt[-_PROMPT_TAIL_TOKENS:]))
         markers = markers.variant_after(tail)
-        self._block = markers.block_after(tail)
+        continued = _continued_text(self.request)
+        self._block = markers.block_within(continued) if continued.strip() else markers.block_after(tail)
         budget = (
             Budget.of(self._budget, markers, codec, bare_end=bare_end)
             if self._budget and self._budget < sampling.max_tokens
@@ -201,6 +204,12 @@ def _reasons_before_grammar(request: Request, markers: ReasoningMarkers | None, 
 
 def _default_grammar_field(request: Request) -> str:
     return "" if request.sampling.grammar is None else f"grammar.{request.sampling.grammar.kind.value}"
+
+
+def _continued_text(request: Request) -> str:
+    if not request.messages or request.prompt_options.chat_ending != "continued":
+        return ""
+    return message_text(to_template_message(*request.messages[-1]))
 
 
 def _has_tool_history(request: Request) -> bool:

@@ -19,7 +19,7 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.config.router import UnknownFields
+from paceline.config.router import RouterConfig, UnknownFields
 from paceline.router.backend import Backend
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
@@ -30,8 +30,12 @@ from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETI
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse
+from paceline.router.http.responses.builder import ResponseBuilder
+from paceline.router.http.responses.conversations import Conversations, Recalled
+from paceline.router.http.responses.request import parse_response
+from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse, OutputBuilder
 from paceline.router.http.tokenizer import TokenizerEndpoints
+from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.warning_reporter import CountWarning, WarningReporter
 from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
 from paceline.router.tenants.meter import Meter
@@ -40,7 +44,6 @@ from paceline.router.validation import (
     check_logprob_count,
     longest_context,
     max_tokens_with_logprobs,
-    validate_id,
 )
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
@@ -48,14 +51,16 @@ from paceline.runtime.http.large_json import LargeJson, dump_pieces
 from paceline.runtime.rpc.trust import is_token
 from paceline.runtime.threads.offload import offload
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, quoted
+from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, Unsupported, quoted
 from paceline.types.requests import Delivery, Model, Request
+from paceline.types.response_ids import safe_request_id
 
 T = TypeVar("T")
 ParsedBody = tuple[dict[str, Any], ParsedRequest]
 TokenizerRoute = Callable[[TokenizerEndpoints, T], Awaitable[dict[str, Any]]]
 ReadBody = Callable[[HttpRequest, Caller], AbstractAsyncContextManager[T]]
 
+_IDEMPOTENCY_HEADERS = frozenset({"idempotency-key", "x-idempotency-key"})
 _EXPOSED_HEADERS = (
     REQUEST_ID_HEADER,
     "retry-after",
@@ -82,6 +87,7 @@ def http_app(
     keep_alive_s: float = 0.0,
     jaeger_url: str = "",
     neighbours: Callable[[], Awaitable[object]] | None = None,
+    conversations: Conversations | None = None,
 ) -> Starlette:
     """Build the ASGI application of a router.
 
@@ -97,6 +103,7 @@ def http_app(
         keep_alive_s: the longest silence of a stream. With 0, there are no keep-alives.
         jaeger_url: where the web page links to traces. If empty, it shows no links.
         neighbours: asks the trace collector and the autoscaler for their state.
+        conversations: stores responses. By default it has the default settings.
     """
     api = _Api(
         backend,
@@ -108,12 +115,15 @@ def http_app(
         count_warning=count_warning,
         keep_alive_s=keep_alive_s,
         jaeger_url=jaeger_url,
+        conversations=conversations or Conversations(RouterConfig()),
     )
     page = Page(names)
     app = application(
         ("POST", "/v1/completions", partial(api.generate, COMPLETIONS)),
         ("POST", "/v1/chat/completions", partial(api.generate, CHAT_COMPLETIONS)),
         ("POST", "/v1/responses", partial(api.generate, RESPONSES)),
+        ("GET", "/v1/responses/{id}", api.stored_response),
+        ("DELETE", "/v1/responses/{id}", api.delete_response),
         ("POST", "/v1/messages", partial(api.generate, ANTHROPIC)),
         ("POST", "/v1/messages/count_tokens", api.count_tokens),
         ("POST", "/v1/embeddings", api.embeddings),
@@ -142,7 +152,7 @@ def http_app(
         app.add_middleware(
             CORSMiddleware,
             allow_origins=origins,
-            allow_methods=("GET", "POST"),
+            allow_methods=("GET", "POST", "DELETE"),
             allow_headers=("*",),
             expose_headers=_EXPOSED_HEADERS,
         )
@@ -162,7 +172,9 @@ class _Api:
         count_warning: CountWarning | None,
         keep_alive_s: float,
         jaeger_url: str,
+        conversations: Conversations,
     ) -> None:
+        self._conversations = conversations
         self._jaeger_url = jaeger_url.rstrip("/")
         self._keep_alive_s = keep_alive_s
         self._backend = backend
@@ -179,16 +191,16 @@ class _Api:
         headers = merge_headers(request.headers.items())
         try:
             caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
-            header_id = validate_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
         except PacelineError as error:
             return endpoint.error_response(error, {})
+        header_id = safe_request_id(request.headers.get(REQUEST_ID_HEADER, "").strip())  # the first of several
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         trace = parse_trace_context(headers)
         baggage = parse_baggage(headers)
         try:
             meter = await Meter.admit(caller)
-            async with self._read_request(endpoint, request, caller) as (body, requested):
-                parsed = self._limit_logprobs(requested)
+            recalled, requested = await self._read_generation(endpoint, request, caller)
+            parsed = self._limit_logprobs(requested)
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
@@ -197,21 +209,25 @@ class _Api:
                 self._backend.record_rejection(rejected, error)
             ids = dict.fromkeys(endpoint.request_id_headers, request_id)
             return endpoint.error_response(error, ids | caller.rate.headers())
+        for name in _IDEMPOTENCY_HEADERS & headers.keys():
+            parsed.warnings.add("ignored_option", name, "A repeated request is answered and charged again.")
+        chosen_id = header_id or parsed.request_id
+        id_prefix, builder, store = await self._output(endpoint, caller.tenant, chosen_id, recalled, parsed)
         base = replace(
             parsed.to_request(),
-            request_id=header_id or parsed.request_id or request_id,
+            request_id=chosen_id or request_id,
             tenant=caller.tenant,
             quota=caller.quota,
             admin=caller.admin,
             trace=trace,
             baggage=baggage,
-            response_id_prefix=endpoint.id_prefix,
+            response_id_prefix=id_prefix,
             delivery=Delivery(is_stream=parsed.stream, by_round=parsed.has_round_events),
         )
         return GenerationResponse(
             self._backend,
             expand_choices(base, parsed),
-            endpoint.builder(CompletionBuilder(parsed, self._backend.token_reader), parsed, body),
+            builder,
             parsed,
             meter,
             endpoint.error_response,
@@ -219,7 +235,43 @@ class _Api:
             echoes_request=endpoint is RESPONSES or parsed.echo or parsed.return_token_ids,
             keep_alive_s=self._keep_alive_s,
             on_start=partial(self._warning_reporter.report, endpoint.name, parsed),
+            store=store,
         )
+
+    async def _read_generation(
+        self, endpoint: Endpoint, request: HttpRequest, caller: Caller
+    ) -> tuple[Recalled, ParsedRequest]:
+        if endpoint is not RESPONSES:
+            async with self._read_request(endpoint, request, caller) as (body, parsed):
+                return Recalled(body), parsed
+        async with self._read_object(request, caller, has_media=True) as body:
+            recalled = await self._conversations.recall(caller.tenant, body)
+            parse = partial(parse_response, recalled.body, FieldFilter(self._unknown_fields), recalled.history)
+            return recalled, await offload(caller.tenant, parse)
+
+    async def _output(
+        self, endpoint: Endpoint, tenant: str, chosen_id: str, recalled: Recalled, parsed: ParsedRequest
+    ) -> tuple[str, OutputBuilder, Callable[[], Awaitable[None]] | None]:
+        """Return the prefix of the response's id, its builder, and what stores it."""
+        chat, body = CompletionBuilder(parsed, self._backend.token_reader), recalled.body
+        if endpoint is not RESPONSES or body.get("store") is False or not self._conversations.keeps(tenant):
+            return endpoint.id_prefix, endpoint.builder(chat, parsed, body), None
+        id_prefix = await self._conversations.id_prefix(tenant, chosen_id) if chosen_id else endpoint.id_prefix
+        keep = partial(self._conversations.keep, tenant, recalled, warnings=parsed.warnings)
+        builder = ResponseBuilder(chat, parsed, body, id_prefix, keep)
+        return id_prefix, builder, builder.store
+
+    async def stored_response(self, request: HttpRequest) -> ASGIApp:
+        tenant = self._authenticate(request).tenant
+        if request.query_params.get("stream") == "true":
+            raise Unsupported("stream", problem="a stored response cannot be streamed again", hint="leave it out")
+        response = await self._conversations.get(tenant, request.path_params["id"])
+        return LargeJson(await offload(tenant, partial(dump_pieces, response)), {})
+
+    async def delete_response(self, request: HttpRequest) -> ASGIApp:
+        response_id = request.path_params["id"]
+        await self._conversations.delete(self._authenticate(request).tenant, response_id)
+        return Json({"id": response_id, "object": "response", "deleted": True})
 
     async def tokenize(self, request: HttpRequest) -> ASGIApp:
         read = partial(self._read_object, has_media=True)

@@ -34,8 +34,7 @@ class Endpoint:
     changes_often: bool = False  # its vendor's agent adds fields with most releases
 
     def parse(self, body: Mapping[str, Any], unknown_fields: UnknownFields) -> ParsedRequest:
-        is_strict = unknown_fields == "auto" and not self.changes_often
-        return self.parser(body, FieldFilter("refuse" if is_strict else unknown_fields))
+        return self.parser(body, FieldFilter(unknown_fields, expects_new=self.changes_often))
 
 
 COMPLETIONS = Endpoint("completions", COMPLETION_PREFIX, parse_completion, has_media=False)

@@ -44,6 +44,8 @@ def _parse_response_format(value: Mapping[str, object] | None) -> Grammar | None
     if value == {"type": "json_object"}:
         return _schema_grammar(_ANY_OBJECT, "response_format")
     kind = value.get("type")
+    if kind in ("json_object", "json_schema") and set(value) == {"type", "schema"}:  # llama.cpp's form
+        return _schema_grammar(value["schema"], "response_format.schema")
     if isinstance(kind, str) and kind not in ("text", "json_object", "json_schema"):
         raise Unsupported("response_format.type", got=kind, hint="use json_schema, json_object or text")
     if kind != "json_schema" or set(value) != {"type", "json_schema"}:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cache
 from html import escape
@@ -12,7 +13,7 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 from paceline.router.http.anthropic import request as anthropic
-from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, NeutralValues
+from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, IGNORED, NeutralValues
 from paceline.router.http.requests import ChatBody, CompletionBody
 from paceline.router.http.responses import request as responses
 from paceline.router.http.tokenizer import DetokenizeBody, TokenizeBody
@@ -29,7 +30,7 @@ td,th{text-align:left;vertical-align:top;padding:.15rem 1rem .15rem 0}
 _POST_ROUTES: tuple[tuple[str, str, type[BaseModel], NeutralValues], ...] = (
     ("/v1/completions", "Create a text completion (OpenAI-compatible)", CompletionBody, COMPLETION_NEUTRAL),
     ("/v1/chat/completions", "Create a chat completion (OpenAI-compatible)", ChatBody, CHAT_NEUTRAL),
-    ("/v1/responses", "Create a response (OpenAI-compatible, stateless)", responses.ResponseBody, responses.NEUTRAL),
+    ("/v1/responses", "Create a response (OpenAI-compatible)", responses.ResponseBody, responses.NEUTRAL),
     ("/v1/messages", "Create a message (Anthropic-compatible)", anthropic.AnthropicBody, anthropic.NEUTRAL),
     ("/v1/messages/count_tokens", "Count a message's prompt tokens", anthropic.AnthropicBody, anthropic.NEUTRAL),
     ("/tokenize", "Convert a prompt or chat messages to token ids", TokenizeBody, {}),
@@ -38,6 +39,7 @@ _POST_ROUTES: tuple[tuple[str, str, type[BaseModel], NeutralValues], ...] = (
 _GET_ROUTES = (
     ("/v1/models", "List the served models"),
     ("/v1/models/{model}", "Get one model"),
+    ("/v1/responses/{id}", "Get a stored response; DELETE removes it"),
     ("/tokenizer_info", "Get the special tokens and the chat template"),
     ("/health", "Check readiness: 200 if a verifier is up, otherwise 503"),
     ("/load", "Get the number of running and waiting requests"),
@@ -60,13 +62,17 @@ def openapi_document() -> dict[str, Any]:
     for path, summary, body_model, neutral in _POST_ROUTES:
         fields = schemas[body_model.__name__]["properties"]
         for name, values in neutral.items():
-            fields[name] = {"enum": list(values), "description": "Not implemented. Other values are rejected."}
+            rejected = {"enum": list(values), "description": "Not implemented. Other values are rejected."}
+            fields[name] = {"description": IGNORED[name]} if name in IGNORED else rejected
         content = {"application/json": {"schema": {"$ref": _SCHEMA_REF + body_model.__name__}}}
         body = {"required": True, "content": content}
         paths[path] = {"post": {"summary": summary, "requestBody": body, "responses": _RESPONSES}}
     for path, summary in _GET_ROUTES:
-        parameter = {"name": "model", "in": "path", "required": True, "schema": {"type": "string"}}
-        parameters = {"parameters": [parameter]} if "{model}" in path else {}
+        listed = [
+            {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
+            for name in re.findall(r"{(\w+)}", path)
+        ]
+        parameters = {"parameters": listed} if listed else {}
         paths[path] = {"get": {"summary": summary, "responses": _RESPONSES} | parameters}
     return {
         "openapi": "3.1.0",

@@ -8,10 +8,22 @@ from typing import Any, Literal, TypeVar
 from pydantic import Field
 
 from paceline.router.http.validation import StrictBody, validate
-from paceline.types.chat import ChatOptions, ReasoningEffort
+from paceline.types.chat import ChatOptions, ReasoningEffort, ReasoningFormat
 from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")
+
+_FORMATS: Mapping[str | None, ReasoningFormat | None] = {
+    None: None,
+    "separate": "separate",
+    "raw": "raw",
+    # llama.cpp's and Groq's names.
+    "auto": None,
+    "deepseek": "separate",
+    "parsed": "separate",
+    "none": "raw",
+    "hidden": "hidden",
+}
 
 
 class _Reasoning(StrictBody):
@@ -31,7 +43,7 @@ class _Thinking(StrictBody):
 class ReasoningFields(StrictBody):
     reasoning_effort: ReasoningEffort | None = None
     thinking_token_budget: int | None = Field(default=None, ge=-1)  # -1 is no limit
-    reasoning_format: Literal["separate", "raw"] | None = None
+    reasoning_format: Literal["separate", "raw", "hidden", "auto", "deepseek", "none", "parsed"] | None = None
     include_reasoning: bool | None = None
     # Other providers' names for the same options.
     reasoning: Any = None
@@ -64,7 +76,7 @@ def parse_reasoning(fields: ReasoningFields) -> tuple[ChatOptions, bool]:
     options = ChatOptions(
         reasoning_effort="none" if enabled is False else effort,  # clients keep a saved effort while reasoning is off
         thinking_token_budget=None if budget == -1 else budget,
-        reasoning_format="hidden" if is_hidden else fields.reasoning_format,
+        reasoning_format="hidden" if is_hidden else _FORMATS[fields.reasoning_format],
     )
     return options, bool(enabled) and effort != "none" and budget != 0
 

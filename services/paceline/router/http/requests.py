@@ -7,28 +7,30 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
+from paceline.router.chat.ending import parse_ending
 from paceline.router.chat.media import Media
 from paceline.router.chat.messages import Messages, drop_unknown_message_fields, parse_content, parse_messages
 from paceline.router.chat.options import dump_template_kwargs
 from paceline.router.http.chat_tools import parse_chat_tools
 from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, drop_neutral_fields
+from paceline.router.http.foreign_fields import translate_foreign
 from paceline.router.http.grammar import parse_grammar
 from paceline.router.http.reasoning_options import ReasoningFields, parse_reasoning
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
 from paceline.router.request_warnings import Warnings
-from paceline.router.validation import parse_text, validate_id
+from paceline.router.validation import parse_text
 from paceline.text.reasoning import THINKING_SWITCHES
 from paceline.types.cache_salt import digest_cache_salt
 from paceline.types.chat import ChatOptions
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.images import SourceImage
 from paceline.types.params import (
     MAX_BAD_WORDS,
@@ -46,8 +48,10 @@ from paceline.types.requests import (
     SamplingRequest,
     Toolbox,
 )
+from paceline.types.response_ids import safe_request_id
 
 COMPLETION_MAX_TOKENS = 16  # OpenAI's default for text completions; chat completions default to the server's limit
+_NO_LIMIT = (-1, -2)  # as max_tokens, in llama.cpp and Ollama
 MAX_TOTAL_CHOICES = 1024  # per request, over all its prompts
 _TOKEN_ID = re.compile("0|[1-9][0-9]{0,9}", re.ASCII)
 _GUIDED_FIELDS = ("guided_json", "guided_regex", "guided_choice", "guided_grammar")
@@ -134,7 +138,7 @@ class _StreamOptions(StrictBody):
     include_usage: bool | None = None
     include_provenance: bool | None = None  # Paceline's extension: report the source of each token
     continuous_usage_stats: bool | None = None
-    include_obfuscation: Literal[False] | None = None  # padding against traffic analysis is not implemented
+    include_obfuscation: bool | None = None  # padding against traffic analysis is not implemented
 
 
 class _Speculation(StrictBody):
@@ -203,6 +207,7 @@ class _Body(StrictBody):
     prompt_cache_options: dict[str, Any] | None = None
     prompt_cache_retention: str | None = None
     session_id: str | None = None
+    routed_experts_prompt_start: int | None = None  # the experts are never returned
     length_penalty: FiniteFloat | None = None  # applies to beam search, which is rejected
     spaces_between_special_tokens: bool | None = None  # no spaces are ever inserted
     # vLLM uses the next three only when it renders a prompt without generating.
@@ -229,6 +234,11 @@ class ChatBody(ReasoningFields, _Body):
     tool_choice: Any = None
     parallel_tool_calls: bool | None = None
     chat_template_kwargs: dict[str, Any] | None = None
+    add_generation_prompt: bool | None = Field(None, description="Begin a new turn. Default: true, unless continuing.")
+    continue_final_message: bool | None = Field(None, description="Continue the last message, an assistant's.")
+    audio: Any = None  # matters only with a modality that is rejected
+    media_io_kwargs: dict[str, Any] | None = None
+    mm_processor_kwargs: dict[str, Any] | None = None
 
 
 COMPLETION_FIELDS = CompletionBody.model_fields.keys() | COMPLETION_NEUTRAL
@@ -236,11 +246,31 @@ CHAT_FIELDS = ChatBody.model_fields.keys() | CHAT_NEUTRAL
 
 
 def parse_completion(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
-    field_filter = field_filter or FieldFilter()
-    body = field_filter.known(body, COMPLETION_FIELDS)
-    fields = validate(CompletionBody, drop_neutral_fields(body, COMPLETION_NEUTRAL))
+    return _parse_translated(_parse_completion, body, COMPLETION_FIELDS, field_filter or FieldFilter())
+
+
+def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
+    return _parse_translated(_parse_chat, body, CHAT_FIELDS, field_filter or FieldFilter())
+
+
+def _parse_translated(
+    parse: Callable[[Mapping[str, Any], FieldFilter], ParsedRequest],
+    body: Mapping[str, Any],
+    names: Set[str],
+    field_filter: FieldFilter,
+) -> ParsedRequest:
+    own = translate_foreign(body, names, ignores_unknown=field_filter.policy == "warn")
+    try:
+        parsed = parse(field_filter.known(own.values, names), field_filter)
+    except InvalidRequest as error:
+        raise error.renamed(own.client_field(error.field)) from None
+    return replace(parsed, client_field=lambda field: own.client_field(parsed.client_field(field)))
+
+
+def _parse_completion(body: Mapping[str, Any], field_filter: FieldFilter) -> ParsedRequest:
+    fields = validate(CompletionBody, drop_neutral_fields(body, COMPLETION_NEUTRAL, field_filter.warnings))
     prompts = _parse_prompts(fields.prompt)
-    max_tokens = COMPLETION_MAX_TOKENS if fields.max_tokens is None else fields.max_tokens
+    max_tokens = COMPLETION_MAX_TOKENS if fields.max_tokens is None else _limit(fields.max_tokens)
     if fields.best_of is not None and fields.best_of != (fields.n or 1):
         hint = "choices are sampled independently, and all of them are returned"
         raise InvalidRequest("best_of", expected=f"the value of n ({fields.n or 1})", got=fields.best_of, hint=hint)
@@ -249,7 +279,7 @@ def parse_completion(body: Mapping[str, Any], field_filter: FieldFilter | None =
     parsed = _parse_common(fields, max_tokens, fields.logprobs)
     parsed = replace(
         parsed,
-        requested_max_tokens=fields.max_tokens,
+        requested_max_tokens=_limit(fields.max_tokens),
         prompts=prompts,
         prompt_options=replace(parsed.prompt_options, suffix=fields.suffix),
         warnings=field_filter.warnings,
@@ -260,17 +290,20 @@ def parse_completion(body: Mapping[str, Any], field_filter: FieldFilter | None =
     return _with_echo(parsed) if fields.echo else parsed
 
 
-def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
-    field_filter = field_filter or FieldFilter()
-    body = field_filter.known(body, CHAT_FIELDS)
+def _parse_chat(body: Mapping[str, Any], field_filter: FieldFilter) -> ParsedRequest:
     if field_filter.policy == "warn":
         for path in drop_unknown_message_fields(body.get("messages")):
             field_filter.ignore(path)
-    fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL))
+    fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL, field_filter.warnings))
     media = Media(field_filter.warnings)
     messages = parse_messages(fields.messages, media=media)
-    max_tokens = fields.max_tokens if fields.max_completion_tokens is None else fields.max_completion_tokens
-    if fields.max_tokens not in (None, max_tokens):
+    for name in ("media_io_kwargs", "mm_processor_kwargs"):
+        if media.images and getattr(fields, name):
+            raise Unsupported(name, problem="the server's settings decide how images are processed", hint="remove it")
+    max_tokens = _limit(fields.max_completion_tokens)
+    if max_tokens is None:
+        max_tokens = _limit(fields.max_tokens)
+    if _limit(fields.max_tokens) not in (None, max_tokens):
         raise InvalidRequest("max_tokens", expected="the same value as max_completion_tokens", got=fields.max_tokens)
     if fields.top_logprobs and not fields.logprobs:
         raise InvalidRequest("top_logprobs", problem="it requires logprobs=true", hint="set that, or leave it out")
@@ -278,8 +311,17 @@ def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None)
     tools = parse_chat_tools(fields.tools, fields.tool_choice, fields.parallel_tool_calls, field_filter.warnings)
     options, is_switched_on = parse_reasoning(fields)
     switches = dict.fromkeys(THINKING_SWITCHES, True) if is_switched_on else {}
+    parsed = _parse_common(fields, max_tokens, logprobs)
+    ending = parse_ending(
+        fields.messages,
+        messages,
+        field_filter.warnings,
+        continue_final_message=fields.continue_final_message,
+        add_generation_prompt=fields.add_generation_prompt,
+    )
     return replace(
-        _parse_common(fields, max_tokens, logprobs),
+        parsed,
+        prompt_options=replace(parsed.prompt_options, chat_ending=ending),
         requested_max_tokens=max_tokens,
         messages=messages,
         images=tuple(media.images),
@@ -290,6 +332,10 @@ def parse_chat(body: Mapping[str, Any], field_filter: FieldFilter | None = None)
         warnings=field_filter.warnings,
         client_field=tools.client_field,
     )
+
+
+def _limit(max_tokens: int | None) -> int | None:
+    return None if max_tokens in _NO_LIMIT else max_tokens
 
 
 def _with_echo(parsed: ParsedRequest) -> ParsedRequest:
@@ -305,11 +351,9 @@ def _with_echo(parsed: ParsedRequest) -> ParsedRequest:
 
 
 def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> ParsedRequest:
-    if body.stream_options is not None and not body.stream:
-        raise InvalidRequest("stream_options", problem="it requires stream=true", hint="set that, or leave it out")
     if body.stream and body.prompt_logprobs is not None:
         raise InvalidRequest("prompt_logprobs", problem="it requires stream=false", hint="set that, or leave it out")
-    options = body.stream_options
+    options = body.stream_options if body.stream else None
     speculation = body.speculation or _Speculation()
     stop_token_ids = [] if body.stop_token_ids is None else body.stop_token_ids
     guided = {name: getattr(body, name) for name in _GUIDED_FIELDS}
@@ -358,7 +402,7 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
         tokens_as_ids=bool(body.return_tokens_as_token_ids),
         return_token_ids=bool(body.return_token_ids),
         return_prompt_logprobs=body.prompt_logprobs is not None,
-        request_id=validate_id(body.request_id or "", "request_id"),
+        request_id=safe_request_id(body.request_id or ""),
     )
 
 

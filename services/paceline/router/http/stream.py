@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -89,6 +89,7 @@ class GenerationResponse:
     echoes_request: bool  # the response repeats parts of the request, which may be large
     keep_alive_s: float
     on_start: Callable[[Started], None]  # called with the first one, before the builder sees it
+    store: Callable[[], Awaitable[None]] | None = None  # awaited before the ending is sent, and after any response
     _has_started: bool = field(default=False, init=False)
     _awaits_event: bool = field(default=True, init=False)  # all chunks so far are sent, so the builder is free
     _unaudited: bool = field(default=False, init=False)
@@ -109,6 +110,8 @@ class GenerationResponse:
             responding.cancel()
             disconnected.cancel()
             await asyncio.gather(responding, disconnected, return_exceptions=True)
+            if self.store is not None:
+                await self.store()
 
     def _headers(self) -> dict[str, str]:
         ids = dict.fromkeys(self.request_id_headers, self.requests[0].request_id)
@@ -156,16 +159,18 @@ class GenerationResponse:
             if route.failed:
                 self._route_headers[FALLBACK_HEADER] = route.failed[0].reason
 
-    async def _add_echoing_event(self, index: int, event: StreamEvent) -> None:
+    async def _add_edge_event(self, index: int, event: StreamEvent) -> None:
         if self.parsed.echo and isinstance(event, Chunk) and event.index == 0:  # this decodes the prompt
             await offload(self.requests[0].tenant, partial(self._add_event, index, event))
         else:
             self._add_event(index, event)
+        if self.store is not None and self.builder.finished:
+            await self.store()
 
     async def _collect(self, events: AsyncIterator[list[ChoiceEvent]]) -> Response:
         async for batch in events:  # exhaust it: closing it early would count as a cancellation
             for index, event in batch:
-                await self._add_echoing_event(index, event)
+                await self._add_edge_event(index, event)
         assert self.builder.finished, "the router's events ended without Completed"
         has_logprobs = self.parsed.sampling.logprobs is not None or self.parsed.return_prompt_logprobs
         if not (self.echoes_request or has_logprobs or len(self.requests) > 1):
@@ -189,7 +194,7 @@ class GenerationResponse:
                     else:
                         if frames:
                             await write(frames)
-                        await self._add_echoing_event(index, event)
+                        await self._add_edge_event(index, event)
                         await write(b"")
                         await self._send_edge(partial(self.builder.chunks, index, event), write)
                         stream.flush()

@@ -22,7 +22,14 @@ from paceline.types.errors import Described, InvalidRequest, NotFound, Unsupport
 from paceline.types.requests import Request
 
 _NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
-_CHAT_FIELDS = ("messages", "tools", "chat_template_kwargs", "add_special_tokens")
+_CHAT_FIELDS = (
+    "messages",
+    "tools",
+    "chat_template_kwargs",
+    "add_special_tokens",
+    "add_generation_prompt",
+    "continue_final_message",
+)
 
 
 class TokenizeBody(StrictBody):
@@ -35,7 +42,8 @@ class TokenizeBody(StrictBody):
     chat_template_kwargs: dict[str, Any] | None = None
     add_special_tokens: bool | None = None
     return_token_strs: Literal[False] | None = None
-    add_generation_prompt: Literal[True] | None = None
+    add_generation_prompt: bool | None = None
+    continue_final_message: bool | None = None
 
 
 class DetokenizeBody(StrictBody):

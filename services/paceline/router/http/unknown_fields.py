@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from paceline.config.router import UnknownFields
 from paceline.router.request_warnings import Warnings
-from paceline.router.validation import UNKNOWN_PARAMETER, check_count
+from paceline.router.validation import UNKNOWN_FIELD_HINT, UNKNOWN_PARAMETER, check_count
 from paceline.types.errors import Described, InvalidRequest
 
 MAX_COMPARED_NAMES = 32  # per request, since each is compared with every known name
@@ -27,11 +27,13 @@ class FieldFilter:
     """Removes the unknown fields of one request, and collects its warnings.
 
     Args:
-        policy: As in ``router.unknown_fields``. With ``auto``, a name is refused only if it looks like a mistake.
+        policy: As in ``router.unknown_fields``.
+        expects_new: With ``auto``, a name is refused only if it looks like a mistake.
     """
 
-    def __init__(self, policy: UnknownFields = "refuse") -> None:
+    def __init__(self, policy: UnknownFields = "refuse", *, expects_new: bool = True) -> None:
         self.policy = policy
+        self._refuses_all = policy == "refuse" or not expects_new
         self.warnings = Warnings()
         self._similar: dict[tuple[str, frozenset[str]], str] = {}  # a list of tools repeats the same names
 
@@ -68,12 +70,12 @@ class FieldFilter:
         if self.policy == "warn" or (self.policy == "auto" and value is None):
             return
         similar = name if name in misplaced else self._most_similar(field, name, frozenset(names | misplaced))
-        hint = ""
+        hint = UNKNOWN_FIELD_HINT
         if similar in names:
-            hint = f"did you mean {similar}?"
+            hint = f"did you mean {similar}? If not, {hint}"
         elif similar:
-            hint = f"{similar} belongs to another API"
-        if hint or self.policy == "refuse":
+            hint = f"{similar} belongs to another API; {hint}"
+        if similar or self._refuses_all:
             raise InvalidRequest(field, problem="this field is unknown", hint=hint, code=UNKNOWN_PARAMETER)
 
     def _most_similar(self, field: str, name: str, candidates: frozenset[str]) -> str:

@@ -295,7 +295,7 @@ def _log_to(path: str) -> None:
     """Send a replica's log to the host's standard error. Ray would hide it in its session folder."""
     handler: logging.Handler
     try:
-        handler = logging.FileHandler(path)
+        handler = logging.FileHandler(path, errors="backslashreplace")
     except OSError:  # a socket, or not Linux
         handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter(_LOG_FORMAT))

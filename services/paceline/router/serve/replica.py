@@ -11,6 +11,7 @@ from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.http.responses.conversations import Conversations
 from paceline.router.metrics import RouterMetrics
 from paceline.router.serve.neighbours import neighbour_status
 from paceline.router.serve.replica_status import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
@@ -65,6 +66,7 @@ class Replica:
             keep_alive_s=config.keep_alive_s,
         )
         self._metrics = metrics
+        self._conversations = Conversations(config)
         self._app = http_app(
             self._backend,
             keys,
@@ -79,6 +81,7 @@ class Replica:
             jaeger_url=config.telemetry.jaeger_url,
             neighbours=partial(neighbour_status, config, metrics_token(config)),
             keep_alive_s=config.http_keep_alive_s,
+            conversations=self._conversations,
         )
         self._http_port = http_port
         self._http: HttpServer | None = None
@@ -91,7 +94,13 @@ class Replica:
         await self._backend.wait_connected(connect_wait_s)
         listener = shared_socket(self._config.http_host, self._http_port)
         tls = None if self._certificates is None else self._certificates.https()
-        self._http = HttpServer(self._app, listener, grace_s=self._config.drain_timeout_s + ABORT_GRACE_S, tls=tls)
+        self._http = HttpServer(
+            self._app,
+            listener,
+            grace_s=self._config.drain_timeout_s + ABORT_GRACE_S,
+            tls=tls,
+            idle_timeout_s=self._config.http_idle_timeout_s,
+        )
         await self._http.start()
         await self._grpc.start()
         self._tasks.append(asyncio.create_task(self._grpc.ended(), name="gRPC server"))
@@ -153,4 +162,5 @@ class Replica:
         self._texts.close()  # before the servers stop, so requests still being tokenized get an error response
         await self._grpc.stop(ABORT_GRACE_S)  # shortens the grace period, which health watchers would use up
         await stopping
+        await self._conversations.close()
         await asyncio.gather(asyncio.to_thread(self._on_stop), *(server.stop(0) for server in self._health_servers))

@@ -31,7 +31,7 @@ from paceline.config.loading import expand_variables
 from paceline.config.router import RouterConfig
 from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
 from paceline.files.text import open_text
-from paceline.router.headers import bearer_key
+from paceline.router.headers import bearer_key, vendor_key
 from paceline.router.routes.model_aliases import quota_with_model_ids
 from paceline.router.tenants.key_entry import ORDER_HINT, parse_entry
 from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
@@ -74,7 +74,14 @@ class Keys:
 
     def authenticate(self, headers: Mapping[str, str]) -> Caller:
         """Identify the caller, or raise Unauthenticated. If no key is required, the header is not even parsed."""
-        return ANONYMOUS if self._callers is None else self.caller(bearer_key(headers))
+        if self._callers is None:
+            return ANONYMOUS
+        try:
+            return self.caller(bearer_key(headers))
+        except Unauthenticated:
+            if not (key := vendor_key(headers)):
+                raise
+        return self.caller(key)  # a gateway may have put its own credentials in `authorization`
 
     def caller(self, key: str) -> Caller:
         if self._callers is None:
@@ -125,12 +132,14 @@ def load_keys(config: RouterConfig) -> Keys:
 class AllowedHosts:
     """Checks the Host header against DNS rebinding, by which a web page could read from a router on loopback.
 
-    On loopback, only IP addresses, localhost and configured names are accepted. Elsewhere, API keys protect the router.
+    There, only IP addresses, localhost and configured names are accepted. Such a page has no API key, so a router with
+    keys checks nothing unless names are configured.
     """
 
     def __init__(self, config: RouterConfig) -> None:
         names = config.http_allowed_hosts
-        self._allow_any = "*" in names or not (names or is_loopback(config.http_host))
+        is_unprotected = is_loopback(config.http_host) and not config.api_keys_file
+        self._allow_any = "*" in names or not (names or is_unprotected)
         self._names = {name.lower() for name in names}
 
     def check(self, host: str) -> None:

@@ -21,7 +21,7 @@ from paceline.runtime.rpc.calls import SLOW_READER_S
 from paceline.types.errors import InvalidRequest
 
 HEAD_TIMEOUT_S = 10.0
-MAX_HEAD_BYTES = 32 * 1024
+MAX_HEAD_BYTES = 64 * 1024  # Envoy forwards up to 60 KiB
 _MALFORMED = InvalidRequest("request", problem=f"it is not valid HTTP/1.1, or its head exceeds {MAX_HEAD_BYTES} bytes")
 
 

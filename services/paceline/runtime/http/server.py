@@ -23,7 +23,7 @@ from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Una
 MAX_CONNECTIONS = 4096  # capped at half of the open-file limit
 SPARE_CONNECTIONS = 64  # reserved for health checks
 HEALTH_PATHS = frozenset({"/healthz", "/readyz", "/health", "/ping", "/metrics"})
-KEEP_ALIVE_S = 75
+IDLE_TIMEOUT_S = 75
 _STARTED_POLL_S = 0.01
 _ABSOLUTE = re.compile(rb"https?://([^/]*)(/.*)?", re.IGNORECASE)
 
@@ -49,6 +49,7 @@ class HttpServer:
 
     Args:
         grace_s: Time that running requests get to finish after ``stop``.
+        idle_timeout_s: Time that a connection stays open after a response.
         deadlines: Passed to ``Connection``.
     """
 
@@ -60,6 +61,7 @@ class HttpServer:
         grace_s: float,
         max_connections: int = MAX_CONNECTIONS,
         tls: ssl.SSLContext | None = None,
+        idle_timeout_s: int = IDLE_TIMEOUT_S,
         **deadlines: float,
     ) -> None:
         self._socket = bound
@@ -80,7 +82,7 @@ class HttpServer:
             log_level="error",  # uvicorn warns about every malformed request
             server_header=False,
             proxy_headers=False,
-            timeout_keep_alive=KEEP_ALIVE_S,
+            timeout_keep_alive=idle_timeout_s,
             timeout_graceful_shutdown=max(1, round(grace_s)),
         )
         config.load()

@@ -21,7 +21,9 @@ def _loop(create):
     messages, calls, thoughts = [{"role": "user", "content": tides.QUESTION}], [], []
     for _ in range(3):
         message = create(messages=messages, max_tokens=2048, **REQUEST)
-        assert client.messages.count_tokens(messages=messages, **REQUEST).input_tokens == message.usage.input_tokens
+        counted = client.messages.count_tokens(messages=messages, **REQUEST).input_tokens
+        assert counted == message.usage.input_tokens + message.usage.cache_read_input_tokens
+        assert len(messages) == 1 or message.usage.cache_read_input_tokens
         messages.append({"role": "assistant", "content": message.content})
         thoughts += [block.thinking for block in message.content if block.type == "thinking"]
         if message.stop_reason == "tool_use":

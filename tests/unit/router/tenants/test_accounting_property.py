@@ -98,7 +98,8 @@ class Cluster:
         usage = {}
         for part in chunks_of(response) if stream else [response.json()]:
             usage |= (part.get("response") or part.get("message") or part).get("usage") or {}
-        self.told(tenant, usage.get("total_tokens") or usage["input_tokens"] + usage["output_tokens"], num_choices)
+        parts = ("input_tokens", "cache_read_input_tokens", "output_tokens")  # of Messages, which has no total
+        self.told(tenant, usage.get("total_tokens") or sum(usage[name] for name in parts), num_choices)
 
     async def burst(self):
         apis = ["completions", "chat/completions", "responses", "messages", "grpc"] * 2

@@ -30,7 +30,7 @@ async def usage(folder, options=""):
 
 async def test_totals_equal_the_sum_of_what_clients_were_told(tmp_path):
     told = Counter()
-    requests = [{}, {"n": 3}, {"prompt": ["a", "bcd"], "n": 2}, {"echo": True, "max_tokens": 0}, {"max_tokens": -1}]
+    requests = [{}, {"n": 3}, {"prompt": ["a", "bcd"], "n": 2}, {"echo": True, "max_tokens": 0}, {"max_tokens": -5}]
     tenants, policies = {"acme": {}, "private": {}}, {"private": "hashes"}
     async with (
         verifiers() as (big, small),

@@ -65,6 +65,7 @@ class MessageBuilder:
         self._eager_tools = {str(tool.get("name")) for tool in streamed_tools if tool.get("eager_input_streaming")}
         self._num_eager_calls = 0  # always the first ones, which keeps the order
         self.finished = False
+        self._started: Started | None = None
         self._message: dict[str, Any] = {}
         self._blocks: list[dict[str, Any]] = []  # the closed ones
         self._open_kind = ""  # the type of the open block, if any
@@ -73,12 +74,15 @@ class MessageBuilder:
 
     def add_event(self, index: int, event: StreamEvent) -> None:
         self._events = []
+        if isinstance(event, Started):  # repeated when a request moves to another numerics class
+            self._started = event
+            return
+        if not self._message:  # clients read the cached tokens from `message_start`, and the first round reports them
+            self._start(event.rounds[0].verdict.cached if isinstance(event, Chunk) else event.stats.cached)
         if isinstance(event, Chunk):
             self._add_output(event)
-        elif isinstance(event, Completed):
+        else:
             self._finish(event)
-        elif not self._message:  # Started is repeated when a request moves to another numerics class
-            self._start(event)
 
     def add_text(self, index: int, output: Chunk) -> bytes | None:
         text, is_reasoning = output.sole_text()
@@ -100,7 +104,9 @@ class MessageBuilder:
     def error_chunks(self, error: Exception) -> list[dict[str, Any]]:
         return [anthropic_error_body(error)]
 
-    def _start(self, started: Started) -> None:
+    def _start(self, num_cached: int) -> None:
+        started = self._started
+        assert started is not None, "output came before Started"
         self._message = {
             "id": MESSAGE_PREFIX + started.request_id,
             "type": "message",
@@ -109,7 +115,12 @@ class MessageBuilder:
             "content": [],
             "stop_reason": None,
             "stop_sequence": None,
-            "usage": {"input_tokens": len(started.prompt_tokens), "output_tokens": 0},
+            "usage": {
+                "input_tokens": len(started.prompt_tokens) - num_cached,  # clients add the three
+                "cache_read_input_tokens": num_cached,
+                "cache_creation_input_tokens": 0,
+                "output_tokens": 0,
+            },
             **self._warnings.as_extension(),
         }
         self._emit("message_start", message=self._message)
@@ -180,8 +191,7 @@ class MessageBuilder:
             "stop_reason": reason,
             "stop_sequence": completed.finish.stop_string if reason == "stop_sequence" else None,
         }
-        usage = {
-            "input_tokens": completed.prompt_tokens,
+        usage = self._message["usage"] | {
             "output_tokens": completed.completion_tokens,
             "output_tokens_details": {"thinking_tokens": completed.reasoning_tokens},
         }

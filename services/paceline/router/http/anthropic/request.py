@@ -108,7 +108,9 @@ def parse_message_request(body: Mapping[str, Any], field_filter: FieldFilter | N
 def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
     """Parse the body as a chat completion request. Errors name the fields that the client sent."""
     field_filter = field_filter or FieldFilter()
-    rest = drop_neutral_fields(field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL)
+    rest = drop_neutral_fields(
+        field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL, field_filter.warnings
+    )
     own = {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH}
     parsed = validate(AnthropicBody, field_filter.known_within(AnthropicBody, own))
     if parsed.safeguards:
@@ -118,6 +120,7 @@ def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | Non
     add_tools(translation.tools, parsed.tools or (), tool_changes, field_filter)
     chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
     chat |= {"stop": parsed.stop_sequences, "reasoning_format": "separate"}
+    chat["continue_final_message"] = _ends_with_prefill(translation)
     if parsed.tool_choice is not None:
         chat |= _choice_fields(parsed.tool_choice, translation.tools)
     config = parsed.output_config or _OutputConfig()
@@ -125,6 +128,17 @@ def parse_count_request(body: Mapping[str, Any], field_filter: FieldFilter | Non
         chat["response_format"] = {"type": "json_schema", "json_schema": {"schema": output_format.schema_}}
     chat |= _thinking_fields(parsed.thinking, config.effort, chat.get("chat_template_kwargs") or {})
     return replace(translation.parse(chat), has_default_effort=config.effort == _DEFAULT_EFFORT)
+
+
+def _ends_with_prefill(translation: Translation) -> bool:
+    """An empty last message of the assistant's asks for an ordinary answer, so it is removed."""
+    messages = translation.messages
+    if not messages or messages[-1]["role"] != "assistant":
+        return False
+    if messages[-1].keys() == {"role", "content"} and not any(messages[-1]["content"]):
+        messages.pop()
+        return False
+    return True
 
 
 def _choice_fields(choice: _ToolChoice, tools: ToolList) -> dict[str, Any]:
@@ -167,9 +181,6 @@ def _add_messages(translation: Translation, body: AnthropicBody) -> list[Located
                 tool_changes.append((field, block))
             else:
                 _add_block(translation, role, block, field, is_newest=index >= newest)
-    if body.messages[-1]["role"] == "assistant":
-        problem = "the last message is the assistant's, but prefilling the response is not supported"
-        raise Unsupported(f"messages.{len(body.messages) - 1}.role", problem=problem, hint="end with a user message")
     return tool_changes
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from paceline.router.http.completions import CompletionBuilder
@@ -12,6 +12,8 @@ from paceline.runtime.http.errors import error_body
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
 from paceline.types.requests import Chunk, Completed, StreamEvent
 from paceline.types.response_ids import CHAT_PREFIX, RESPONSE_PREFIX
+
+Keep = Callable[[Mapping[str, Any]], Awaitable[bool]]  # stores a response, or adds a warning and returns False
 
 # Clients decide by these codes whether to retry, wait or shorten the history.
 _FAILURE_CODES = (CONTEXT_LENGTH_EXCEEDED, "insufficient_quota", "rate_limit_exceeded")
@@ -23,10 +25,20 @@ class ResponseBuilder:
 
     named_events = True
 
-    def __init__(self, chat: CompletionBuilder, request: ParsedRequest, request_body: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        chat: CompletionBuilder,
+        request: ParsedRequest,
+        request_body: Mapping[str, Any],
+        id_prefix: str = RESPONSE_PREFIX,
+        keep: Keep | None = None,
+    ) -> None:
         self._chat = chat
+        self._id_prefix = id_prefix
+        self._keep = keep
+        self._warnings = request.warnings
         self._namespaced_tools = request.namespaced_tools
-        self._echoed_fields = _echoed_fields(request_body)
+        self._echoed_fields = _echoed_fields(request_body) | {"store": keep is not None}
         self._events: list[dict[str, Any]] = []  # produced by the latest router event
         self._sequence_number = 0
         self._output: list[dict[str, Any]] = []
@@ -71,6 +83,18 @@ class ResponseBuilder:
             kind = "response.output_text.delta"
             data = self._text_location | {"delta": TEXT, "logprobs": []}
         return TextEvent({"type": kind, "sequence_number": NUMBER, **data})
+
+    async def store(self) -> None:
+        """Store the response, once. A client that stops a stream refers to the items that it got, too."""
+        if self._keep is None or not self._output:
+            return
+        if not self.finished:
+            usable = [item for item in self._output if item["type"] not in _CALL_PAYLOADS]
+            await self._keep(self._response | {"status": "incomplete", "output": list(map(self._snapshot, usable))})
+        elif not await self._keep(self._response):
+            self._response["store"] = False
+            self._response["paceline"] |= self._warnings.to_json()
+        self._keep = None
 
     def body(self) -> dict[str, Any]:
         return self._response
@@ -129,7 +153,7 @@ class ResponseBuilder:
 
     def _start_response(self, chunk: Mapping[str, Any]) -> None:
         self._response = self._echoed_fields | {
-            "id": chunk["id"].replace(CHAT_PREFIX, RESPONSE_PREFIX, 1),
+            "id": chunk["id"].replace(CHAT_PREFIX, self._id_prefix, 1),
             "object": "response",
             "created_at": chunk["created"],
             "model": chunk["model"],
@@ -251,9 +275,8 @@ def _echoed_fields(body: Mapping[str, Any]) -> dict[str, Any]:
         "background": False,
         "metadata": body.get("metadata") or {},
         "parallel_tool_calls": body.get("parallel_tool_calls") is not False,
-        "previous_response_id": None,
+        "previous_response_id": body.get("previous_response_id"),
         "service_tier": "default",
-        "store": False,
         "text": body.get("text") or {"format": {"type": "text"}},
         "tool_choice": body.get("tool_choice") or "auto",
         "tools": body.get("tools") or [],

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline.router.chat.custom_tools import arguments_of
 from paceline.router.chat.media import TEXT_PARTS, Media, newest_index
 from paceline.router.http.responses.tools import ResponseTools
 from paceline.router.http.translation import Translation
-from paceline.router.validation import check_count
+from paceline.router.validation import check_count, missing
 from paceline.text.media import medium_of
 from paceline.types.errors import InvalidRequest, Unsupported
+
+Located = dict[str, Mapping[str, Any]]  # items by their paths
 
 _CALLS = ("function_call", "custom_tool_call")
 _OUTPUTS = ("function_call_output", "custom_tool_call_output")
@@ -20,28 +22,35 @@ _TOOL_LISTS = ("additional_tools", "tool_search_output")
 _BUILT_IN_ENDINGS = ("_call", "_call_output", "_list_tools", "_approval_request", "_approval_response")
 
 
-def tool_lists(value: object) -> dict[str, object]:
-    """Return the lists of tools that items add, by their paths."""
-    items = value if isinstance(value, list) else ()
-    return {
-        f"input.{index}.tools": item.get("tools")
-        for index, item in enumerate(items)
-        if isinstance(item, dict) and item.get("type") in _TOOL_LISTS
-    }
-
-
-def add_input(translation: Translation, value: object, tools: ResponseTools) -> None:
+def locate_items(value: object, history: Sequence[Mapping[str, Any]]) -> Located:
+    """Return the items of the previous response and then those of ``input``, by their paths."""
+    located = {f"previous_response_id.{index}": item for index, item in enumerate(history)}
     if isinstance(value, str):
-        translation.add_message("input", role="user", content=value)
-        return
+        return located | {"input": {"role": "user", "content": value}}
+    if history and not value:
+        return located
+    if value is None:
+        raise missing("input")
     if not isinstance(value, list) or not value:
         raise InvalidRequest("input", expected="a string or a non-empty list of items", got=value)
+    check_count("input", len(history) + len(value))
     for index, item in enumerate(value):
         if not isinstance(item, dict):
             raise InvalidRequest(f"input.{index}", expected="an input item", got=item)
-    newest = newest_index(["developer" if item.get("type") in _TOOL_LISTS else item.get("role") for item in value])
-    for index, item in enumerate(value):
-        _add_item(translation, item, f"input.{index}", tools, is_newest=index >= newest)
+        located[f"input.{index}"] = item
+    return located
+
+
+def tool_lists(items: Located) -> dict[str, object]:
+    """Return the lists of tools that items add, by their paths."""
+    return {f"{field}.tools": item.get("tools") for field, item in items.items() if item.get("type") in _TOOL_LISTS}
+
+
+def add_input(translation: Translation, items: Located, tools: ResponseTools) -> None:
+    roles = ["developer" if item.get("type") in _TOOL_LISTS else item.get("role") for item in items.values()]
+    newest = newest_index(roles)
+    for index, (field, item) in enumerate(items.items()):
+        _add_item(translation, item, field, tools, is_newest=index >= newest)
 
 
 def _add_item(

@@ -1,34 +1,30 @@
-"""Parses Responses API requests. The endpoint is stateless, so fields that need stored state are rejected."""
+"""Parses Responses API requests, whose references to stored responses ``conversations`` has resolved."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import CHAT_FIELDS, ParsedRequest
-from paceline.router.http.responses.items import add_input, tool_lists
+from paceline.router.http.responses.items import add_input, locate_items, tool_lists
 from paceline.router.http.responses.tools import SUPPORTED_TYPES, ResponseTools
 from paceline.router.http.translation import OUTPUT_FIELDS, Translation
 from paceline.router.http.unknown_fields import FieldFilter
 from paceline.router.http.validation import StrictBody, validate
 from paceline.types.chat import ReasoningEffort
-from paceline.types.errors import Unsupported
 
 NEUTRAL: NeutralValues = {
     "access_programs": (None,),
     "background": (None, False),
-    "background_options": (None,),
     "context_management": (None, []),
     "conversation": (None,),
     "enable_response_messages": (None, False),
     "image": (None,),
-    "max_tool_calls": (None,),  # applies to built-in tools, which the server would run
     "moderation": (None,),
     "previous_input_messages": (None, []),
     "previous_response": (None,),
-    "previous_response_id": (None,),
     "prompt": (None,),
     "truncation": (None, "disabled"),
 }
@@ -40,20 +36,20 @@ _RENAMED = {
     "response_format.json_schema": "text.format",
     "response_format.json_schema.schema": "text.format.schema",
     "reasoning_effort": "reasoning.effort",
+    "verbosity": "text.verbosity",
 }
 _CHAT_ONLY = {"logprobs", "n", "prompt_logprobs", "return_token_ids"}  # a response has no place for their results
 _FORMAT_FIELDS = {"type", "name", "description", "schema", "strict"}
-_INCLUDE_LOGPROBS = "message.output_text.logprobs"
-_INCLUDABLE = {_INCLUDE_LOGPROBS, "reasoning.encrypted_content"}  # the latter is a no-op: reasoning is sent as text
+_INCLUDE_LOGPROBS = "message.output_text.logprobs"  # the other values concern what a response here never has
 
 
 class _StreamOptions(StrictBody):
-    include_obfuscation: Literal[False] | None = None
+    include_obfuscation: bool | None = None  # padding against traffic analysis is not implemented
 
 
 class _Text(StrictBody):
     format: dict[str, Any] | None = None
-    verbosity: Literal["medium"] | None = None
+    verbosity: str | None = None
 
 
 class _Reasoning(StrictBody):
@@ -65,9 +61,10 @@ class _Reasoning(StrictBody):
 
 
 class ResponseBody(StrictBody):
-    """A stateless Responses API request."""
+    """A request of the Responses API."""
 
-    input: Any
+    input: Any = None
+    previous_response_id: str | None = None
     instructions: str | None = None
     max_output_tokens: int | None = None
     text: _Text | None = None
@@ -77,8 +74,11 @@ class ResponseBody(StrictBody):
     top_logprobs: int | None = None
     reasoning: _Reasoning | None = None
     stream_options: _StreamOptions | None = None
-    store: bool | None = None  # ignored; the response always reports false
+    store: bool | None = None
     metadata: dict[str, Any] | None = None
+    # The remaining fields cannot change the output, and are ignored.
+    max_tool_calls: int | None = None  # applies to built-in tools, which the server would run
+    background_options: Any = None
 
 
 _OWN_FIELDS = ResponseBody.model_fields.keys() | NEUTRAL.keys()
@@ -87,37 +87,35 @@ CHAT_PASSTHROUGH = CHAT_FIELDS - _OWN_FIELDS - _RENAMED.keys() - _CHAT_ONLY
 FIELDS = _OWN_FIELDS | CHAT_PASSTHROUGH
 
 
-def parse_response(body: Mapping[str, Any], field_filter: FieldFilter | None = None) -> ParsedRequest:
+def parse_response(
+    body: Mapping[str, Any], field_filter: FieldFilter | None = None, history: Sequence[Mapping[str, Any]] = ()
+) -> ParsedRequest:
     """Parse the body as a chat completion request. Errors name the fields that the client sent."""
     field_filter = field_filter or FieldFilter()
-    rest = drop_neutral_fields(field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL)
+    rest = drop_neutral_fields(
+        field_filter.known(body, FIELDS, misplaced=OUTPUT_FIELDS), NEUTRAL, field_filter.warnings
+    )
     own = {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH}
     parsed = validate(ResponseBody, field_filter.known_within(ResponseBody, own))
     chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
     translation = Translation(_RENAMED, field_filter.warnings, SUPPORTED_TYPES)
-    tools = ResponseTools({"tools": parsed.tools or []} | tool_lists(parsed.input), translation.tools, field_filter)
+    items = locate_items(parsed.input, history)
+    tools = ResponseTools({"tools": parsed.tools or []} | tool_lists(items), translation.tools, field_filter)
     if parsed.instructions is not None:
         translation.add_message("instructions", role="system", content=parsed.instructions)
-    add_input(translation, parsed.input, tools)
+    add_input(translation, items, tools)
     chat["tool_choice"] = tools.to_chat_choice(parsed.tool_choice)
     chat["max_completion_tokens"] = parsed.max_output_tokens
     chat["response_format"] = _to_response_format(parsed.text.format if parsed.text else None, field_filter)
+    chat["verbosity"] = parsed.text.verbosity if parsed.text else None
     reasoning = parsed.reasoning or _Reasoning()
     chat["reasoning_effort"] = reasoning.effort
     if reasoning.context not in (None, "auto"):
         message = "The chat template decides which earlier reasoning the model sees."
         field_filter.warnings.add("ignored_option", "reasoning.context", message)
-    _check_include(parsed.include or [], omits_tools=bool(translation.tools.omitted))
     if _INCLUDE_LOGPROBS in (parsed.include or ()):
         chat |= {"logprobs": True, "top_logprobs": parsed.top_logprobs}
     return replace(translation.parse(chat), namespaced_tools=tools.namespaced)
-
-
-def _check_include(include: list[str], *, omits_tools: bool) -> None:
-    """Clients that offer a hosted tool also ask for the details of its calls, of which there are then none."""
-    for name in include:
-        if name not in _INCLUDABLE and not (omits_tools and "_call" in name):
-            raise Unsupported("include", got=include)
 
 
 def _to_response_format(value: Mapping[str, Any] | None, field_filter: FieldFilter) -> dict[str, Any] | None:

@@ -1,0 +1,190 @@
+"""``previous_response_id`` and ``item_reference``, and the stores behind them."""
+
+import asyncio
+
+import pytest
+from paceline.router.http.responses.stores import MemoryStore
+from paceline.router.tenants.auth import Caller, Keys, _digest
+from paceline.runtime.http.server import HttpServer
+from paceline.runtime.machine.ports import shared_socket
+from paceline.types.response_ids import possible_request_ids
+
+from tests.http_clients import plain_http_client
+from tests.redis_servers import redis_server
+from tests.scripted_model import Script, frontend, scripted_cluster, scripted_workers
+from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, events, warnings_of
+from tests.waiting import until
+
+PATH = "/v1/responses"
+TOOLS = [{"type": "function", "name": "tide", "parameters": PORT}]
+AGAIN = {"role": "user", "content": "And tomorrow?"}
+KEYS = Keys({_digest(name): Caller(name) for name in ("ada", "bob")})
+
+
+async def respond(served, headers=None, **fields):
+    body = {"input": ASK, "temperature": 0, "max_output_tokens": 300} | fields
+    response = await served.http.post(PATH, json=body, headers=headers)
+    return events(response)[-1]["response"] if fields.get("stream") else response.json()
+
+
+def references(response):
+    return [{"type": "item_reference", "id": item["id"]} for item in response["output"]]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_references_give_the_prompt_of_the_whole_conversation(stream):
+    script = Script(THOUGHT + "One moment.\n" + CALL)
+    async with scripted_cluster(script) as served:
+        first = await respond(served, tools=TOOLS, instructions="Only for now.", stream=stream)
+        assert [item["type"] for item in first["output"]] == ["reasoning", "message", "function_call"]
+        result = {"type": "function_call_output", "call_id": first["output"][-1]["call_id"], "output": "12:00"}
+        prompts = []
+        for fields in (
+            {"input": [*ASK, *first["output"], result], "store": False},
+            {"input": [*ASK, *references(first), result], "store": False},
+            {"input": [*ASK, *({"id": item["id"]} for item in first["output"]), result]},
+            {"input": [result], "previous_response_id": first["id"]},
+        ):
+            script.prompts.clear()
+            second = await respond(served, tools=TOOLS, **fields)
+            prompts.append(script.prompts[-1])
+        assert len(set(prompts)) == 1
+        assert ("Look it up." in prompts[0], "Only for now." in prompts[0]) == (True, False)
+        assert (second["previous_response_id"], second["store"]) == (first["id"], True)
+        assert (await served.http.delete(f"{PATH}/{first['id']}")).json()["deleted"]
+        await respond(served, tools=TOOLS, input="Thanks.", previous_response_id=second["id"])
+        assert script.prompts[-1].startswith(prompts[0])
+
+
+async def test_a_response_can_be_read_until_it_is_deleted_and_only_by_its_tenant():
+    ada, bob = ({"x-api-key": name} for name in ("ada", "bob"))
+    async with scripted_cluster(Script("Noon."), keys=KEYS) as served:
+        first = await respond(served, ada)
+        url = f"{PATH}/{first['id']}"
+
+        async def refusals(headers):
+            return [
+                (await respond(served, headers, previous_response_id=first["id"]))["error"]["code"],
+                (await respond(served, headers, input=[*references(first), AGAIN]))["error"]["code"],
+                (await served.http.get(url, headers=headers)).status_code,
+                (await served.http.delete(url, headers=headers)).status_code,
+            ]
+
+        missing = ["previous_response_not_found", "item_not_found", 404, 404]
+        assert await refusals(bob) == missing
+        assert (await served.http.get(url)).status_code == 401
+        assert (await served.http.get(url, headers=ada)).json() == first
+        assert (await served.http.delete(url, headers=ada)).status_code == 200
+        assert await refusals(ada) == missing
+
+
+@pytest.mark.parametrize(
+    ("settings", "fields", "cause"),
+    [
+        ({}, {"store": False}, "never stored"),
+        ({"response_store": {"memory_bytes": 0}}, {}, "stores none"),
+        ({"tenant_content": {"default": "hashes"}}, {"store": True}, "stores none"),
+        ({"response_store": {"memory_bytes": 1000}}, {"stream": True}, "router.response_store.shared"),
+    ],
+)
+async def test_a_response_that_is_not_stored_says_so_and_a_miss_names_the_remedy(settings, fields, cause):
+    async with scripted_cluster(Script("Noon."), **settings) as served:
+        first = await respond(served, **fields)
+        error = (await respond(served, input=[*ASK, *references(first), AGAIN]))["error"]
+    assert first["store"] is False
+    assert warnings_of(first) == ([("not_stored", "store")] if "stream" in fields else [])
+    assert (error["param"], cause in error["message"], "store: false" in error["message"]) == ("input.1.id", True, True)
+
+
+async def test_responses_with_one_request_id_stay_apart():
+    script = Script(lambda conversation: "Noon." if "high tide" in conversation else "Dusk.")
+    async with scripted_cluster(script) as served:
+        headers = {"x-request-id": "trace-1"}
+        both = await asyncio.gather(respond(served, headers), respond(served, headers, input="When?"))
+        for response, answer in zip(both, ("Noon.", "Dusk."), strict=True):
+            await respond(served, input=[*references(response), AGAIN])
+            assert answer in script.prompts[-1]
+            assert "trace-1" in possible_request_ids(response["id"])
+            assert "trace-1" in possible_request_ids(response["output"][0]["id"])
+    assert "resp_trace-1" in {response["id"] for response in both}
+
+
+async def test_the_text_of_a_stopped_stream_can_be_referred_to():
+    script = Script("High tide is at noon.", pause_after="High tide")
+    async with scripted_cluster(script) as served:
+        listener = shared_socket("127.0.0.1", 0)
+        server = HttpServer(served.app, listener, grace_s=1)
+        await server.start()
+        body = {"input": ASK, "temperature": 0, "stream": True, "speculation": {"mode": "off"}}
+        async with (
+            plain_http_client(f"http://127.0.0.1:{listener.getsockname()[1]}") as http,
+            http.stream("POST", PATH, json=body, headers={"x-request-id": "r"}) as stream,
+        ):
+            await anext(line async for line in stream.aiter_lines() if line == "event: response.output_text.delta")
+
+        async def is_stored():
+            return (await served.http.get(f"{PATH}/resp_r")).is_success
+
+        await until(is_stored)
+        script.proceed.set()
+        await respond(served, input=[*ASK, {"type": "item_reference", "id": "msg_r_0"}, AGAIN])
+        await server.stop()
+    assert "<|im_start|>assistant\nH" in script.prompts[-1]
+
+
+@pytest.mark.parametrize(
+    ("fields", "param"),
+    [
+        ({"previous_response_id": 5}, "previous_response_id"),
+        ({"input": [{"type": "item_reference"}]}, "input.0.id"),
+        ({"input": [{"type": "item_reference", "id": ["\ud7ff"]}]}, "input.0.id"),
+        ({"input": None}, "input"),
+    ],
+)
+async def test_a_malformed_reference_is_refused(fields, param):
+    async with scripted_cluster(Script("Noon.")) as served:
+        assert (await respond(served, **fields))["error"]["param"] == param
+
+
+async def test_routers_share_responses_through_redis_and_answer_without_it():
+    script = Script("Noon.")
+    async with redis_server() as redis, scripted_workers(script) as workers:
+        settings = workers | {"affinity_redis": redis.url, "response_store": {"shared": True}}
+        async with frontend(settings, keys=KEYS) as one, frontend(settings, keys=KEYS) as other:
+            ada = {"x-api-key": "ada", "x-request-id": "same"}
+            first = await respond(one, ada)
+            second = await respond(other, ada, input=[AGAIN], previous_response_id=first["id"])
+            assert ("Noon." in script.prompts[-1], second["id"] == first["id"]) == (True, False)
+            assert (await one.http.get(f"{PATH}/{second['id']}", headers={"x-api-key": "bob"})).status_code == 404
+            assert (await one.http.delete(f"{PATH}/{second['id']}", headers=ada)).status_code == 200
+            assert (await other.http.get(f"{PATH}/{second['id']}", headers=ada)).status_code == 404
+            await redis.stop()
+            assert warnings_of(await respond(one, ada)) == [("not_stored", "store")]
+            assert (
+                await one.http.post(PATH, json={"previous_response_id": first["id"]}, headers=ada)
+            ).status_code == 503
+
+
+async def test_a_full_memory_takes_from_the_largest_tenant_what_it_used_least_recently():
+    store = MemoryStore(100_000, ttl_s=60)
+    await store.write("small", {"0": b"x"})
+    for number in range(200):
+        await store.write("large", {str(number): bytes(1000)})
+        await store.read("large", ["0"])
+        assert store.num_bytes <= 100_000
+    assert await store.read("small", ["0"]) == [b"x"]
+    assert await store.read("large", ["0", "1", "199"]) == [bytes(1000), None, bytes(1000)]
+    await store.close()
+
+
+async def test_an_entry_expires_after_its_last_use():
+    now = 0
+    store = MemoryStore(100_000, ttl_s=60, clock=lambda: now)
+    await store.write("a", {"used": b"1", "unused": b"2"})
+    now = 59
+    await store.read("a", ["used"])
+    now = 61
+    assert await store.read("a", ["used", "unused"]) == [b"1", None]
+    now = 200
+    assert (await store.read("a", ["used"]), store.num_bytes) == ([None], 0)
+    await store.close()
