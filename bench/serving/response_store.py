@@ -47,7 +47,7 @@ async def _speed(http: aiohttp.ClientSession) -> bool:
 
 
 async def _fill(http: aiohttp.ClientSession, count: int, *, store: bool) -> None:
-    rng = random.Random(0)
+    rng = random.Random(0)  # noqa: S311
     sizes = (rng.randrange(1 << rng.randrange(8, 15)) for _ in range(count))
 
     async def send() -> None:
