@@ -56,6 +56,7 @@ NEEDS_gguf_families := bench-extra
 NEEDS_gpu := gpu-environment
 NEEDS_images_test := .tools/helm .tools/fleet .tools/jaeger
 NEEDS_interchange := speculators-environment
+NEEDS_kinds := bench-extra
 NEEDS_native_peers := bench-extra $(if $(filter --plain,$(ARGS)),.venv-openvino/.installed)
 NEEDS_pair := bench-extra
 NEEDS_quantised := bench-extra

@@ -22,6 +22,7 @@ GROUPS: dict[str, dict[str, Run]] = {
     },
     "Speculation": {
         "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
+        "kinds": Run("bench.speculation.kinds", "Speedup of a 3B model by kind of text", "bench NAME=kinds"),
         "pools": Run("bench.speculation.pools", "Speed and cost of GPU fleets that share a draft GPU, simulated"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),

@@ -68,7 +68,7 @@ class Endpoint:
 
     async def chat(self, conversation: Conversation, max_tokens: int, **options: object) -> Sample:
         """Raises RuntimeError unless the server sends a complete response."""
-        fields = {"messages": conversation.messages, **options}
+        fields = {"messages": conversation.messages, **conversation.fields, **options}
         if not conversation.may_think:
             fields["chat_template_kwargs"] = {"enable_thinking": False}
         return await self._sample(CHAT_ROUTE, conversation, max_tokens, fields)
