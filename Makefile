@@ -17,7 +17,6 @@ VLLM_PYTHON := $(call vllm_python,$(firstword $(VLLM)))
 SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
 SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3.1.1 pyarrow==26.0.1 dill==0.4.1 \
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
-OPENVINO := openvino-genai==2026.4.1.0 optimum-intel==2.4.0 nncf==3.4.0
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(grpcio-tools|hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
@@ -57,7 +56,7 @@ NEEDS_gpu := gpu-environment
 NEEDS_images_test := .tools/helm .tools/fleet .tools/jaeger
 NEEDS_interchange := speculators-environment
 NEEDS_kinds := bench-extra
-NEEDS_native_peers := bench-extra $(if $(filter --plain,$(ARGS)),.venv-openvino/.installed)
+NEEDS_native_peers := bench-extra
 NEEDS_pair := bench-extra
 NEEDS_quantised := bench-extra
 NEEDS_sdk := .tools/grpcurl .tools/node
@@ -138,7 +137,7 @@ gpu: gpu-environment ## Check correctness and measure speed on your GPU
 
 clean: ## Remove the virtual environments, wheels and caches
 	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-vllm* .venv-gpu \
-	  .venv-openvino site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	  site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Running and building
 
@@ -294,14 +293,6 @@ gpu-environment:
 	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
 	.venv-gpu/bin/vllm download-kernels || echo "warning: no prebuilt FlashInfer kernels; see the backends below"
 
-# Text models need no torchvision, and PyPI's build of it fails to import beside a CPU build of torch.
-.venv-openvino/.installed:
-	$(PYTHON) -m venv --clear $(@D)
-	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0
-	$(@D)/bin/python -m pip install --progress-bar off -q torch==2.13.0 $(OPENVINO)
-	$(@D)/bin/python -m pip uninstall -q -y torchvision
-	touch $@
-
 # These environments also see the packages of .venv, torch among them, but their own come first.
 $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
 	$(PYTHON) -m venv --clear $(@D)
@@ -323,55 +314,3 @@ $(VLLM_STAMPS): .venv-vllm-%/.installed: $(STAMP) tests/vllm/requirements.txt te
 	test -x $(@D)/aider/bin/python || $(PYTHON) -m venv $(@D)/aider
 	$(@D)/aider/bin/python -m pip install --progress-bar off -q -r tests/acceptance/agents/requirements.txt
 	touch $@
-
-# Older names of `make bench NAME=...`.
-
-agent-loop:
-	$(MAKE) bench NAME=agent_loop
-
-arm:
-	$(MAKE) bench NAME=arm
-
-bench-ahead:
-	$(MAKE) bench NAME=pools
-	$(MAKE) bench NAME=ahead
-	$(MAKE) bench NAME=load
-
-bench-lookups:
-	$(MAKE) bench NAME=lookups
-
-bench-pair:
-	$(MAKE) bench NAME=pair
-
-bench-peers:
-	$(MAKE) bench NAME=native_peers
-
-bench-peers-plain:
-	$(MAKE) bench NAME=native_peers ARGS=--plain
-
-bench-quantised:
-	$(MAKE) bench NAME=quantised
-
-bench-start:
-	$(MAKE) bench NAME=start
-
-interchange:
-	$(MAKE) bench NAME=interchange REPORT=
-
-vllm-agents:
-	$(MAKE) bench NAME=vllm_agents
-
-vllm-bench:
-	$(MAKE) bench NAME=vllm_pace
-
-vllm-cache:
-	$(MAKE) bench NAME=vllm_cache
-
-vllm-runner:
-	$(MAKE) bench NAME=vllm_runner
-
-vocabularies:
-	$(MAKE) bench NAME=vocabularies
-
-wheel-test:
-	$(MAKE) bench NAME=wheel

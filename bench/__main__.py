@@ -18,7 +18,7 @@ Usage: python -m bench NAME [--quick] [--check] [--report] [--help]
 
 Without arguments, this also lists the goals that the reports in bench/results missed.
 A run prints a missed goal as MISSED. --check fails only on a wrong result, or beyond a limit of bench/limits.yaml.
---quick runs every case with fewer samples. `all` skips the runs that need a make target."""
+--quick runs every case with fewer samples. `all` skips the runs marked *, which need `make bench NAME=...`."""
 
 
 def listing() -> str:
@@ -26,7 +26,7 @@ def listing() -> str:
     for title, group in GROUPS.items():
         lines.append(f"\n{title}:")
         for name, run in group.items():
-            lines.append(f"  {name:16} {run.summary}" + (f" (make {run.make_target})" if run.make_target else ""))
+            lines.append(f"  {name:16} {run.summary}" + (" *" if run.needs_make else ""))
     return "\n".join(lines)
 
 
@@ -59,7 +59,7 @@ def main(arguments: Sequence[str]) -> int:
         if set(options) - {"--quick", "--check", "--report"}:
             print(USAGE, file=sys.stderr)
             return 2
-        return run_all({name: run for name, run in RUNS.items() if run.make_target is None}, options)
+        return run_all({name: run for name, run in RUNS.items() if not run.needs_make}, options)
     if name in SUCCESSORS:
         print(f"{name!r} is now `python -m bench {SUCCESSORS[name]}`.", file=sys.stderr)
         return main([*SUCCESSORS[name].split(), *options])

@@ -12,8 +12,8 @@ RESULTS = Path(__file__).with_name("results")
 class Run:
     module: str
     summary: str
-    make_target: str | None = None
-    """The make target that installs the programs or packages that the run needs, if it needs any."""
+    needs_make: bool = False
+    """Whether the run needs programs or packages that ``make bench`` installs."""
 
 
 GROUPS: dict[str, dict[str, Run]] = {
@@ -21,33 +21,29 @@ GROUPS: dict[str, dict[str, Run]] = {
         "compare": Run("bench.compare", "Kernels, router and whole requests against the last release, in 20 minutes"),
     },
     "Speculation": {
-        "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", "bench-pair"),
-        "kinds": Run("bench.speculation.kinds", "Speedup of a 3B model by kind of text", "bench NAME=kinds"),
+        "pair": Run("bench.speculation.pair", "Speedup of everyday chat with a 3B model", needs_make=True),
+        "kinds": Run("bench.speculation.kinds", "Speedup of a 3B model by kind of text", needs_make=True),
         "pools": Run("bench.speculation.pools", "Speed and cost of GPU fleets that share a draft GPU, simulated"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
-        "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
+        "load": Run("bench.speculation.load", "Speedup of whole requests, by number of streams"),
         "ablation": Run("bench.speculation.ablation", "Gain from each part of the speculation policy, simulated"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),
-        "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
         "lookups": Run(
-            "bench.speculation.lookups", "Lookups on agents' transcripts, beside suffix decoding", "bench-lookups"
+            "bench.speculation.lookups", "Lookups on agents' transcripts, beside suffix decoding", needs_make=True
         ),
-        "training": Run("bench.speculation.training", "Drafter training: gain, resumption and corrupt data"),
         "learn": Run("bench.speculation.learn", "The drafter learns a new domain from traffic, also under faults"),
     },
     "Engine": {
         "engine": Run("bench.engine.steps", "Matmul and step times against the machine's roofline"),
         "cores": Run("bench.engine.cores", "Largest possible speedups on 16 and 64 cores, calculated"),
-        "sampler": Run("bench.engine.sampler", "Sampling time as a share of a step"),
-        "quantised": Run("bench.engine.quantised", "Quantised models beside llama.cpp", "bench-quantised"),
-        "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),
+        "quantised": Run("bench.engine.quantised", "Quantised models beside llama.cpp", needs_make=True),
         "families": Run("bench.engine.families", "Recent families beside llama.cpp and ik_llama.cpp"),
         "own_head": Run("bench.engine.families.own_head", "Qwen3.5-4B with its MTP head, at an imposed acceptance"),
         "draft_head": Run("bench.engine.draft_head", "Cost of a head's draft token, and accuracy of its shortlist"),
     },
     "Serving": {
-        "native_peers": Run("bench.native_peers", "Speed beside llama.cpp, ik_llama.cpp and OpenVINO", "bench-peers"),
+        "native_peers": Run("bench.native_peers", "Speed beside llama.cpp and ik_llama.cpp", needs_make=True),
         "gemma": Run("bench.native_peers.gemma", "Plain decoding of the real Gemma 3 270M beside llama.cpp"),
         "pace": Run("bench.serving.pace", "Share of a GPU-like engine's rate that reaches the clients"),
         "vision": Run("bench.serving.vision", "Questions about images with SmolVLM, beside transformers"),
@@ -55,26 +51,23 @@ GROUPS: dict[str, dict[str, Run]] = {
             "bench.serving.response_store", "The memory and speed that storing responses costs a router"
         ),
         "fairness": Run("bench.serving.fairness", "Tenant shares under overload, and beside the largest requests"),
-        "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
         "readers": Run("bench.readers", "Fuzzing, limits and scaling of the YAML, prompt and trace readers"),
-        "start": Run("bench.serving.start", "Start-up time, disk and memory, against 0.3.0", "bench-start"),
-        "first_run": Run("bench.serving.first_run", "`make run` from empty caches, against release 0.4.0"),
-        "quality": Run("bench.quality", "Task score of lossy settings and of routing"),
+        "start": Run("bench.serving.start", "Start-up time, disk and memory", needs_make=True),
+        "first_run": Run("bench.serving.first_run", "`make run` from empty caches"),
     },
     "vLLM engine": {
-        "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
+        "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", needs_make=True),
         "gpu_steps": Run("bench.vllm_engine.steps", "Estimated step times on GPUs, against published measurements"),
-        "vllm_agents": Run("bench.vllm_engine.agents", "Agents beside vllm serve on a simulated GPU", "vllm-agents"),
-        "vllm_cache": Run("bench.vllm_engine.shared_cache", "The shared cache on simulated GPUs", "vllm-cache"),
-        "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", "vllm-bench"),
-        "vllm_runner": Run("bench.vllm_engine.runner_cost", "Host time of vLLM's model runner", "vllm-runner"),
+        "vllm_agents": Run("bench.vllm_engine.agents", "Agents beside vllm serve on a simulated GPU", needs_make=True),
+        "vllm_cache": Run("bench.vllm_engine.shared_cache", "The shared cache on simulated GPUs", needs_make=True),
+        "vllm_pace": Run("bench.vllm_engine.pace", "Throughput beside vllm serve on a simulated GPU", needs_make=True),
+        "vllm_runner": Run("bench.vllm_engine.runner_cost", "Host time of vLLM's model runner", needs_make=True),
     },
     "Prefix cache": {
         "cache": Run("bench.cache.transfer", "KV transfer rate and lookup latency with Redis"),
         "prefixes": Run("bench.cache.prefixes", "Time to first token from each cache tier"),
         "conversation": Run("bench.cache.conversation", "Long conversations with sliding windows or recurrent states"),
-        "cache_trace": Run("bench.cache.trace", "Hit rate of the eviction policy on a request trace"),
         "segments": Run("bench.cache.segments", "Crash recovery of the disk tier"),
         "cache_scale": Run("bench.cache.scale", "Look-ups, writes and recovery with the record counts of terabytes"),
     },
@@ -99,26 +92,25 @@ GROUPS: dict[str, dict[str, Run]] = {
         "templates": Run("tests.acceptance.templates", "No text is lost in a folder of real chat templates"),
         "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
         "output_fuzz": Run("tests.acceptance.output_fuzz", "Any output parses, and alike however it is streamed"),
-        "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", "agent-loop"),
+        "agent_loop": Run("tests.acceptance.agent_loop", "A real model reasons and calls tools", needs_make=True),
         "tool_formats": Run("tests.acceptance.tool_formats", "Calls that real chat templates render parse back"),
         "tool_scaling": Run("tests.acceptance.tool_scaling", "Parsing a call takes time linear in its length"),
-        "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", "clients"),
-        "agents": Run("tests.acceptance.agents", "Coding agents edit files, also after a long queue", "agents"),
-        "traces": Run("tests.acceptance.traces", "Jaeger shows each word's model and why a request was slow", "traces"),
-        "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),
-        "vocabularies": Run("tests.acceptance.vocabularies", "GGUF vocabularies give llama.cpp's ids", "vocabularies"),
+        "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", needs_make=True),
+        "agents": Run("tests.acceptance.agents", "Coding agents edit files, also after a long queue", needs_make=True),
+        "traces": Run("tests.acceptance.traces", "Jaeger shows each word's model and why a request was slow", needs_make=True),
+        "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", needs_make=True),
+        "vocabularies": Run("tests.acceptance.vocabularies", "GGUF vocabularies give llama.cpp's ids", needs_make=True),
         "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of recent families give llama.cpp's logits"),
-        "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", "arm"),
-        "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", "wheel-test"),
-        "sdk": Run("tests.acceptance.sdk", "The SDK installs in seconds, alone or beside the server", "sdk"),
-        "images": Run("tools.images", "Package sizes and SBOMs of the container images", "images"),
-        "images_test": Run("tests.acceptance.images_test", "The built images serve a traced request", "images-test"),
+        "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", needs_make=True),
+        "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", needs_make=True),
+        "sdk": Run("tests.acceptance.sdk", "The SDK installs in seconds, alone or beside the server", needs_make=True),
+        "images": Run("tools.images", "Package sizes and SBOMs of the container images", needs_make=True),
+        "images_test": Run("tests.acceptance.images_test", "The built images serve a traced request", needs_make=True),
     },
 }
 RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
 SUCCESSORS = {  # of the runs that were folded into others
     "delivery": "pools",
-    "from_nothing": "training --from-scratch",
     "metrics": "audit --only cost",
     "peers": "native_peers --plain --cases demo",
     "quick": "pace --cases overhead",

@@ -15,11 +15,6 @@ Bars (the scalar variant exists only for comparison and has none):
 - Matmuls take at most 1.3 times the roofline at 1 and 64 rows, and 1.8 times at 4, 8 and 16, where both limits meet.
 - Steps take at most 1.25 times the floor for one session with 1 or 8 tokens at context 256, 1.4 times for many
   sessions, and 1.3 times for many sessions at context 2048.
-
-With --formats, it instead times whole verify steps of 1 to 32 rows at context 64, with greedy sampling from every row,
-on the default variant. Their floor is the longer of reading the packed weights and the KV cache, and of computing the
-matmuls at the peak rate for the format: int8 dot products for block formats, and floating point for the others. Steps
-of 1, 8 and 16 rows take at most 1.3 times the floor. The report is engine_formats.
 """
 
 from __future__ import annotations
@@ -41,14 +36,13 @@ from paceline.engine.loader.checkpoint.hugging_face import load_model
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.params import SamplingParams
 
-from bench.engine import formats
 from bench.engine.floor import CopyTimer, KernelMatmuls, Work, torch_matmuls, trace_matmuls
 from bench.engine.roofline.matmuls import REFERENCE_VARIANT, Roofline
 from bench.lib import stats
-from bench.lib.arguments import SampleSize, parse, parser
+from bench.lib.arguments import SampleSize, parser
 from bench.lib.machine import TORCH, forced_kernels
 from bench.lib.progress import track
-from bench.lib.report import header, reporting
+from bench.lib.report import benchmark_run
 
 GREEDY = SamplingParams(temperature=0)
 DTYPE = torch.bfloat16
@@ -207,23 +201,9 @@ def main() -> int:
     options.add_argument(
         "--repeats", type=int, default=SampleSize(9, quick=5), help="timings per case (default: %(default)s)"
     )
-    selection = options.add_mutually_exclusive_group()
-    selection.add_argument("--variant", action="append", help="kernel variant to measure; repeatable (default: all)")
-    selection.add_argument(
-        "--formats",
-        nargs="*",
-        type=formats.weight_format,
-        metavar="FORMAT",
-        help=f"{', '.join(formats.SCHEMES)}, a GGUF file, or {', '.join(formats.GGUF_TYPES)} for llama.cpp's "
-        f"conversion (default: {' '.join(formats.DEFAULT_FORMATS)}); --model then defaults to {formats.DEFAULT_MODEL}",
-    )
-    options.set_defaults(model=None)
-    arguments = parse(options, "engine", sys.argv[1:])
-    by_format = arguments.formats is not None
-    arguments.model = arguments.model or (formats.DEFAULT_MODEL if by_format else resolver.DEMO)
-    with reporting("engine_formats" if by_format else "engine", arguments):
-        print(header("engine", sys.argv[1:], arguments.threads), flush=True)
-        met = formats.FormatBenchmark(arguments).run() if by_format else StepBenchmark(arguments).run()
+    options.add_argument("--variant", action="append", help="kernel variant to measure; repeatable (default: all)")
+    with benchmark_run(options) as arguments:
+        met = StepBenchmark(arguments).run()
     return 0 if met or not arguments.check else 1
 
 

@@ -32,19 +32,6 @@ class Reference:
         return output[0, len(prompt) :].tolist(), time.perf_counter() - started
 
     @torch.inference_mode()
-    def batch_seconds(self, prompts: Sequence[Sequence[int]], tokens: int) -> float:
-        """Time greedy ``generate`` of exactly ``tokens`` tokens per prompt on a left-padded batch."""
-        longest = max(map(len, prompts))
-        ids = torch.tensor([[0] * (longest - len(prompt)) + list(prompt) for prompt in prompts])
-        mask = torch.tensor([[0] * (longest - len(prompt)) + [1] * len(prompt) for prompt in prompts])
-        options = {"max_new_tokens": tokens, "min_new_tokens": tokens, "do_sample": False, "pad_token_id": 0}
-        started = time.perf_counter()
-        output = self._model.generate(ids, attention_mask=mask, **options)
-        seconds = time.perf_counter() - started
-        assert output.shape == (len(prompts), longest + tokens), output.shape
-        return seconds
-
-    @torch.inference_mode()
     def top_two_gap(self, prefix: Sequence[int]) -> float:
         """Return the difference between the two largest next-token logits."""
         logits = self._model(torch.tensor([list(prefix)])).logits[0, -1].float()

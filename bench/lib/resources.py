@@ -26,9 +26,6 @@ class Memory:
     resident: float = 0.0
     peak: float = 0.0
 
-    def __str__(self) -> str:
-        return f"{self.resident:.0f} MB (peak {self.peak:.0f})"
-
 
 def process_memory(process: psutil.Process) -> Memory:
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()

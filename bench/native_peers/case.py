@@ -6,9 +6,7 @@ import asyncio
 import statistics
 import time
 from argparse import Namespace
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import psutil
@@ -27,7 +25,6 @@ from bench.lib.resources import total_cpu_s
 from bench.native_peers import comparison
 from bench.native_peers.llama_cpp import settings as llama_cpp
 from bench.native_peers.llama_cpp.gguf_files import converted
-from bench.native_peers.openvino import pipeline as openvino
 from bench.native_peers.ours import ANSWER_TOKENS, Ours, Reading, prefill_rate
 from bench.native_peers.peer import Job, Peer, Setting
 from bench.native_peers.screening import screen
@@ -36,9 +33,8 @@ from bench.speculation.pair.pairs import check_identical
 from bench.speculation.pair.testbed import start_cluster
 
 LLAMA_CPP = "llama.cpp"
-OPENVINO = "OpenVINO"
 PLAIN_BAR = 1.05
-PREFILL_BARS = {LLAMA_CPP: 1.5, OPENVINO: 1.0}
+PREFILL_BAR = 1.5
 LONG_PREFILL_BAR = 0.65
 LONG_GAIN_BAR = 0.8
 _SCREENING_PROMPTS = 2
@@ -91,14 +87,9 @@ class CaseRun:
         arguments, bits = self._arguments, self._case.bits
         context_tokens = arguments.long_tokens + max(ANSWER_TOKENS, self._max_tokens)
         job = Job(self._model, bits, len(available_cpus()), context_tokens)
-        preparers: dict[str, Callable[[Job], Peer]] = {
-            LLAMA_CPP: llama_cpp.prepare,
-            OPENVINO: partial(openvino.prepare, venv=arguments.openvino),
-        }
         peers = {}
-        for name in arguments.peers:
-            with continuing(name, self._failures):
-                peers[name] = preparers[name](job)
+        with continuing(LLAMA_CPP, self._failures):
+            peers[LLAMA_CPP] = llama_cpp.prepare(job)
         return peers
 
     def _cluster_spec(self) -> ClusterSpec:
@@ -153,16 +144,16 @@ class CaseRun:
             await self._compare_prefill(ours, name, chosen.prefill)
 
     async def _compare_prefill(self, ours: Ours, name: str, setting: Setting) -> None:
-        arguments, bar = self._arguments, PREFILL_BARS[name]
+        arguments = self._arguments
         short, *longer = self._readings
         print(f"  prefill, {setting.name}")
         async with setting.start() as engine:
             ratio = await comparison.compare_short_prefill(ours, engine, short, arguments.repeats)
-            self._met.append(stats.at_least(f"short prefill rate as a multiple of {name}'s", ratio, bar))
+            self._met.append(stats.at_least(f"short prefill rate as a multiple of {name}'s", ratio, PREFILL_BAR))
             for reading in longer:
                 ratio, is_bound = await comparison.compare_long_prefill(engine, reading, arguments.stop_after)
                 label = f"long prefill rate as a multiple of {name}'s{' (a lower bound)' if is_bound else ''}"
-                self._met.append(stats.at_least(label, ratio, bar))
+                self._met.append(stats.at_least(label, ratio, PREFILL_BAR))
 
     def _judge(self, ours: Ours) -> None:
         if self._ratios:

@@ -1,18 +1,18 @@
-"""Compares plain decoding and prefill with llama.cpp, built for this processor, and with OpenVINO GenAI.
+"""Compares plain decoding and prefill with llama.cpp, built for this processor.
 
-`make bench-peers-plain` sets the peers up. llama.cpp is built on first use, unless the variable LLAMA_SERVER names a
-llama-server with llama-quantize beside it. The converted models take about 35 GB in Paceline's cache.
+llama.cpp is built on first use, unless the variable LLAMA_SERVER names a llama-server with llama-quantize beside it.
+The converted models are kept in Paceline's cache.
 
 Every engine gets the same prompt tokens, uncached, and the same threads, and decodes greedily. Paceline is timed over
-HTTP, with default settings except that the continuation drafter is off; the peers time themselves. Engines take turns,
+HTTP, with default settings except that the continuation drafter is off; llama.cpp times itself. Engines take turns,
 each after a warm-up. Rates are medians with their range. Ratios are geometric means, with a 95 % interval from five
 pairs on. Our prefill time includes the longest stall after the first token, in which a draft model may be prefilling.
 Each engine prefills the long document once, so those samples are minutes apart.
 
 The cases 16bit, 8bit and 4bit run --model; at 8 and 4 bits, Paceline and llama.cpp load the same GGUF file. Their bars:
 
-  plain decoding      at least 1.05 times as fast as the fastest peer; the case demo checks this on the demo model
-  prefill             at least 1.5 times as fast as llama.cpp and as fast as OpenVINO, on a short and a long document
+  plain decoding      at least 1.05 times as fast as llama.cpp; the case demo checks this on the demo model
+  prefill             at least 1.5 times as fast as llama.cpp, on a short and a long document
   the long document   at least 0.65 of the short one's prefill rate, and 0.8 of its speculative gain
   idle verifier       at most 600 MB beyond its weights
   tokens              none differs between our plain decoding and our default settings
@@ -26,13 +26,11 @@ import asyncio
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from paceline.types.workers import AUTO
 
 from bench.lib.arguments import SampleSize, base_parser
-from bench.lib.machine import ROOT
-from bench.native_peers.case import CASES, PREFILL_BARS, Case, CaseRun
+from bench.native_peers.case import CASES, Case, CaseRun
 from bench.native_peers.documents import NUM_QUESTIONS
 from bench.speculation.pair import cases
 
@@ -51,8 +49,6 @@ def parser() -> ArgumentParser:
     options.set_defaults(model="HuggingFaceTB/SmolLM3-3B", draft_model=AUTO)
     add = options.add_argument
     add(FLAG, action="store_true", required=True, help="select these cases")
-    add("--peers", nargs="*", choices=list(PREFILL_BARS), default=list(PREFILL_BARS), help="(default: both)")
-    add("--openvino", type=Path, default=ROOT / ".venv-openvino", metavar="FOLDER", help="OpenVINO's environment")
     for name, size in (("short", SampleSize(512, quick=128)), ("long", SampleSize(8000, quick=600))):
         text = f"length of the {name} document (default: %(default)s)"
         add(f"--{name}-tokens", type=cases.positive, default=size, metavar="N", help=text)
@@ -82,8 +78,8 @@ async def _run_case(case: Case, arguments: Namespace) -> bool:
 def main(argv: Sequence[str]) -> int:
     options = parser()
     arguments = cases.parse_options("native_peers", options, CASES, argv)
-    if arguments.report and (arguments.prepare or not arguments.peers):
-        options.error("--report needs a comparison: omit --prepare, and name at least one peer")
+    if arguments.report and arguments.prepare:
+        options.error("--report needs a comparison: omit --prepare")
     if arguments.short_tokens > arguments.long_tokens:
         options.error("--short-tokens must not exceed --long-tokens")
     runs = {name: partial(_run_case, case) for name, case in CASES.items()}

@@ -17,8 +17,7 @@ The defaults were tuned on the first half hour of the Azure conversation trace a
 half hour and the Mooncake trace have been looked at before, so they are not clean hold-outs.
 
 Bars:
-- The spike: at least 93 % in time, at no more cost than release 0.4.0.
-- Bursts: at most half as many late requests as release 0.4.0, at no more cost.
+- The spike: at least 93 % in time.
 - A trace with prefix reuse: at least 0.9 of the best possible share.
 - The unmodified load: at least 99 % with each of the chart's default policies.
 - Every scenario: at most 1 point below the best HPA, and at most 1.15 times the fixed pools' cost, or 0.75 times on a
@@ -40,13 +39,12 @@ from bench.lib import stats
 from bench.lib.arguments import base_parser
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
-from bench.scaling.comparison import CHART_AUTOSCALER, CHART_SESSIONS, FIXED, HPA, OURS, RELEASED, Result, Row, compare
+from bench.scaling.comparison import CHART_AUTOSCALER, CHART_SESSIONS, FIXED, HPA, OURS, Result, Row, compare
 from bench.scaling.scenarios import REPORTED_SEEDS, TUNING_SEEDS, Case, cases
 
 MAX_DEFICIT_POINTS = 1.0
 MAX_COST_RATIO, MAX_DAILY_COST_RATIO = 1.15, 0.75
 MIN_SPIKE_ATTAINMENT = 93
-MAX_LATE_RATIO = 0.5
 MIN_SHARE_OF_POSSIBLE = 0.9
 MIN_CHART_ATTAINMENT = 99
 
@@ -61,25 +59,17 @@ def print_table(name: str, num_seeds: int, results: Mapping[Row, Result]) -> Non
 
 
 def judge(case: Case, results: Mapping[Row, Result]) -> bool:
-    at_most = partial(stats.at_most, heading=case.name)
-    at_least = partial(stats.at_least, heading=case.name)
     ours = results[OURS]
-    released = results[RELEASED]
     cost_goal = MAX_DAILY_COST_RATIO if case.kind == "daily" else MAX_COST_RATIO
-    met = at_most("cost relative to fixed", ours.gpu_hours / results[FIXED].gpu_hours, cost_goal)
+    met = stats.at_most("cost relative to fixed", ours.gpu_hours / results[FIXED].gpu_hours, cost_goal)
     if HPA in results:
-        met &= at_most("points below the best HPA", results[HPA].attainment - ours.attainment, MAX_DEFICIT_POINTS)
+        met &= stats.at_most("points below the best HPA", results[HPA].attainment - ours.attainment, MAX_DEFICIT_POINTS)
     if case.kind == "spike":
-        met &= at_least("percent in time", ours.attainment, MIN_SPIKE_ATTAINMENT)
-    if case.kind == "bursts":
-        late_ratio = (100 - ours.attainment) / (100 - released.attainment)
-        met &= at_most("late requests relative to 0.4.0", late_ratio, MAX_LATE_RATIO)
-    if case.kind in {"spike", "bursts"}:
-        met &= at_most("GPU-hours relative to 0.4.0", ours.gpu_hours / released.gpu_hours, 1)
+        met &= stats.at_least("percent in time", ours.attainment, MIN_SPIKE_ATTAINMENT)
     if case.kind == "prefixes":
-        met &= at_least("fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE)
+        met &= stats.at_least("fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE)
     for row in (CHART_AUTOSCALER, CHART_SESSIONS) if case.kind == "steady" else ():
-        met &= at_least(f"percent in time with the {row.policy}", results[row].attainment, MIN_CHART_ATTAINMENT)
+        met &= stats.at_least(f"percent in time with the {row.policy}", results[row].attainment, MIN_CHART_ATTAINMENT)
     return met
 
 

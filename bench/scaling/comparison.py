@@ -20,14 +20,13 @@ from functools import cache
 from statistics import fmean
 from typing import NamedTuple
 
-from paceline.placement.load import VerifierLoad
+from paceline.placement.load import PREFILL_TOKENS_PER_SESSION, Prefill, VerifierLoad
 from paceline.scaling.capacity_simulator.scenario import Scenario
 from paceline.scaling.capacity_simulator.simulation import Scaler, simulate
 from paceline.scaling.planning.settings import Goals, PoolLimits
 from paceline.types.workers import Side
 
 from bench.scaling.baselines import CHART_MAX_WORKERS, MAX_WORKERS, chart_scaler, dynamo_scaler, hpa_scaler, keda_scaler
-from bench.scaling.released import SessionCountLoad, released_scaler
 from bench.scaling.scenarios import Case, read_once
 
 HPA_QUEUE_TARGETS = (0.03, 0.08, 0.25, 0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0, 9.0, 15.0, 45.0, 135.0)
@@ -43,7 +42,6 @@ class Row(NamedTuple):
 
 
 OURS = Row("Paceline", True)
-RELEASED = Row("release 0.4.0", False)
 FIXED = Row("fixed", True)
 HPA = Row("best HPA", True)
 CHART_AUTOSCALER = Row("chart's autoscaler", True)
@@ -60,6 +58,13 @@ class Result(NamedTuple):
     gpu_hours: float
     mean_verifiers: float
     setting: str = ""
+
+
+class SessionCountLoad(VerifierLoad):
+    """Counts sessions and cached prefixes, but no queued prefill."""
+
+    def cost(self, prefill: Prefill, now: float) -> float:
+        return len(self.sessions) - prefill.cached_tokens.get(self.address, 0) / PREFILL_TOKENS_PER_SESSION
 
 
 def _run(case: Case, has_targets: bool, make_scaler: MakeScaler | None, **overrides: object) -> Result:
@@ -147,7 +152,6 @@ def compare(seeds: Sequence[Case], *, quick: bool) -> dict[Row, Result]:
     results = {OURS: _mean(ours)}
     if seeds[0].kind == "bursts":
         results[Row("Paceline, from one verifier", True)] = evaluate(seeds, True, autoscale=True, verifiers=1)
-    results[RELEASED] = evaluate(seeds, False, released_scaler)
     if seeds[0].kind == "steady":
         limits = PoolLimits(max=CHART_MAX_WORKERS)
         goals = Goals(verifiers=limits, drafts=limits)

@@ -48,7 +48,7 @@ def cases(traces: Sequence[Path], seed: int, *, tuning: bool) -> Iterator[Case]:
     yield Case("a day in two hours", _scenario(seed, slow_day), kind="daily")
     hour = next((trace for trace in traces if read_once(trace).duration_s >= 1.9 * HALF_HOUR_S), None)
     for case in _variations(hour, seed, start_s=0 if tuning else HALF_HOUR_S):
-        yield case if hour else replace(case, name=f"{case.name}, no trace")  # other traffic has other limits
+        yield case if hour else replace(case, name=f"{case.name}, no trace")
     for trace in traces:
         scenario = _scenario(seed, {"trace": str(trace)})
         if read_once(trace).block_ids:

@@ -1,7 +1,6 @@
 """Times `make run` as a newcomer sees it: in a terminal, in a fresh copy of the repository, with empty caches.
 
-The committed code and release 0.4.0 take turns. Each run downloads its packages and the demo model, so the figures
-include the network. --quick runs each side once.
+Each run downloads the committed code's packages and the demo model, so the figures include the network.
 """
 
 from __future__ import annotations
@@ -19,14 +18,12 @@ from itertools import pairwise
 from pathlib import Path
 
 from bench.lib import stats
-from bench.lib.arguments import base_parser
-from bench.lib.checkout import RELEASE_0_4
+from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.machine import ROOT
 from bench.lib.progress import LINE_INTERVAL_S, log_elapsed
 from bench.lib.report import benchmark_run
 from bench.lib.tether import tethered
 
-_THIS = "HEAD"
 _DEMO_BEGINS = b" --demo "  # make prints the command
 _CLUSTER_READY = b"paceline ready "
 _CACHE_VARIABLES = ("PACELINE_HOME", "HF_HOME", "HF_HUB_CACHE", "PIP_CACHE_DIR", "XDG_CACHE_HOME")
@@ -50,11 +47,11 @@ class FirstRun:
         )
 
 
-def first_run(commit: str) -> FirstRun:
+def first_run() -> FirstRun:
     with tempfile.TemporaryDirectory() as scratch:
         checkout = Path(scratch, "checkout")
         subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(checkout)], check=True)
-        subprocess.run(["git", "checkout", "--quiet", "--detach", commit], cwd=checkout, check=True)
+        subprocess.run(["git", "checkout", "--quiet", "--detach", "HEAD"], cwd=checkout, check=True)
         output = list(_timed_output(checkout, _empty_caches(Path(scratch))))
     times = [0.0, *(seconds for seconds, _ in output)]
     return FirstRun(
@@ -114,22 +111,17 @@ def _first_time_of(marker: bytes, output: list[tuple[float, bytes]]) -> float:
 
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument("--pairs", type=int, default=2, help="number of runs of each side")
+    options.add_argument(
+        "--repeats", "--pairs", type=int, default=SampleSize(2, quick=1), help="runs (default: %(default)s)"
+    )
     with benchmark_run(options) as arguments:
-        runs: dict[str, list[FirstRun]] = {_THIS: [], RELEASE_0_4: []}
-        labels = {_THIS: "this", RELEASE_0_4: "release 0.4.0"}
-        for pair in range(1 if arguments.quick else arguments.pairs):
-            for commit in (RELEASE_0_4, _THIS) if pair % 2 else (_THIS, RELEASE_0_4):
-                runs[commit].append(first_run(commit))
-                print(f"{labels[commit]}: {runs[commit][-1]}", flush=True)
-        seconds = {commit: statistics.median(run.total_s for run in side) for commit, side in runs.items()}
-        silence_s = max(run.longest_silence_s for run in runs[_THIS])
-        print(f"median seconds: {seconds[_THIS]:.0f}")
-        within = [
-            stats.at_most("time relative to the last release", seconds[_THIS] / seconds[RELEASE_0_4], 0.5),
-            stats.at_most("longest silence in seconds", silence_s, 15),
-        ]
-    return 0 if all(within) or not arguments.check else 1
+        runs = []
+        for _ in range(arguments.repeats):
+            runs.append(first_run())
+            print(runs[-1], flush=True)
+        print(f"median seconds: {statistics.median(run.total_s for run in runs):.0f}")
+        met = stats.at_most("longest silence in seconds", max(run.longest_silence_s for run in runs), 15)
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
-"""Starts a cluster for a model file, and times streamed completions of random tokens."""
+"""Starts a cluster for a model file, and streams completions of random tokens."""
 
 from __future__ import annotations
 
 import random
 import tempfile
-import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,23 +18,15 @@ _TOKEN_IDS = range(1000, 200_000)
 _TIMEOUT_S = 900.0
 
 
-class Timing(NamedTuple):
-    prefill_s: float
-    decoding_s: float
-    cached_tokens: int
-
-
 class Served(NamedTuple):
     cluster: RunningCluster
     http: httpx.AsyncClient
 
-    async def complete(self, prompt: Sequence[int], max_tokens: int, **options: object) -> Timing:
-        body = {"model": "m", "prompt": prompt, "max_tokens": max_tokens, "ignore_eos": True, **options}
-        started_s = time.perf_counter()
-        chunks = [(time.perf_counter(), chunk) async for chunk in stream_chat(self.http, body, "/v1/completions")]
-        first_s, _ = chunks[0]
-        last_s, last = chunks[-1]
-        return Timing(first_s - started_s, last_s - first_s, last["usage"]["prompt_tokens_details"]["cached_tokens"])
+    async def complete(self, prompt: Sequence[int], max_tokens: int) -> int:
+        """Return the number of prompt tokens that were cached."""
+        body = {"model": "m", "prompt": prompt, "max_tokens": max_tokens, "ignore_eos": True}
+        chunks = [chunk async for chunk in stream_chat(self.http, body, "/v1/completions")]
+        return int(chunks[-1]["usage"]["prompt_tokens_details"]["cached_tokens"])
 
 
 def random_prompt(name: str, length: int) -> list[int]:

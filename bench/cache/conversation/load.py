@@ -56,8 +56,8 @@ async def _cached_share(served: Served) -> float:
     await served.complete(history, 100)
     for index in range(SHORT_REQUESTS):
         await served.complete(random_prompt(f"short {index}", SHORT_TOKENS), 8)
-    next_turn = await served.complete(history + random_prompt("next turn", 100), 8)
-    return next_turn.cached_tokens / CONVERSATION_TOKENS
+    cached_tokens = await served.complete(history + random_prompt("next turn", 100), 8)
+    return cached_tokens / CONVERSATION_TOKENS
 
 
 def _reset_peak(process: psutil.Process) -> None:

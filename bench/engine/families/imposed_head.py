@@ -16,7 +16,7 @@ from unittest import mock
 import torch
 from paceline.draft.__main__ import main
 from paceline.drafters.hidden import mtp_loading
-from paceline.drafters.hidden.backend import BlockRequest, Drafting
+from paceline.drafters.hidden.backend import BlockRequest, DraftSteps
 from paceline.drafters.hidden.mtp.backend import MtpBackend
 from paceline.drafters.hidden.mtp.network import MtpNetwork
 from paceline.runtime.programs import command
@@ -27,7 +27,7 @@ _DOMINANT_LOGIT = 1e4
 
 
 class _ImposedDrafting:
-    def __init__(self, computed: Drafting, imposed: Sequence[Sequence[int]]) -> None:
+    def __init__(self, computed: DraftSteps, imposed: Sequence[Sequence[int]]) -> None:
         self._computed = computed
         self._imposed = imposed  # by session and step
 
@@ -51,7 +51,7 @@ class _ImposedBackend(MtpBackend):
         self._text_file = text_file
         self._rng = random.Random(0)  # noqa: S311
 
-    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
+    def begin(self, requests: Sequence[BlockRequest]) -> DraftSteps:
         computed, text = super().begin(requests), json.loads(self._text_file.read_text())
 
         def token_at(position: int) -> int:

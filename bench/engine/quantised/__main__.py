@@ -8,8 +8,6 @@ HTTP to a cluster with default settings, in pairs of alternating order. Ratios a
   q8_0, q4_0,   throughput of 16 streams: at least 2 times llama.cpp's on the same file. `native_peers --plain` compares
   q4_k_m        single streams and prefill
   self          speedup of `--draft-model self` on the bfloat16 target: at least 1.4
-  memory        an idle verifier holds at most its weights and 600 MB, and at most 1.3 times that while it loads
-  experts       a decode step of a random mixture of experts reads at most 1.1 times its active weights
 
 Wherever a case compares with plain decoding, no token may differ. --report stores one file per case.
 """
@@ -22,7 +20,7 @@ from argparse import Namespace
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from bench.engine.quantised import experts, memory, quality, speed
+from bench.engine.quantised import quality, speed
 from bench.lib.arguments import SampleSize, base_parser
 from bench.speculation.pair import cases
 
@@ -30,8 +28,6 @@ CASES: dict[str, Callable[[Namespace], Awaitable[bool]]] = {
     "quality": quality.measure,
     **{name.lower(): partial(speed.compare_with_llama_cpp, quantisation=name) for name in quality.GGUF_TYPES},
     "self": speed.self_drafting,
-    "memory": memory.measure,
-    "experts": experts.measure,
 }
 
 

@@ -12,7 +12,7 @@ The peers are built for this processor on first use, unless the variables LLAMA_
 llama-server. Every finished request is saved, so the same command resumes a killed run. --report stores each case as
 native_peers_everyday_CASE.
 
---plain compares plain decoding, prefill and long documents, also with OpenVINO GenAI. It has its own --help.
+--plain compares plain decoding, prefill and long documents. It has its own --help.
 """
 
 from __future__ import annotations

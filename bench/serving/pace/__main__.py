@@ -1,24 +1,20 @@
 """Measures how much of a GPU-like engine's rate reaches the clients.
 
 All services are real processes with default settings, metrics and tracing. Stand-in engines take 8 ms per target step
-and 1.5 ms per draft step, and their CPU time is reported apart. The baseline is release 0.4.0, with the same
-engines. Times cover whole requests, from sending the first to receiving the last token. Compared settings take turns,
-and bars judge the median. To tune one load, use `--cases replayed --alone --streams 64 --apis HTTP`.
+and 1.5 ms per draft step, and their CPU time is reported apart. Times cover whole requests, from sending the first to
+receiving the last token. Compared settings take turns, and bars judge the median. To tune one load, use
+`--cases replayed --streams 64 --apis HTTP`.
 
-  replayed  chats of 640 recorded tokens, streamed over HTTP and through the SDK. At 1, 16 and 64 streams, at least 1,
-            1.7 and 2 times the baseline's speed, with no later first token and no more memory. At 1 and 16, at least
-            1 and 0.9 of the computed speed of drafting inside the engine at its best K. With --floor, the CPU time
-            per step at 64 HTTP streams is at most 2.5 times the floor's in the router, and 3.5 times in all services.
+  replayed  chats of 640 recorded tokens, streamed over HTTP and through the SDK. At 1 and 16 streams, at least 1 and
+            0.9 of the computed speed of drafting inside the engine at its best K.
   guarded   the same over HTTP with keys, budgets, the audit log and parsers: at least 0.9 of the speed without.
   off       shorter chats over HTTP with the recorded drafts, and with drafts that are never right. At 1, 16, 64 and 256
             streams, the default settings reach at least 0.97 of the speed with speculation off.
   shared    four verifiers with 25 ms steps and 8 streams each share one draft worker with 3 ms steps. A stream has at
             least 0.9 of the speed that it has when one verifier has the draft worker to itself.
   serve     a fake pair under `paceline serve`. At least 1.7 and 1.4 tokens per step time at 16 and 64 HTTP streams.
-  calls     Python calls per request and round in each service's core, in virtual time.
   plain     unstreamed gRPC requests, with speculation off and in auto mode on nearly random text. Share of the
-            engine's rate at 1, 16 and 64 requests: at least 0.95, 0.9 and 0.8, and at least the baseline's.
-            Accepted draft tokens do not count.
+            engine's rate at 1, 16 and 64 requests: at least 0.95, 0.9 and 0.8. Accepted draft tokens do not count.
   faults    the same in auto mode, with 2 ms added to each round trip to a worker, or with the draft worker frozen just
             before the requests. At least 0.97 of the undisturbed share.
   overhead  the demo model's time per round in each service. A served step takes at most 1.25 times a standalone one,
@@ -33,13 +29,12 @@ import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
 from bench.lib import report
 from bench.lib.arguments import SampleSize, base_parser, parse
-from bench.lib.checkout import add_against_option, paceline_up
+from bench.lib.checkout import paceline_up
 from bench.lib.machine import ROOT
-from bench.serving.pace import calls, fake, off, overhead, replayed, serve, shared
+from bench.serving.pace import fake, off, overhead, replayed, serve, shared
 from bench.serving.pace.clients import CHAT_APIS
 from bench.serving.pace.clusters import metering_engines
 from bench.speculation.pair.cases import exit_status, positive
@@ -50,7 +45,6 @@ OTHER_CASES = {
     "off": off.measure,
     "shared": shared.measure,
     "serve": serve.measure,
-    "calls": calls.measure,
     "overhead": overhead.measure,
 }
 CASES = (*REPLAY_CASES, *FAKE_CASES, *OTHER_CASES)
@@ -59,11 +53,9 @@ MOVED_TO_COMPARE = {"router": "router", "real": "requests"}
 
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
-    add_against_option(options, oldest="release 0.4.0")
     add = options.add_argument
     add("--cases", type=lambda text: text.split(","), metavar="A,B", help="cases to run (default: all)")
     add("--repeats", type=positive, default=SampleSize(3, quick=1), help="samples per load (default: %(default)s)")
-    add("--alone", action="store_true", help="run no baseline")
     add("--streams", type=positive, nargs="+", default=[1, 16, 64], help="concurrent requests (default: %(default)s)")
     add(
         "--off-streams",
@@ -75,13 +67,6 @@ def parser() -> ArgumentParser:
     add("--shared-streams", type=positive, default=8, help="those of each verifier in `shared` (default: %(default)s)")
     add("--drafts", choices=off.DRAFTS, nargs="+", default=list(off.DRAFTS), help="of the case `off` (default: both)")
     add("--apis", choices=CHAT_APIS, nargs="+", default=list(CHAT_APIS), help="of the case `replayed` (default: both)")
-    add(
-        "--floor",
-        type=Path,
-        metavar="SCRIPT",
-        help="a probe that is run as `SCRIPT STREAMS WRITE_INTERVAL_MS`, "
-        "and prints `CPU ms per step: verifier X, draft Y, router Z`",
-    )
     add("--model", default="HuggingFaceTB/SmolLM2-360M-Instruct", help="target to replay (default: %(default)s)")
     add("--draft-model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="its draft model (default: %(default)s)")
     return options
@@ -95,10 +80,6 @@ def parse_options(argv: Sequence[str]) -> Namespace:
             options.error(f"case {case} is now `python -m bench compare --cases {MOVED_TO_COMPARE[case]}`")
         if case not in CASES:
             options.error(f"unknown case {case!r}; expected some of {', '.join(CASES)}")
-    if arguments.floor and not arguments.floor.is_file():
-        options.error(f"--floor: expected a Python script, got {arguments.floor}")
-    if arguments.alone and arguments.against:
-        options.error("--alone runs no baseline; omit it or --against")
     arguments.cases = [case for case in CASES if case in (arguments.cases or CASES)]
     return arguments
 
@@ -115,7 +96,7 @@ async def run(arguments: Namespace, header: str) -> dict[str, bool]:
 
     passed = {}
     if cases := [case for case in arguments.cases if case in REPLAY_CASES]:
-        async with replayed.replay_cluster(ROOT, arguments) as replaying:
+        async with replayed.replay_cluster(arguments) as replaying:
             for case in cases:
                 with reporting(case):
                     passed[case] = await REPLAY_CASES[case](replaying, arguments)

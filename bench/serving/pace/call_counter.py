@@ -1,4 +1,4 @@
-"""Prints the calls per round for a recording. It also runs in the baseline, so it may import only what that has."""
+"""Counts the Python calls per round of the services' cores in virtual time, which no processor changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paceline.round_simulator.step_times import Overheads
 from paceline.speculation.processors import AheadMode
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from bench.speculation.replay.recording import Recording, load_recording
+from bench.speculation.replay.recording import Recording
 from bench.speculation.replay.virtual import VirtualLoad
 
 STREAMS = 16
@@ -24,8 +24,6 @@ MODES: dict[str, tuple[SpeculationParams, AheadMode]] = {
     "K = 4": (SpeculationParams(mode=SpeculationMode.FIXED, max_draft_tokens=4), "never"),
     "drafting ahead": (SpeculationParams(), "always"),
 }
-# By default, release 0.4.0 charges its trees the time that they really take, which counting calls would inflate.
-_REPEATABLE = {"tree_time_factor": 0.0} if hasattr(Overheads, "tree_time_factor") else {}
 _PACKAGE = f"{Path(paceline.router.__file__).parents[1]}/"
 
 
@@ -46,7 +44,7 @@ def count_calls(recording: Recording, speculation: SpeculationParams, ahead: Ahe
         ahead,
         target_curve=((1, 0.008), (4096, 0.008)),
         draft_curve=((1, 0.0015), (4096, 0.0015)),
-        overheads=Overheads(message_s=0.0005, **_REPEATABLE),
+        overheads=Overheads(message_s=0.0005),
     )
     calls: Counter[str] = Counter()
     owners = [""]
@@ -65,9 +63,3 @@ def count_calls(recording: Recording, speculation: SpeculationParams, ahead: Ahe
     finally:
         sys.setprofile(None)
     return {name: calls[name] / num_rounds for name in SERVICES} | {"tokens per round": TOKENS / num_rounds}
-
-
-if __name__ == "__main__":
-    for label, mode in MODES.items():
-        counts = count_calls(load_recording(Path(sys.argv[1])), *mode)
-        print(f"  {label}, {STREAMS} at a time:", ", ".join(f"{name} {count:.1f}" for name, count in counts.items()))

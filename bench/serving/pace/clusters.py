@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import subprocess
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -21,22 +18,10 @@ from paceline.local.supervisor import Supervisor
 
 from bench.lib.checkout import RunningCluster, checkout_environment
 from bench.lib.machine import ROOT
-from bench.speculation.replay.engine import Curve
 from bench.speculation.replay.processes import Addresses
 
 Pids = Mapping[str, tuple[int, ...]]
 WORKERS = ("verifier", "draft")
-SERVICES = (*WORKERS, "router")
-
-# It runs in either checkout, until its input ends.
-_SERVE_REPLAY = """
-import json, pathlib, sys
-from bench.speculation.replay.processes import replay_workers
-curves = [tuple(map(tuple, curve)) for curve in json.loads(sys.argv[2])]
-with replay_workers(pathlib.Path(sys.argv[1]), *curves) as workers:
-    print(*workers, flush=True)
-    sys.stdin.read()
-"""
 
 
 class Endpoint(NamedTuple):
@@ -48,9 +33,6 @@ class Endpoint(NamedTuple):
     @property
     def headers(self) -> dict[str, str]:
         return {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {}
-
-    def resident_mb(self) -> dict[str, float]:
-        return {name: psutil.Process(*self.pids[name]).memory_info().rss / 1e6 for name in SERVICES}
 
 
 @contextmanager
@@ -104,7 +86,6 @@ async def router_for(
     workers: Addresses,
     pids: Pids,
     settings: Mapping[str, Any],
-    checkout: Path = ROOT,
     more_verifiers: Sequence[str] = (),
 ) -> AsyncIterator[Endpoint]:
     """Start a Ray Serve router on free ports, in front of running workers."""
@@ -117,24 +98,11 @@ async def router_for(
         supervisor = Supervisor(Path(folder))
         try:
             (ready,) = await supervisor.start(
-                ProcessSpec("router", command, environment=checkout_environment(checkout))
+                ProcessSpec("router", command, environment=checkout_environment(ROOT))
             )
             yield Endpoint(ready.address, f"http://{ready.http}", _with_router(pids, ready.pid, ready.pids[0]))
         finally:
             await supervisor.stop()
-
-
-@contextmanager
-def replay_workers_of(checkout: Path, recording: Path, curves: tuple[Curve, Curve]) -> Iterator[Addresses]:
-    command = [sys.executable, "-c", _SERVE_REPLAY, str(recording), json.dumps(curves)]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(
-        command, cwd=checkout, env=checkout_environment(checkout), stdin=pipe, stdout=pipe, text=True
-    ) as process:
-        assert process.stdout is not None
-        if not (addresses := process.stdout.readline().split()):
-            raise RuntimeError(f"the replay workers of {checkout} did not start")
-        yield Addresses(*addresses)
 
 
 @contextmanager

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from argparse import Namespace
-from contextlib import ExitStack
 from functools import partial
 from itertools import count, islice, product
 
 from paceline_client import AsyncClient, Speculation
 
-from bench.lib.checkout import BASELINE, THIS, RunningCluster, paceline_up
-from bench.serving.pace.baseline import checkouts
+from bench.lib.checkout import THIS, RunningCluster
 from bench.serving.pace.clients import sdk_completions
 from bench.serving.pace.clusters import Endpoint, endpoint_of, frozen, router_for, router_settings
 from bench.serving.pace.samples import Load, Sample, Setting, judge, measure_in_turn, ratios, take_sample
@@ -56,19 +54,14 @@ async def plain(cluster: RunningCluster, arguments: Namespace) -> bool:
     num_tokens = QUICK_TOKENS if arguments.quick else PLAIN_TOKENS
     print(f"SIMULATED step times; share of the engine's rate, with {num_tokens} tokens per request")
     met = True
-    with ExitStack() as stack:
-        endpoints = {THIS: endpoint_of(cluster)}
-        if baseline := checkouts(arguments).get(BASELINE):
-            endpoints[BASELINE] = endpoint_of(stack.enter_context(paceline_up(baseline, UP_OPTIONS)))
-        await _warm_up(*endpoints.values())
-        settings = {name: partial(take_sample, sdk_completions, endpoint) for name, endpoint in endpoints.items()}
-        for concurrency, speculation in product(arguments.streams, (OFF, AUTO)):
-            label = f"concurrency {concurrency}, speculation {speculation.mode}"
-            loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats)]
-            samples = await measure_in_turn(label, settings, loads)
-            met &= judge(label, list(map(engine_share, samples[THIS])), MIN_SHARES.get(concurrency))
-            if baseline:
-                met &= judge(f"{label}, this / baseline", ratios(engine_share, samples[THIS], samples[BASELINE]), 1.0)
+    endpoint = endpoint_of(cluster)
+    await _warm_up(endpoint)
+    settings = {THIS: partial(take_sample, sdk_completions, endpoint)}
+    for concurrency, speculation in product(arguments.streams, (OFF, AUTO)):
+        label = f"concurrency {concurrency}, speculation {speculation.mode}"
+        loads = [_new_load(concurrency, num_tokens, speculation) for _ in range(arguments.repeats)]
+        samples = await measure_in_turn(label, settings, loads)
+        met &= judge(label, list(map(engine_share, samples[THIS])), MIN_SHARES.get(concurrency))
     return met
 
 

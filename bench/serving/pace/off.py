@@ -5,7 +5,6 @@ from __future__ import annotations
 from argparse import Namespace
 from functools import partial
 
-from bench.lib.machine import ROOT
 from bench.serving.pace.clients import http_chats
 from bench.serving.pace.clusters import Endpoint
 from bench.serving.pace.replayed import replay_cluster
@@ -22,7 +21,7 @@ async def measure(arguments: Namespace) -> bool:
     print(f"chats of up to {_MAX_ANSWER_TOKENS} tokens, streamed over HTTP, each checked against the recording")
     met = True
     for drafts in arguments.drafts:
-        async with replay_cluster(ROOT, arguments, useless_drafts=drafts == "useless") as cluster:
+        async with replay_cluster(arguments, useless_drafts=drafts == "useless") as cluster:
             settings: dict[str, Setting] = {
                 "default": partial(take_sample, http_chats, cluster.endpoint),
                 "off": partial(_sample_without_drafts, cluster.endpoint),

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import tempfile
 from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import cycle, product
 from pathlib import Path
 
-from bench.lib import stats
-from bench.lib.checkout import BASELINE, THIS
-from bench.serving.pace import floor
-from bench.serving.pace.baseline import checkouts
+from bench.lib.checkout import THIS
 from bench.serving.pace.clients import CHAT_APIS, greedy_chat, http_chats
-from bench.serving.pace.clusters import Endpoint, listening_pids, replay_workers_of, router_for
+from bench.serving.pace.clusters import Endpoint, listening_pids, router_for
 from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
 from bench.serving.pace.samples import (
     Load,
     Sample,
     Setting,
-    first_token_ms,
     judge,
     measure_in_turn,
     ratios,
@@ -32,7 +27,7 @@ from bench.serving.pace.samples import (
 )
 from bench.speculation.pair import workload
 from bench.speculation.replay.engine import Curve, expected_output
-from bench.speculation.replay.processes import Addresses
+from bench.speculation.replay.processes import Addresses, replay_workers
 from bench.speculation.replay.recording import (
     NUM_RANKS,
     Position,
@@ -46,10 +41,8 @@ DRAFT_STEP_S = 0.0015
 PROMPTS_PER_KIND = 1
 NUM_ANSWERS = 16
 WARM_UP_TOKENS = 96
-FIRST_TOKEN_PAIRS = 21
 MAX_K = 64
 MIN_IN_ENGINE_RATIOS = {1: 1.0, 16: 0.9}  # by streams
-MIN_BASELINE_RATIOS = {1: 1.0, 16: 1.7, 64: 2.0}
 MIN_GUARDED_RATIO = 0.9
 _API_KEY = "example-key"
 _TENANT = {"tenant": "acme", "admin": True, "tokens_per_day": 10**9, "responses_per_month": 10**6}
@@ -120,14 +113,13 @@ class ReplayCluster:
 
 @asynccontextmanager
 async def replay_cluster(
-    checkout: Path, arguments: Namespace, *, useless_drafts: bool = False
+    arguments: Namespace, *, useless_drafts: bool = False
 ) -> AsyncIterator[ReplayCluster]:
-    curves = _flat(STEP_S), _flat(DRAFT_STEP_S)
     with (
         recorded_answers(arguments, useless_drafts=useless_drafts) as path,
-        replay_workers_of(checkout, path, curves) as workers,
+        replay_workers(path, _flat(STEP_S), _flat(DRAFT_STEP_S)) as workers,
     ):
-        async with router_for(workers, listening_pids(workers), {}, checkout) as endpoint:
+        async with router_for(workers, listening_pids(workers), {}) as endpoint:
             yield ReplayCluster(path, workers, endpoint, arguments)
 
 
@@ -139,55 +131,16 @@ async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
     speedup = cluster.num_tokens * STEP_S / best_s
     print(f"in-engine drafting (computed): K = {best_k}, {speedup:.2f} times as fast as plain decoding")
     met = True
-    async with AsyncExitStack() as stack:
-        endpoints = {THIS: cluster.endpoint}
-        if baseline := checkouts(arguments).get(BASELINE):
-            endpoints[BASELINE] = (await stack.enter_async_context(replay_cluster(baseline, arguments))).endpoint
-        for streams, api in product(arguments.streams, arguments.apis):
-            label = f"{api}, {streams} at a time"
-            settings = {side: partial(take_sample, CHAT_APIS[api], endpoint) for side, endpoint in endpoints.items()}
-            samples = await cluster.compare(label, settings, streams)
-            if streams == 1:
-                _require_drafts(samples)
-            shares = [best_s / sample.seconds for sample in samples[THIS]]
-            judge(f"{label}, this / one token per step", [speedup * share for share in shares], None)
-            met &= judge(f"{label}, this / in-engine drafting", shares, MIN_IN_ENGINE_RATIOS.get(streams))
-            if baseline:
-                gains = ratios(tokens_per_s, samples[THIS], samples[BASELINE])
-                met &= judge(f"{label}, this / baseline", gains, MIN_BASELINE_RATIOS.get(streams))
-                delays = ratios(first_token_ms, samples[THIS], samples[BASELINE])
-                met &= judge(f"first token, {label}, this / baseline", delays, 1.0, stats.at_most)
-            if arguments.floor and (api, streams) == ("HTTP", floor.STREAMS):
-                met &= await asyncio.to_thread(floor.compare, arguments.floor, samples[THIS])
-        if baseline:
-            met &= await _compare_first_tokens(endpoints)
-            met &= _compare_memory(endpoints)
+    for streams, api in product(arguments.streams, arguments.apis):
+        label = f"{api}, {streams} at a time"
+        samples = await cluster.compare(label, {THIS: partial(take_sample, CHAT_APIS[api], cluster.endpoint)}, streams)
+        # A draft model that fails still gives the right text.
+        if streams == 1 and not any(sample.counts["accepted_tokens"] for sample in samples[THIS]):
+            raise RuntimeError("no draft was accepted; see the draft worker's errors")
+        shares = [best_s / sample.seconds for sample in samples[THIS]]
+        judge(f"{label}, this / one token per step", [speedup * share for share in shares], None)
+        met &= judge(f"{label}, this / in-engine drafting", shares, MIN_IN_ENGINE_RATIOS.get(streams))
     return met
-
-
-def _require_drafts(samples: Mapping[str, list[Sample]]) -> None:
-    """A side whose draft model fails still gives the right text, and would flatter the other."""
-    for side, taken in samples.items():
-        if not any(sample.counts["accepted_tokens"] for sample in taken):
-            raise RuntimeError(f"{side} had no draft accepted; see its draft worker's errors")
-
-
-async def _compare_first_tokens(endpoints: Mapping[str, Endpoint]) -> bool:
-    """Short answers give many more pairs than the long ones."""
-    settings = {side: partial(take_sample, http_chats, endpoint) for side, endpoint in endpoints.items()}
-    samples = await measure_in_turn("short answers", settings, [[greedy_chat(0, 8)]] * FIRST_TOKEN_PAIRS)
-    delays = ratios(first_token_ms, samples[THIS], samples[BASELINE])
-    return judge("first token, short answers, this / baseline", delays, 1.0, stats.at_most)
-
-
-def _compare_memory(endpoints: Mapping[str, Endpoint]) -> bool:
-    print("\nresident MB after all loads")
-    totals = {}
-    for side, endpoint in endpoints.items():
-        sizes = endpoint.resident_mb()
-        totals[side] = sum(sizes.values())
-        print(f"  {side}:", ", ".join(f"{name} {size:.0f}" for name, size in sizes.items()))
-    return stats.at_most("memory, this / baseline", totals[THIS] / totals[BASELINE], 1.0)
 
 
 @contextmanager

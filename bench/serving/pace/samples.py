@@ -122,10 +122,10 @@ def ratios(figure: Figure, ours: Sequence[Sample], reference: Sequence[Sample]) 
     return [figure(a) / figure(b) for a, b in zip(ours, reference, strict=True)]
 
 
-def judge(name: str, values: Sequence[float], bar: float | None, bound: Callable[..., bool] = stats.at_least) -> bool:
+def judge(name: str, values: Sequence[float], bar: float | None) -> bool:
     """Judge the median, if there is a bar. It is marked inconclusive if samples fall on both sides."""
     estimate = stats.Interval(statistics.median(values), min(values), max(values))
     if bar is None:
         print(f"  {name}: {estimate}", flush=True)
         return True
-    return bound(f"{name}, median [range] of {len(values)},", estimate, bar)
+    return stats.at_least(f"{name}, median [range] of {len(values)},", estimate, bar)

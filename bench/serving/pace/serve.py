@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from contextlib import ExitStack
 from functools import partial
 
 from bench.lib import stats
 from bench.lib.checkout import THIS, paceline_up
-from bench.serving.pace.baseline import checkouts
+from bench.lib.machine import ROOT
 from bench.serving.pace.clients import Request, greedy_chat, http_chats
 from bench.serving.pace.clusters import endpoint_of
 from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
@@ -37,18 +36,14 @@ async def measure(arguments: Namespace) -> bool:
     print(f"greedy chats of {num_tokens} tokens; all have the same answer, so lookups of earlier ones are off")
     met = True
     texts = set()
-    with ExitStack() as stack:
-        settings = {}
-        for side, checkout in checkouts(arguments).items():
-            cluster = stack.enter_context(paceline_up(checkout, OPTIONS.split(), subcommand="serve"))
-            settings[side] = partial(take_sample, http_chats, endpoint_of(cluster))
-            await settings[side]([short_chat(0, num_tokens)])  # warm-up, after which the engines know the logits
+    with paceline_up(ROOT, OPTIONS.split(), subcommand="serve") as cluster:
+        setting = partial(take_sample, http_chats, endpoint_of(cluster))
+        await setting([short_chat(0, num_tokens)])  # warm-up, after which the engines know the logits
         for streams in arguments.streams:
             label = f"HTTP, {streams} at a time"
             load = [short_chat(seed, num_tokens) for seed in range(streams)]
-            for side, samples in (await measure_in_turn(label, settings, [load] * arguments.repeats)).items():
-                speedups = [tokens_per_s(sample) * STEP_S / streams for sample in samples]
-                bar = MIN_SPEEDUPS.get(streams) if side == THIS else None
-                met &= judge(f"{label}, {side} / one token per step", speedups, bar)
-                texts |= {answer.text for sample in samples for answer in sample.answers}
+            samples = (await measure_in_turn(label, {THIS: setting}, [load] * arguments.repeats))[THIS]
+            speedups = [tokens_per_s(sample) * STEP_S / streams for sample in samples]
+            met &= judge(f"{label}, this / one token per step", speedups, MIN_SPEEDUPS.get(streams))
+            texts |= {answer.text for sample in samples for answer in sample.answers}
     return stats.bars({"no answer differs": len(texts) == 1}) and met

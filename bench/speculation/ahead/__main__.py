@@ -11,7 +11,6 @@ their tree. The cases and their bars:
   simulated  real processes whose engines replay a recording of the pair, at 25 ms per target step and 3 ms per draft
              step, with 1 ms added to each round trip. Speedup over the best serial setting: at least 1.3, and at least
              1 over the best serial setting without the added delay.
-  ceiling    an optimistic estimate of the gain from trees of any shape, from a recording: no bar.
 
 No token may differ between the settings.
 """
@@ -24,14 +23,13 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable
 
 from bench.lib.arguments import SampleSize, base_parser
-from bench.speculation.ahead import real_pair, simulated, trees
+from bench.speculation.ahead import real_pair, simulated
 from bench.speculation.pair import cases
 
 CASES: dict[str, Callable[[Namespace], Awaitable[bool]]] = {
     "pinned": real_pair.pinned,
     "shared": real_pair.shared,
     "simulated": simulated.measure,
-    "ceiling": trees.estimate,
 }
 
 

@@ -6,8 +6,8 @@ import asyncio
 import statistics
 import tempfile
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
-from itertools import cycle, islice, permutations, zip_longest
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, cycle, islice, permutations, repeat, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +16,6 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from bench.lib import machine, stats
 from bench.lib.arguments import NO_PREFIX_CACHING
 from bench.lib.stats import alternating
-from bench.speculation.load.curves import DEFAULT, PLAIN, mean_ratio, samples_by_load
 from bench.speculation.load.drift import BurstTimes, corrected_by_side
 from bench.speculation.load.step_log import StepLog, describe_work
 from bench.speculation.pair import workload
@@ -24,6 +23,8 @@ from bench.speculation.pair.client import Client, Response
 from bench.speculation.pair.pairs import log_progress
 from bench.speculation.pair.testbed import SIDES, start_cluster
 
+DEFAULT = "default"
+PLAIN = "plain"
 BAR = 0.98
 PLANTED_DELAY = 0.02
 CONTROL_TOLERANCE = 0.005
@@ -32,6 +33,18 @@ _CONTROL_STREAMS = 4
 _ARRIVAL_GAP_S = 0.02  # simultaneous requests race for the first step, which changes the number of steps by up to 20 %
 
 BurstPair = Mapping[str, Sequence[Response]]  # by side
+
+
+def mean_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> stats.Interval | float:
+    """Return the geometric mean of the pairwise ratios, with an interval if there are enough pairs."""
+    if len(numerators) >= stats.MIN_REPEATS:
+        return stats.ratio(numerators, denominators)
+    return statistics.geometric_mean(numerators) / statistics.geometric_mean(denominators)
+
+
+def samples_by_load(arguments: Namespace) -> Iterator[tuple[int, int]]:
+    """Pair each number of streams with its number of samples, of which the last repeats."""
+    return zip(arguments.streams, chain(arguments.samples, repeat(arguments.samples[-1])), strict=False)
 
 
 def report_name(arguments: Namespace) -> str:

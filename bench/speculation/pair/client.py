@@ -113,37 +113,6 @@ class Client:
             response.counters = await self._counters() - first
         return response
 
-    async def steady_rate(
-        self, prompts: Sequence[Prompt], speculation: Speculation, tokens_per_stream: int
-    ) -> tuple[float, list[list[int]]]:
-        """Return the total tokens/s while one stream runs for each prompt, and the streams' tokens.
-
-        The measurement starts when every stream has a token, and covers ``tokens_per_stream`` more on average.
-        """
-        responses = [Response(time.perf_counter()) for _ in prompts]
-        remaining = tokens_per_stream * len(prompts)
-        done = asyncio.Event()
-
-        async def read(prompt: Prompt, response: Response) -> None:
-            nonlocal remaining
-            async with aclosing(self._stream(prompt, speculation, _ENDLESS, {"ignore_eos": True})) as chunks:
-                async for chunk in chunks:
-                    tokens = _tokens(chunk)
-                    remaining -= len(tokens) * all(other.tokens for other in responses)
-                    response.arrivals += [time.perf_counter()] * len(tokens)
-                    response.tokens += tokens
-                    if remaining <= 0:
-                        done.set()
-            raise RuntimeError("a stream ended before the measurement")
-
-        async with asyncio.TaskGroup() as tasks:
-            readers = [tasks.create_task(read(*stream)) for stream in zip(prompts, responses, strict=True)]
-            await done.wait()
-            await asyncio.sleep(_STEP_SPREAD_S)
-            for reader in readers:
-                reader.cancel()
-        return decode_rate(responses, settle_s=_STEP_SPREAD_S), [response.tokens for response in responses]
-
     async def status(self) -> Any:
         return (await self._http.get("/internal/status")).raise_for_status().json()
 

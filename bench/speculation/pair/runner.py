@@ -8,7 +8,7 @@ import traceback
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -28,11 +28,10 @@ class Scenario(Generic[Bed]):
     report_prefix: str
     start: Callable[[str, Namespace], AbstractAsyncContextManager[Bed]]
     cases: Mapping[str, Mapping[str, Callable[[Bed], Awaitable[bool]]]]  # by the cluster that they share, and by name
-    in_process: Mapping[str, Callable[[Namespace], Awaitable[bool]]] = field(default_factory=dict)
 
     @property
     def names(self) -> list[str]:
-        return [*self.in_process, *(name for cases in self.cases.values() for name in cases)]
+        return [name for cases in self.cases.values() for name in cases]
 
 
 class _SharedCluster(Generic[Bed]):
@@ -92,8 +91,6 @@ def run_scenario(scenario: Scenario[Bed], arguments: Namespace, argv: Sequence[s
         finally:
             await cluster.stop()
 
-    for name, case in scenario.in_process.items():
-        asyncio.run(run_case(name, "in process", partial(case, arguments)))
     for target in scenario.cases:
         asyncio.run(run_on_cluster(target))
     return exit_status(passed, check=arguments.check)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from paceline.config.verifier import VllmConfig
 from paceline.local.draft_ranking import tokens_per_round
-from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, Drafting, head_drafting
+from paceline.local.gpu.speedup import TYPICAL_CONTEXT_TOKENS, SpeedupEstimator, head_drafting
 from paceline.local.gpu.step_time import GpuModel
 from paceline.vllm_adapter.widths import MAX_GRAPH_ROWS
 
@@ -21,7 +21,7 @@ MAX_DRAFT_TOKENS: int = VllmConfig.model_fields["num_speculative_tokens"].defaul
 @dataclass(frozen=True, slots=True)
 class IdealEngine:
     target: GpuModel
-    drafting: Drafting | None
+    drafting: SpeedupEstimator | None
     accepted_lengths: Mapping[int, float]  # by draft length
 
     @property
@@ -47,7 +47,7 @@ def with_draft_model(pair: Pair, recording: Recording) -> IdealEngine:
     text = with_letters(long_answers(recording, 1))
     num_tokens = len(text.exchanges[0].output) - 1
     lengths = {length: num_tokens / text.count_rounds(0, length).rounds for length in range(1, MAX_DRAFT_TOKENS + 1)}
-    drafting = Drafting(pair.target, replace(pair.target, size=pair.draft), lengths[1] - 1, MAX_DRAFT_TOKENS)
+    drafting = SpeedupEstimator(pair.target, replace(pair.target, size=pair.draft), lengths[1] - 1, MAX_DRAFT_TOKENS)
     return IdealEngine(pair.target, drafting, lengths)
 
 

@@ -72,7 +72,7 @@ async def collect(folder, *servers, max_tokens=8):
 
 
 def test_the_conversations_are_varied_and_end_with_the_user():
-    assert len({each.turns for each in HELD_OUT} - {each.turns for each in SCREENING}) >= 16
+    assert len({each.turns for each in HELD_OUT} - {each.turns for each in SCREENING}) == len(HELD_OUT)
     assert [each.kind for each in HELD_OUT] == [each.kind for each in TUNING]
     assert {each.kind for each in HELD_OUT[:5]} == {"advice", "code", "document", "follow-up", "language"}
     assert {each.messages[-1]["role"] for each in HELD_OUT} == {"user"}

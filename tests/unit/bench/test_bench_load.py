@@ -4,9 +4,8 @@ from argparse import Namespace
 
 import pytest
 
-from bench.speculation.load.curves import samples_by_load
 from bench.speculation.load.drift import BurstTimes, Step, corrected_s
-from bench.speculation.load.whole_requests import judge_speed, judge_tokens, report_name
+from bench.speculation.load.whole_requests import judge_speed, judge_tokens, report_name, samples_by_load
 from bench.speculation.pair.client import Response
 
 

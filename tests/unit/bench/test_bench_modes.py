@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import Device, EventQueue, StepClock
+from paceline.round_simulator.events import Device, EventScheduler, StepClock
 from paceline.round_simulator.services import FREE_SERVICES, CpuTime, Interpreter
 from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.router.rounds.sessions.session import SessionSpec
@@ -13,6 +13,7 @@ from paceline.types.requests import Committed
 
 from bench.speculation.ablation import traffic
 from bench.speculation.ablation.modes import Policy, serving_time_s
+from bench.speculation.ablation.overlap import COMPARISONS
 from bench.speculation.ablation.scenarios import SCENARIOS, Machine, Phase, Scenario
 from bench.speculation.replay.engine import draft_engine, expected_output, prompt_of, target_engine
 from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
@@ -38,6 +39,19 @@ def test_stalls_slow_the_drafter_and_runs_repeat_exactly():
     assert speedup(name, Policy.AHEAD, stalls="often") < speedup(name, Policy.AHEAD) == speedup(name, Policy.AHEAD)
 
 
+@pytest.mark.parametrize("label", ["up to two cohorts, against one, always waiting", "trees, against chains"])
+def test_a_comparison_really_removes_its_mechanism(label):
+    comparison = COMPARISONS[label]
+    # Two cohorts need a step time that grows with the batch, and drafts that take about as long.
+    machine = Machine(StepTimes(((1, STEP_S), (64, 16 * STEP_S))), StepTimes(((1, STEP_S), (256, STEP_S))))
+    scenario = Scenario(machine, (Phase(8, 8),), ("easy",), output_tokens=48)
+    if comparison.policy is Policy.CHOSEN:
+        scenario = replace(SCENARIOS["a 70B target, 1 stream"], phases=(Phase(1, 1),), output_tokens=64)
+    assert comparison.can_act(scenario)
+    arguments = scenario, comparison.policy, TEXT, 0
+    assert comparison.without(*arguments) != serving_time_s(*arguments)
+
+
 def test_lookups_find_only_what_is_copied():
     name = "CPU, 1 stream, only lookups"
     assert speedup(name, Policy.WAITING, kinds=("easy",)) < 1 < speedup(name, Policy.WAITING, kinds=("copied",))
@@ -45,7 +59,7 @@ def test_lookups_find_only_what_is_copied():
 
 @pytest.mark.parametrize(("cores", "expected"), [(1, [2, 4, 5]), (2, [1, 2, 3])])
 def test_an_interpreter_takes_its_jobs_in_turn_and_shares_the_cores(cores, expected):
-    events = EventQueue()
+    events = EventScheduler()
     device = Device(events, capacity=cores)
     first, second, ended = Interpreter(device), Interpreter(device), []
     for interpreter, cpu_s in ((first, 1.0), (first, 1.0), (second, 3.0)):

@@ -12,7 +12,6 @@ from paceline.types.errors import Unavailable
 from bench.native_peers import documents
 from bench.native_peers.llama_cpp import programs
 from bench.native_peers.llama_cpp.server import LlamaCpp
-from bench.native_peers.openvino.pipeline import OpenVino
 from bench.native_peers.ours import prefill_s
 from bench.native_peers.peer import Completion, Peer, Setting, peer_process
 from bench.native_peers.screening import Selection, screen
@@ -50,10 +49,13 @@ async def test_a_stopped_prefill_gives_a_lower_bound_above_the_limit(limit_s, se
     assert (result.seconds, bool(result.stopped)) == (seconds, seconds < 70)
 
 
-async def test_a_crashed_peer_is_an_error_and_not_a_slow_prefill():
-    with pytest.raises(RuntimeError, match="exited with status 1\nno such model"):
-        async with peer_process([sys.executable, "-c", "input(); exit('no such model')"]) as process:
-            await OpenVino(process).prefill([1], math.inf)
+async def test_an_error_carries_the_log_of_a_crashed_peer():
+    async def use_crashed_peer():
+        async with peer_process([sys.executable, "-c", "exit('no such model')"]) as process:
+            raise RuntimeError(f"status {await process.wait()}")
+
+    with pytest.raises(RuntimeError, match="status 1\nno such model"):
+        await use_crashed_peer()
 
 
 @pytest.mark.parametrize(("arrivals", "seconds"), [([10], 10), ([10, 11, 11, 12], 10), ([10, 11, 17, 17, 18], 15)])

@@ -4,7 +4,6 @@ from collections import Counter
 
 import pytest
 
-from bench.serving.pace import floor
 from bench.serving.pace.__main__ import parse_options
 from bench.serving.pace.clients import Answer, parse_stream
 from bench.serving.pace.fake import engine_share
@@ -26,8 +25,8 @@ def test_the_baseline_uses_its_best_k(output, ms, k):
     assert best_in_engine([output]) == (pytest.approx(ms / 1e3), k)
 
 
-def sample_of(*lengths, cpu_s=None, **counts):
-    return Sample(1.0, [Answer("", length, 0.01) for length in lengths], Counter(counts), cpu_s or {})
+def sample_of(*lengths, **counts):
+    return Sample(1.0, [Answer("", length, 0.01) for length in lengths], Counter(counts), {})
 
 
 def test_accepted_drafts_do_not_raise_the_share_of_the_engines_rate():
@@ -51,14 +50,6 @@ def test_only_a_complete_stream_counts():
     assert parse_stream(b"".join(response)) == ("ab", 2)
     with pytest.raises(RuntimeError, match="ended early"):
         parse_stream(b"".join(response[:-1]))
-
-
-@pytest.mark.parametrize(("router_s", "draft_s", "met"), [(4, 8, True), (6, 1, False), (4, 10, False)])
-def test_the_floor_bounds_the_router_and_all_services_without_engines(router_s, draft_s, met, tmp_path):
-    script = tmp_path / "floor.py"
-    script.write_text("print('CPU ms per step: verifier 1.0, draft 1.0, router 2.0, client 9.0')")
-    cpu_s = {"verifier": 1, "draft": draft_s, "router": router_s, "draft's engine": 100}
-    assert floor.compare(script, [sample_of(1, cpu_s=cpu_s, steps=1000)]) is met
 
 
 def test_cases_that_share_a_cluster_run_together():

@@ -58,7 +58,7 @@ def test_order_alternates() -> None:
 def test_held_out_prompts_are_even_and_not_in_the_tuning_set() -> None:
     held_out = workload.load(workload.HELD_OUT, 4)
     assert [prompt.kind for prompt in held_out] == ["chat", "code", "json", "math", "stories"] * 4
-    assert len({prompt.text for prompt in held_out}.difference(*prompts().values())) == 20
+    assert len({prompt.text for prompt in held_out}.difference(*prompts().values())) == len(held_out)
 
 
 def test_long_prompts_differ_from_the_first_word() -> None:

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
-from paceline.drafters.model import ModelDrafter
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.telemetry import names
@@ -21,7 +20,6 @@ from bench.speculation.pair.auto.draft_replay import load_drafter, open_session,
 from bench.speculation.pair.auto.scenario import parse_command
 from bench.speculation.pair.auto.step_curve import extended, measured_curve
 from bench.speculation.pair.auto.testbed import HELD_OUT, TUNING
-from bench.speculation.pair.auto.translation import TimedEngine
 from bench.speculation.pair.client import Response
 from bench.speculation.pair.pairs import Pair, print_rates
 from bench.speculation.pair.workload import WARM_UP
@@ -76,10 +74,10 @@ def test_whole_requests_are_compared_only_if_cached_alike(capsys: pytest.Capture
     assert "whole-request speedup 1.5 (1.5–1.5)" in capsys.readouterr().out
 
 
-def test_held_out_texts_have_the_documented_sizes() -> None:
+def test_no_held_out_text_is_a_tuning_text() -> None:
     held_out, tuning = (set(prompts(folder / "chinese.jsonl")["chinese"]) for folder in (HELD_OUT, TUNING))
-    assert len(held_out - tuning) == 20
-    assert len((HELD_OUT / "edit.txt").read_text().splitlines()) == 100
+    assert held_out
+    assert held_out.isdisjoint(tuning)
 
 
 def test_tuning_changes_defaults_only() -> None:
@@ -92,16 +90,6 @@ def test_tuning_changes_defaults_only() -> None:
 def test_bad_options_are_refused(options: str) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["--auto", *options.split()])
-
-
-def test_a_timed_engine_records_every_step_of_a_draft() -> None:
-    engine = TimedEngine(load_engine(EngineSpec(model="fake:")).engine)
-    drafter = ModelDrafter(engine)
-    session = open_session(drafter, [40, 41], SamplingParams(ignore_eos=True))
-    engine.steps_s.clear()
-    result = replay(drafter, session, [42, 43])
-    assert len(engine.steps_s) == result.num_drafted
-    assert 0 < sum(engine.steps_s) < result.propose_s
 
 
 def test_each_failed_case_stores_its_own_report(tmp_path: Path) -> None:

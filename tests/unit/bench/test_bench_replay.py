@@ -1,12 +1,10 @@
-"""The replay engines, the virtual cluster and the estimates that the ahead and load benchmarks build on."""
+"""The replay engines and the virtual cluster that the simulated benchmarks build on."""
 
 import random
 
 import pytest
 from paceline.types.params import SpeculationMode, SpeculationParams
 
-from bench.speculation.ahead import trees
-from bench.speculation.load.curves import DEFAULT, PLAIN, LoadCurves
 from bench.speculation.replay.engine import NETWORK_S, TARGET_CURVE
 from bench.speculation.replay.recording import Position
 from bench.speculation.replay.virtual import VirtualLoad
@@ -36,31 +34,3 @@ def test_concurrent_requests_commit_the_recorded_tokens():
     assert result.num_differing == 0
     assert result.counters.answers_completed >= 4
     assert result.counters.accepted_tokens > 0
-
-
-@pytest.mark.parametrize(
-    ("weights", "row_s", "gains"), [((1, 0, 0), 0.0, False), (PROBABILITIES, 0.0, True), (PROBABILITIES, 1.0, False)]
-)
-def test_trees_gain_only_if_rows_are_cheap_and_the_first_choice_is_sometimes_wrong(weights, row_s, gains):
-    short = [recording(weights)[0][:40]]
-    chain, tree = (
-        max(
-            trees.rate(rounds, lambda rows: 1 + row_s * rows, lambda _: 0.05) for rounds in trees.all_policies(short, n)
-        )
-        for n in (1, 3)
-    )
-    assert (tree > 1.05 * chain) == gains
-
-
-def test_default_settings_are_judged_against_the_best_fixed_k_at_every_load(capsys, tmp_path):
-    curves = LoadCurves("title")
-    for streams, rates in {1: (10, 20, 24), 8: (80, 70, 78)}.items():
-        for name, rate in zip((PLAIN, "K = 3", DEFAULT), rates, strict=True):
-            curves.add(streams, name, rate)
-    assert not curves.judge()
-    assert [line for line in capsys.readouterr().out.splitlines() if "MISSED" in line] == [
-        "bar: 8 streams, speed relative to plain at least 0.98: 0.975 MISSED"
-    ]
-    assert curves.highest_gain == pytest.approx(1.2)
-    curves.plot(tmp_path / "plots" / "load.png")
-    assert (tmp_path / "plots" / "load.png").stat().st_size

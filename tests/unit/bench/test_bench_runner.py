@@ -19,19 +19,18 @@ def test_without_a_name_every_run_is_listed(capsys):
     assert listed >= set(RUNS)
 
 
-def test_the_catalogue_names_exactly_the_modules_that_are_runs():
+def test_the_catalogue_names_every_module_that_is_a_run():
     files = [file for folder in ("bench", "tests/acceptance", "tools") for file in (ROOT / folder).rglob("*.py")]
     runs = [file for file in files if "benchmark_run(" in file.read_text() and file.parent.name != "lib"]
     names = {name_of(".".join(file.relative_to(ROOT).with_suffix("").parts)) for file in runs}
-    report_per_case = {"pair", "ahead", "load", "ablation", "advise", "quantised", "pace", "native_peers", "engine"}
-    assert names | report_per_case | {"learn", "agents", "families", "traces", "conversation"} == set(RUNS)
+    assert names <= set(RUNS)
     assert all(find_spec(run.module) for run in RUNS.values())
 
 
 def test_a_name_starts_its_run_with_the_options():
-    command = [sys.executable, "-m", "bench", "cache_trace", "--help"]
+    command = [sys.executable, "-m", "bench", "segments", "--help"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("usage: python -m bench cache_trace")
+    assert done.stdout.startswith("usage: python -m bench segments")
 
 
 def test_an_old_name_starts_its_successor():

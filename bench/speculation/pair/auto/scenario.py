@@ -5,7 +5,6 @@ with thinking off. A speedup is the ratio of decode rates, which exclude the fir
 alternating order. The target prefills each prompt beforehand, so that whole requests can be compared too; the draft
 model does not. The cases and their bars:
 
-  translation   its share of the draft's time, without the target's weights: at most 5 %
   greedy        bf16 target: a median speedup of at least 2.2, and 1.3 on each kind of prompt
   chinese       text that the draft model hardly knows: at least 0.97
   edit          a small edit to a file, with and without `prediction`: at least 5
@@ -33,7 +32,6 @@ from bench.speculation.pair.auto import speedups
 from bench.speculation.pair.auto.edit import edit_file
 from bench.speculation.pair.auto.first_token import first_token
 from bench.speculation.pair.auto.testbed import UNRELATED, AutoTestbed, start_auto_testbed
-from bench.speculation.pair.auto.translation import translation_share
 from bench.speculation.pair.cases import add_options, parse_options, positive
 from bench.speculation.pair.runner import Scenario
 
@@ -53,7 +51,6 @@ SCENARIO: Scenario[AutoTestbed] = Scenario(
         "int4": {"int4": partial(speedups.greedy, bar=1.4)},
         UNRELATED: {"unrelated": speedups.unrelated},
     },
-    in_process={"translation": translation_share},
 )
 _SIZES = {
     "--no-loss-tokens": (SampleSize(32, quick=8), "output tokens per request in chinese and unrelated"),
@@ -72,14 +69,6 @@ def parse_command(argv: Sequence[str]) -> Namespace:
     add("--unrelated-draft", default="distilbert/distilgpt2", help="draft model in unrelated (default: %(default)s)")
     for flag, (default, meaning) in _SIZES.items():
         add(flag, type=positive, default=default, metavar="N", help=f"{meaning} (default: %(default)s)")
-    add(
-        "--contexts",
-        type=positive,
-        nargs="+",
-        default=SampleSize((500, 5000), quick=(100,)),
-        metavar="N",
-        help="context lengths in translation (default: %(default)s)",
-    )
     add("--no-ceiling", action="store_true", help="skip the tracing of rounds and the ceilings")
     add("--tuning", action="store_true", help="use a few tuning prompts and a short file instead of the held-out ones")
     given = parse(options, "pair", argv)

@@ -1,1 +1,0 @@
-"""OpenVINO GenAI, which runs in a virtual environment of its own."""

@@ -1,1 +1,0 @@
-"""Drafter training."""
