@@ -19,7 +19,7 @@ async def test_the_demo(capsys, color):
         yield from (started(), tokens(0, CONTROLS, ACCEPTED, drafted=1), completed(1))
 
     with Scripted(script) as router:
-        await compare(router.address, ["hello"], color=color)
+        await compare(router.address, {"chat": "hello"}, color=color)
     assert capsys.readouterr().out.count(r"\x1b[8m\x9b2J\x1b]0;t\x07") == 2
 
 

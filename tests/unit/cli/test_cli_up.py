@@ -147,13 +147,13 @@ async def test_the_demo_completes_two_prompts_and_stops(tmp_path: Path, capsys: 
 async def test_a_demo_whose_outputs_differ_fails() -> None:
     scripts = iter([started(), tokens(0, "x", *[TARGET_ONLY] * count), completed(count)] for count in (1, 2, 3))
     with Scripted(lambda *_: iter(next(scripts))) as server, pytest.raises(Failure, match="differ"):
-        await compare(server.address, ["one"], color=False)
+        await compare(server.address, {"chat": "one"}, color=False)
 
 
 async def test_a_demo_may_differ_where_the_engine_is_lossless_up_to_rounding(capsys) -> None:
     scripts = iter([started(), tokens(0, "x", *[TARGET_ONLY] * count), completed(count)] for count in (1, 2, 3, 2, 2))
     with Scripted(lambda *_: iter(next(scripts)), engine="vllm") as server:
-        await compare(server.address, ["one", "two"], color=False)
+        await compare(server.address, {"chat": "one", "code": "two"}, color=False)
     out = capsys.readouterr().out
     assert re.findall(r"(\w+) text \(lossless up to rounding\)", out) == ["different", "same", "different"]
     assert "identical" not in out

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from paceline_client import AsyncClient, Chunk
@@ -19,15 +19,15 @@ from paceline.terminal.paint import SourceColorizer, legend
 from paceline.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 
-TOKENS = 96
+TOKENS = 64
 WARM_UP_TOKENS = 16
 TIMEOUT_S = 600.0
 
 
 async def compare(
-    address: str, prompts: Sequence[str], *, color: bool, api_key: str | None = None, chats: bool = True
+    address: str, prompts: Mapping[str, str], *, color: bool, api_key: str | None = None, chats: bool = True
 ) -> None:
-    """Print both completions of each prompt and the speed-up.
+    """Print both completions of each prompt and the speed-up. ``prompts`` has them by their kind of text.
 
     Raises Failure if they are empty, or if they differ although the verifiers claim identical text.
     """
@@ -38,8 +38,8 @@ async def compare(
         identical_text = all(model.identical_text for model in await client.models())
         with console.status("warming up"):
             await timed_completion(client, "Count to twenty.", "auto", DecodeTiming(), WARM_UP_TOKENS, chats=chats)
-        for prompt in prompts:
-            console.print(f"\n> {prompt}")
+        for kind, prompt in prompts.items():
+            console.print(f"\n{kind} > {prompt}")
             plain, drafted = DecodeTiming(), DecodeTiming()
             with console.status("generating without speculation"):
                 left = await timed_completion(client, prompt, "off", plain, TOKENS, chats=chats)
@@ -52,7 +52,7 @@ async def compare(
             same = actual == expected
             if identical_text and not same:
                 raise Failure("demo: the outputs with and without speculation differ")
-            console.print(summary(plain, drafted, _claim(identical_text, same)), soft_wrap=True)
+            console.print(f"{kind}: {summary(plain, drafted, _claim(identical_text, same))}", soft_wrap=True)
             all_same &= same
             all_plain.add(plain)
             all_drafted.add(drafted)

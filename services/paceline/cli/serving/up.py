@@ -14,6 +14,7 @@ from click.core import ParameterSource
 
 from paceline.cli.common.streaming import stdout_uses_color
 from paceline.cli.serving import public_api, vllm_syntax
+from paceline.cli.serving.demo_prompts import demo_prompts, sample_prompts
 from paceline.cli.serving.eval_demo import compare
 from paceline.cli.serving.generation_flags import generation_settings
 from paceline.cli.serving.start_progress import StartProgress
@@ -34,16 +35,6 @@ from paceline.terminal.errors import INTERRUPTED, handle_cli_errors, require
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
 from paceline.types.workers import AUTO
-
-# The first output is hard to predict and the second is easy, which shows the range of speed-ups.
-DEMO_PROMPTS = (
-    "Explain in two sentences why a group of cyclists riding in a line is faster than one alone.",
-    "Write a Python function that returns the average of a list of lap times.",
-)
-BASE_MODEL_PROMPTS = (
-    "A group of cyclists riding in a line is faster than one alone, because",
-    "def average_lap_time(lap_times):",
-)
 
 
 @click.command("up", cls=vllm_syntax.ServeCommand, options_metavar="[MODEL] [OPTIONS]")
@@ -174,7 +165,7 @@ BASE_MODEL_PROMPTS = (
     help="Folder for process logs. [default: a temporary folder]",
 )
 @click.option("--restart/--no-restart", default=True, help="Restart workers that exit. [default: restart]")
-@click.option("--demo", is_flag=True, help="Run two prompts with and without speculation, show the speed-up, and exit.")
+@click.option("--demo", is_flag=True, help="Show the speed-up for four kinds of text, and exit.")
 @click.option(
     "--measure/--no-measure",
     default=None,
@@ -250,7 +241,8 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                     if demo or measure:
                         await wait_for_drafters(cluster.grpc_address, api_key)
                 if demo:
-                    await compare(cluster.grpc_address, _prompts(chats), color=color, api_key=api_key, chats=chats)
+                    prompts = demo_prompts(chats=chats)
+                    await compare(cluster.grpc_address, prompts, color=color, api_key=api_key, chats=chats)
                 else:
                     progress.note(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)")
                     progress.note(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n")
@@ -291,10 +283,6 @@ def _serves_chats(cluster: LocalCluster, progress: StartProgress) -> bool:
     return chats
 
 
-def _prompts(chats: bool) -> tuple[str, ...]:
-    return DEMO_PROMPTS if chats else BASE_MODEL_PROMPTS
-
-
 async def _welcome(
     cluster: LocalCluster, api_key: str | None, progress: StartProgress, *, measure: bool, chats: bool
 ) -> None:
@@ -308,5 +296,5 @@ async def _welcome(
     if not cluster.drafts and not configures_head(configs.verifier.engine.vllm.args):
         progress.note("speculation    off: no draft workers; see --drafts")
     elif measure:
-        speedup = await measure_speedup(cluster.grpc_address, _prompts(chats), api_key, chats=chats)
+        speedup = await measure_speedup(cluster.grpc_address, sample_prompts(chats=chats), api_key, chats=chats)
         progress.note(f"speculation    {speedup}")
