@@ -72,10 +72,6 @@ def test_every_processor_behind_a_plot_is_named(reports):
     assert reports.processors() == "AMD Zen 4 and Novel 1 2 3"
 
 
-def test_ratios_are_paired_by_conversation(reports):
-    assert reports.read("first").ratios("default", "plain") == [1.5, 0.9]
-
-
 def test_a_measure_that_a_run_left_out_says_so(reports):
     assert reports.read("first").if_measured("bar: 4 streams") == "1.11"
     assert reports.read("first").if_measured("bar: 8 streams") == "not measured"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import textwrap
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 
 from bench.lib import processors
@@ -17,7 +16,6 @@ _FIGURE = re.compile(
     rf"(?P<figure>(?P<value>{_NUMBER})(?: [\[(]{_NUMBER}(?:, |–){_NUMBER}[\])])?)"
 )
 _LARGE_NUMBER = re.compile(r"[\d.]+e\+\d+")  # reports round to three digits, as in 1.23e+03
-_TABLE_ROW = re.compile(r"[^:]+ \d+\.\d+")
 _WRONG_OUTPUT = re.compile(r"^bar: .*\bdiffer.* MISSED", re.MULTILINE)
 
 
@@ -46,16 +44,6 @@ class Excerpt:
     def if_measured(self, landmark: str) -> str:
         """Return the figure of a measure that a run may leave out."""
         return self.after(landmark).value if landmark in self.text else "not measured"
-
-    def ratios(self, side: str, baseline: str) -> list[float]:
-        """Divide one column of the report's table of tokens per second by another."""
-        header, *lines = self.after("\ntokens/s ").text.splitlines()
-        columns = header.split()
-        ratios = []
-        for line in takewhile(_TABLE_ROW.fullmatch, lines):
-            rates = dict(zip(columns, line.split()[-len(columns) :], strict=True))
-            ratios.append(float(rates[side]) / float(rates[baseline]))
-        return ratios
 
     def column(self, index: int) -> str:
         """Return one of the numbers in the rest of the line."""
