@@ -1,4 +1,4 @@
-"""Runs the commands of the fleet guide in order, with free ports and the fake model, and traced through ``OTEL_*``."""
+"""Runs the guide's commands for a fleet in order, with free ports and the fake model, and traced through ``OTEL_*``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PORT = re.compile(r"\b(?:8000|8443|900[012]|9443)\b")
 
 
 def guide_blocks():
-    found = blocks(ROOT / "docs/guides/fleet.md", "sh")
+    found = blocks(ROOT / "docs/guides/operate.md", "sh", section="Several machines")
     ports = {port: str(free_port()) for port in set(PORT.findall("".join(found)))}
     return [PORT.sub(lambda port: ports[port[0]], block).replace("MODEL=demo", "MODEL=fake:") for block in found]
 

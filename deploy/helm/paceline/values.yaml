@@ -214,7 +214,7 @@ learn:
   topologySpreadConstraints: []
   # PriorityClass of the pods.
   priorityClassName: ""
-  # Run a learner, which trains the drafter on the traffic of `config.tenants`; see docs/guides/learn.md.
+  # Run a learner, which trains the drafter on the traffic of `config.tenants`; see docs/guides/adapt.md.
   enabled: false
   # Verifier pool to learn for. Needed if the pools differ in their target or drafter.
   pool: ""

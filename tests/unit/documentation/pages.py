@@ -12,9 +12,11 @@ PAGES = [README, *sorted((ROOT / "docs").rglob("*.md"))]
 _BLOCK = re.compile(r"^```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
-def blocks(page: Path, *languages: str) -> list[str]:
-    """Return a page's fenced code blocks in these languages."""
+def blocks(page: Path, *languages: str, section: str = "") -> list[str]:
+    """Return the fenced code blocks in these languages, of a page or of one of its sections."""
     text = page.read_text(encoding="utf-8")
+    if section:
+        text = text.split(f"\n## {section}\n")[1].partition("\n## ")[0]
     return [match["text"] for match in _BLOCK.finditer(text) if match["language"] in languages]
 
 
