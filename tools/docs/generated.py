@@ -21,7 +21,6 @@ _PAGES_WITH_FIGURES = (
     "docs/guides/capacity.md",
     "docs/guides/gpu.md",
     "docs/guides/guardrails.md",
-    "docs/guides/learn.md",
 )
 
 
@@ -43,7 +42,6 @@ PAGES: dict[str, Callable[[], str]] = {
     "docs/cli.md": cli_reference.render,
     "docs/metrics.md": metrics_reference.render,
     "docs/grpc.md": grpc_reference.public_api,
-    "docs/design/worker-rpcs.md": grpc_reference.worker_rpcs,
     "deploy/helm/paceline/values.yaml": chart.values,
     "deploy/helm/paceline/values.schema.json": chart.schema,
     "deploy/helm/paceline/files/defaults.json": chart.defaults,

@@ -1,10 +1,10 @@
-"""The references of the public gRPC API and of the workers' RPCs, from the comments in the proto files."""
+"""The reference of the public gRPC API, from the comments in the proto files."""
 
 from __future__ import annotations
 
 import tempfile
 import textwrap
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import (
@@ -25,9 +25,6 @@ _PUBLIC_INTRODUCTION = """\
 Routers serve this API, and the [Python SDK](guides/sdk.md) calls it. To generate a client in another language,
 compile `generation.proto` and `common.proto` from `proto/paceline/v1`. The clients guide has
 [calls from grpcurl and Node](guides/clients.md#grpc-from-other-languages)."""
-_WORKER_INTRODUCTION = """\
-These services are internal; clients use the [gRPC API](../grpc.md). [Protocol](protocol.md) explains the design, and
-the files in `proto/paceline/v1` document the fields of each message."""
 Location = tuple[int, ...]
 
 
@@ -38,17 +35,11 @@ def public_api() -> str:
     return page(
         "gRPC API",
         _PUBLIC_INTRODUCTION,
-        *generation.services(_link),
+        *generation.services(),
         "## Messages",
         *generation.types(used),
         *_File(files["common"]).types(used),
     )
-
-
-def worker_rpcs() -> str:
-    files = _compile()
-    parts = (part for name in ("verifier", "draft") for part in _File(files[name]).services(_code))
-    return page("Worker RPCs", _WORKER_INTRODUCTION, *parts)
 
 
 def _types_used_by(service: ServiceDescriptorProto, files: Iterable[FileDescriptorProto]) -> set[str]:
@@ -79,9 +70,9 @@ class _File:
             for location in file.source_code_info.location
         }
 
-    def services(self, show_type: Callable[[str], str]) -> Iterator[str]:
+    def services(self) -> Iterator[str]:
         for index, service in enumerate(self._file.service):
-            yield from self._service(service, (FileDescriptorProto.SERVICE_FIELD_NUMBER, index), show_type)
+            yield from self._service(service, (FileDescriptorProto.SERVICE_FIELD_NUMBER, index))
 
     def types(self, names: Container[str]) -> Iterator[str]:
         for index, message in enumerate(self._file.message_type):
@@ -94,11 +85,11 @@ class _File:
     def _comment(self, *location: int) -> str:
         return prose(self._comments.get(location, ""))
 
-    def _service(self, service: ServiceDescriptorProto, at: Location, show_type: Callable[[str], str]) -> Iterator[str]:
+    def _service(self, service: ServiceDescriptorProto, at: Location) -> Iterator[str]:
         yield f"## {service.name}\n\n{self._comment(*at)}"
         for index, method in enumerate(service.method):
-            request = "stream " * method.client_streaming + show_type(method.input_type)
-            response = "stream " * method.server_streaming + show_type(method.output_type)
+            request = "stream " * method.client_streaming + _link(method.input_type)
+            response = "stream " * method.server_streaming + _link(method.output_type)
             yield f"**{method.name}**: {request} → {response}"
             yield self._comment(*at, ServiceDescriptorProto.METHOD_FIELD_NUMBER, index)
 
@@ -133,10 +124,6 @@ def _field_type(field: FieldDescriptorProto, message: DescriptorProto) -> str:
     if field.proto3_optional:
         return f"optional {name}"
     return f"{name}, one of `{message.oneof_decl[field.oneof_index].name}`" if field.HasField("oneof_index") else name
-
-
-def _code(type_name: str) -> str:
-    return f"`{type_name.removeprefix(_PACKAGE)}`"
 
 
 def _link(type_name: str) -> str:
