@@ -57,7 +57,7 @@ def _option_rows(command: click.Command) -> list[tuple[str, str]]:
     context = click.Context(command, **command.context_settings)
     options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
     records = (option.get_help_record(context) for option in options if option.name != "version")
-    return [(f"`{usage}`", prose(text)) for usage, text in filter(None, records)]
+    return [(f"`{usage.removesuffix(' RANGE')}`", prose(text)) for usage, text in filter(None, records)]
 
 
 def _section(name: str, command: click.Command, shared: Container[tuple[str, str]]) -> Iterator[str]:
@@ -66,11 +66,21 @@ def _section(name: str, command: click.Command, shared: Container[tuple[str, str
     if name == "paceline up":
         yield "Another name for [`paceline serve`](#paceline-serve)."
         return
-    yield f"```text\n{name} {' '.join(command.collect_usage_pieces(context))}\n```"
+    if (pieces := command.collect_usage_pieces(context)) != ["[OPTIONS]"]:
+        yield f"```text\n{name} {' '.join(pieces)}\n```"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         # click leaves a paragraph unwrapped if it starts with a backspace character.
         yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else prose(paragraph)
     rows = _option_rows(command)
+    if name == "paceline chat":
+        generate = _option_rows(dict(commands())["paceline generate"])
+        alike = [row for row in rows if row in generate and row not in shared]
+        rows = [row for row in rows if row not in alike]
+        yield f"Options as in [`paceline generate`](#paceline-generate): {_flags(alike)}."
     yield table(_HEADER, (row for row in rows if row not in shared))
-    if usages := [usage for usage, text in rows if (usage, text) in shared]:
-        yield f"[Shared options](#shared-options): {enumeration(usages)}."
+    if own_shared := [row for row in rows if row in shared]:
+        yield f"[Shared options](#shared-options): {_flags(own_shared)}."
+
+
+def _flags(rows: list[tuple[str, str]]) -> str:
+    return enumeration([f"`{usage.strip('`').split()[0]}`" for usage, _ in rows])

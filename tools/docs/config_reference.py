@@ -83,7 +83,7 @@ that you start by itself takes its keys without its name, as in `--set max_sessi
 _ADVANCED_INTRODUCTION = """\
 Start with [Configuration](configuration.md), which has the common settings and shows how to set them. This page lists
 every key. Put a section's name before its keys, as in `router.credit`. Keys that several sections share come last."""
-_HEADER = ("key", "description", "values", "default")
+_HEADER = ("key", "description", "default")
 _TYPE_NAMES = {
     "integer": "integer",
     "number": "number",
@@ -99,7 +99,6 @@ _BOUNDS = {"minimum": "from", "exclusiveMinimum": "above", "maximum": "to", "exc
 class _Row(NamedTuple):
     key: str
     description: str
-    values: str
     default: str
 
 
@@ -124,8 +123,16 @@ def advanced() -> str:
         parts.append(f"## {heading}")
         if heading in SECTIONS:
             parts.append(prose(" ".join((SECTIONS[heading].__doc__ or "").split())))
-        parts.append(table(_HEADER, rows))
+        parts.append(table(_HEADER, _merge_alike(rows)))
     return page("Advanced settings", *parts)
+
+
+def _merge_alike(rows: list[_Row]) -> list[_Row]:
+    """Give keys that differ only in their names one row."""
+    keys: dict[_Row, list[str]] = {}
+    for row in rows:
+        keys.setdefault(row._replace(key=""), []).append(row.key)
+    return [row._replace(key=", ".join(names)) for row, names in keys.items()]
 
 
 def _rows(defaults: StrictConfig, prefix: str = "") -> Iterator[_Row]:
@@ -138,10 +145,14 @@ def _rows(defaults: StrictConfig, prefix: str = "") -> Iterator[_Row]:
             shown = json.dumps(default, ensure_ascii=False).replace(str(cache_root()), "$PACELINE_HOME")
             yield _Row(
                 key=f"`{prefix}{name}`",
-                description=prose(field.description or ""),
-                values=_valid_values(properties[name]),
+                description=_description(field.description or "", _valid_values(properties[name])),
                 default=f"`{shown}`",
             )
+
+
+def _description(text: str, values: str) -> str:
+    """Add the valid values, unless they are any of a type, which the default shows."""
+    return prose(text) if values in _TYPE_NAMES.values() else f"{prose(text)} \\[{values}]"
 
 
 def _valid_values(schema: dict[str, Any]) -> str:
