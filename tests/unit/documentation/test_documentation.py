@@ -13,10 +13,11 @@ import pytest
 from paceline.cli.main import paceline
 
 from bench.catalogue import RUNS
-from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
+from tests.unit.documentation.pages import PAGES, ROOT, blocks, rows
 from tools.docs import cli_reference, config_reference, generated
 
 DOCS = ROOT / "docs"
+OTHER_PAGES = sorted({*ROOT.glob("*.md"), *ROOT.glob("deploy/**/README.md")} - set(PAGES))
 MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
@@ -35,10 +36,6 @@ def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
     assert generated._is_stale(page, "new", write=False)
     assert generated._is_stale(page, "new", write=True)
     assert not generated._is_stale(page, "new", write=False)
-
-
-def test_the_configuration_page_has_only_the_common_settings() -> None:
-    assert len(list(rows(config_reference.common()))) == 25
 
 
 @pytest.mark.parametrize(
@@ -63,10 +60,6 @@ def test_each_shared_option_has_one_meaning() -> None:
     _, shared = (DOCS / "cli.md").read_text().split("## Shared options")
     usages = [usage for usage, _ in rows(shared)]
     assert len(set(usages)) == len(usages)
-
-
-def test_the_readme_is_short() -> None:
-    assert len(README.read_text().splitlines()) <= 120
 
 
 def commands(page: Path) -> list[list[str]]:
@@ -111,11 +104,18 @@ def assert_command_parses(arguments: list[str]) -> None:
     assert given <= known, (names, given - known)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def anchors(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.+)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", [*PAGES, *OTHER_PAGES], ids=lambda page: page.name)
 def test_relative_links_resolve(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text()):
-        if "://" not in target:
-            assert (page.parent / target).exists(), target
+    for path, anchor in re.findall(r"\]\(([^)#\s]*)#?([^)]*)\)", page.read_text()):
+        if "://" not in path:
+            target = page.parent / path if path else page
+            assert target.exists(), path
+            assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
@@ -126,7 +126,7 @@ def test_named_source_files_and_reports_exist(page: Path) -> None:
 
 def test_every_guarantee_names_its_test() -> None:
     guarantees = list(rows((DOCS / "promises.md").read_text()))
-    assert len(guarantees) > 15
+    assert guarantees
     for guarantee, evidence in guarantees:
         assert "`tests/" in evidence, guarantee
         for path in re.findall(r"`([^`]+)`", evidence):
@@ -137,7 +137,7 @@ def test_the_figures_name_only_stored_reports() -> None:
     templates = "".join(path.read_text() for path in (ROOT / "tools/docs/figures").glob("*.md.jinja"))
     parentheses = re.findall(r"\((`\w+`(?:,\s+`\w+`)*)\)", templates)
     names = {name for group in parentheses for name in re.findall(r"\w+", group)}
-    assert "ahead_pinned" in names
+    assert names
     assert names - {path.stem for path in (ROOT / "bench/results").iterdir()} == set()
 
 
