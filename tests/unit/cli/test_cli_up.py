@@ -131,13 +131,14 @@ def _demo_spec(tmp_path: Path, server: Scripted) -> ClusterSpec:
     return ClusterSpec(model="fake", commands=commands, log_dir=tmp_path)
 
 
-async def test_the_demo_completes_two_prompts_and_stops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_demo_completes_each_kind_of_text_and_stops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Scripted() as server:
         assert await run(_demo_spec(tmp_path, server), demo=True, color=False) == 0
     out, err = capsys.readouterr()
     assert READY.match(out)
-    assert len(re.findall(r"One two three four five six +│ One two three four five six", out)) == 2
-    assert len(re.findall(r"decode [\d.]+ → [\d.]+ tokens/s, [\d.]+× plain, identical text", out)) == 3
+    assert len(re.findall(r"One two three four five six +│ One two three four five six", out)) == 4
+    labels = re.findall(r"(\w+): decode [\d.]+ → [\d.]+ tokens/s, [\d.]+× plain, identical text", out)
+    assert labels == ["chat", "code", "JSON", "edit", "overall"]
     assert "drafters       auto: ngram, continuation\n" in err
     assert not any(request.speculation.continuations for request in server.requests)
     assert re.search(r"demo: finished in \d+\.\d s\n$", err)
