@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 from paceline.drafters.hidden import convert
-from paceline.drafters.hidden.backend import BlockRequest, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.base_config import RopeScaling
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.eagle.config import EagleConfig
@@ -59,7 +59,7 @@ def _our_logits(drafter: EagleDrafter, states: Tensor, tokens: Tensor, num_prefi
     token_ids = tokens.tolist()
     indices = range(num_prefixes)
     assert all(backend.reserve(str(index), SEQ_LEN) for index in indices)
-    backend.append([FeatureChunk(str(index), 0, features[: index + 1], token_ids) for index in indices])
+    backend.append([ContextFeatures(str(index), 0, features[: index + 1], token_ids) for index in indices])
     batch = backend.begin([BlockRequest(str(index), token_ids[index + 1], index + 1, token_ids) for index in indices])
     return torch.stack(
         [batch.logits(step, tokens[1 + step : 1 + step + num_prefixes], indices) for step in range(batch.steps)]

@@ -7,7 +7,7 @@ import pytest
 import torch
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
-from paceline.drafters.hidden.backend import BlockRequest, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.hidden.mtp.backend import MtpBackend
@@ -67,7 +67,7 @@ def served_logits(folder, tokens):
     backend = MtpBackend(MtpNetwork(folder, read_config(folder), torch.float32, TorchOptions(256)))
     assert backend.reserve("s", len(tokens) + STEPS)
     for start, end in pairwise((0, len(features) - 12, len(features) - 4, len(features) - 3, len(features))):
-        backend.append([FeatureChunk("s", start, features[start:end], tokens[:end])])
+        backend.append([ContextFeatures("s", start, features[start:end], tokens[:end])])
         drafting, logits = backend.begin([BlockRequest("s", tokens[end], end, tokens)]), []
         for step in range(STEPS):
             logits.append(drafting.logits(step, logits[-1].argmax(-1) if step else torch.tensor([tokens[end]]), [0]))

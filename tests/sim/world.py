@@ -6,12 +6,12 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
-from paceline.round_simulator.events import EventQueue
+from paceline.round_simulator.events import EventScheduler
 
 from tests.sim.provenance import Provenance
 
 
-class World(EventQueue):
+class World(EventScheduler):
     """Runs events on one thread in order of virtual time, with ties in scheduling order.
 
     Invariant: the same seed and scenario produce the same transcript.

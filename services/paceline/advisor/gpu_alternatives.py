@@ -16,7 +16,7 @@ from paceline.config.verifier import VllmConfig
 from paceline.engine.loader.footprint import Footprint
 from paceline.local.catalogue import PublishedDrafter, published_heads
 from paceline.local.gpu.model_size import STEP_TOKENS
-from paceline.local.gpu.speedup import HEAD_KINDS, Drafting, head_drafting, pool_drafting
+from paceline.local.gpu.speedup import HEAD_KINDS, SpeedupEstimator, head_drafting, pool_drafting
 from paceline.local.gpu.step_time import GpuModel
 from paceline.round_simulator.recording import Exchange
 
@@ -85,7 +85,7 @@ class GpuAlternatives:
                 pools.append(PoolEstimate(scored.candidate, verifiers, verifiers * target.ranks, kv_tokens, gain))
         return max(pools, key=lambda pool: pool.gain, default=None)
 
-    def _gain(self, drafting: Drafting) -> float:
+    def _gain(self, drafting: SpeedupEstimator) -> float:
         streams = self._streams
         context_tokens = self._prompt_tokens + self._output_tokens / 2
         # A request's share of the GPU's time. Its prefill gains nothing.

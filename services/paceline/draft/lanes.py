@@ -299,7 +299,17 @@ def _probe(drafter: Drafter) -> None:
     """Draft for a dummy session. If this raises too, the fault lies with the drafter rather than a session."""
     tokens = [0] * _PROBE_TOKENS
     sampling = SamplingParams(temperature=0.0, max_tokens=_PROBE_TOKENS)
-    drafter.open(DraftSession(_PROBE_ID, 1, drafter.name, tokens, PrefixDigest(tokens), 1, sampling, 0))
+    session = DraftSession(
+        session_id=_PROBE_ID,
+        lease_epoch=1,
+        drafter=drafter.name,
+        tokens=tokens,
+        digest=PrefixDigest(tokens),
+        prompt_len=1,
+        sampling=sampling,
+        choice=0,
+    )
+    drafter.open(session)
     try:
         if isinstance(drafter, FeatureDrafter):
             count = _PROBE_TOKENS - 1

@@ -17,7 +17,14 @@ from collections.abc import Callable, Iterable, Sequence
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
-from paceline.drafters.interface import AheadRequest, CompiledGrammar, Drafter, DraftSession, SharedDrafter, TreeRows
+from paceline.drafters.interface import (
+    AheadRequest,
+    CompiledGrammar,
+    DraftedTrees,
+    Drafter,
+    DraftSession,
+    SharedDrafter,
+)
 from paceline.speculation.tree_timing import TreeSchedule
 from paceline.types.draft_tree import Commits, Trees
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
@@ -258,18 +265,18 @@ class DraftWorker:
         features = tuple(lane.features)
         lane.features = []
         lane.running = DrafterBatch(
-            lane.drafter,
-            closed,
-            opened,
-            tuple(runnable),
-            requests,
-            expired,
-            features,
-            lane.feature_drafter,
-            lane.prefiller,
-            ahead,
-            lane.deferring,
-            lane.proposal_paths,
+            drafter=lane.drafter,
+            closed=closed,
+            opened=opened,
+            pending=tuple(runnable),
+            requests=requests,
+            expired=expired,
+            features=features,
+            feature_drafter=lane.feature_drafter,
+            prefiller=lane.prefiller,
+            ahead=ahead,
+            deferring=lane.deferring,
+            proposal_paths=lane.proposal_paths,
         )
         return lane.running
 
@@ -318,14 +325,24 @@ class DraftWorker:
         """Return one ``Trees`` for each router and verifier step."""
         if outcome.ahead_error is not None:  # until routers renew them
             lane.ahead_requests.clear()
-        trees = TreeRows.of(outcome.ahead.trees)
+        trees = DraftedTrees.of(outcome.ahead.trees)
         groups = defaultdict(list)
         for row in trees.rows:
-            request = row[0]
+            request = row.request
             session_id = request.limits.session_id
             if session_id in lane.ahead_requests and session_id not in lane.changes:
                 leased = self._sessions[session_id]
-                fields = (session_id, leased.session.lease_epoch, request.round_id, *row[1:])
+                fields = (  # in the order of the columns of ``Trees``
+                    session_id,
+                    leased.session.lease_epoch,
+                    request.round_id,
+                    row.position,
+                    row.proposer,
+                    row.max_draft_tokens,
+                    row.tokens,
+                    row.confidences,
+                    row.row_costs,
+                )
                 groups[leased.router_id, request.schedule].append(fields)
         taken_s = outcome.ended_s if trees.taken_s is None else trees.taken_s
         return [

@@ -21,6 +21,7 @@ from paceline.drafters.interface import (
     AheadRequest,
     AheadResult,
     DeferringDrafter,
+    DraftedTrees,
     Drafter,
     DraftRequest,
     DraftSession,
@@ -31,7 +32,6 @@ from paceline.drafters.interface import (
     LookupDrafter,
     PrefillingDrafter,
     PrefillReport,
-    TreeRows,
 )
 from paceline.drafters.lookups.ranking import GRADE_PRIORS
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
@@ -136,7 +136,7 @@ class ChoiceDrafter:
         if without_model:
             requests = tuple(request for request in requests if disabled not in request.limits.proposer_limits)
         result = self._ahead.draft_ahead(requests, clock, interrupted)
-        trees = TreeRows.of(result.trees)
+        trees = DraftedTrees.of(result.trees)
         rows = self._lookup_paths.add_to(trees.rows) if trees.rows else []
         if without_model:
             rows += self._lookup_paths.new_trees(without_model)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from paceline.speculation.requests import DraftRequest as DraftRequest  # noqa: PLC0414
@@ -22,6 +22,7 @@ from paceline.types.draft_tree import DraftTree, Paths, pack_fractions
 from paceline.types.images import ImageSpan
 from paceline.types.messages import NO_PROPOSER, PrefixDigest, Proposal, Proposer, SessionOpen, SparseDistribution
 from paceline.types.params import SamplingParams
+from paceline.types.static_frozen import static_frozen_dataclass
 
 if TYPE_CHECKING:  # lookup-only workers do not load torch
     from paceline.sampling.logits_processors import GrammarState
@@ -108,36 +109,48 @@ class AheadRequest:
         return pack_fractions(map(prices.cost, prices.rows_s))
 
 
-# A request, and then a row of ``Trees`` from ``positions`` on. A named tuple is much slower to build.
-TreeRow = tuple[AheadRequest, int, Proposer, int, bytes, bytes, bytes]
+@static_frozen_dataclass(frozen=True, slots=True)
+class DraftedRow:
+    """One proposer's paths for a request, which become a row of ``Trees``. The defaults are a tree without paths."""
+
+    request: AheadRequest
+    position: int  # this and the next: see DraftTree
+    row_costs: bytes
+    proposer: Proposer = NO_PROPOSER
+    max_draft_tokens: int = 0  # this and the rest: see Paths
+    tokens: bytes = b""
+    confidences: bytes = b""
+
+    @classmethod
+    def of(cls, request: AheadRequest, position: int, row_costs: bytes, paths: Paths) -> DraftedRow:
+        proposer = Proposer(paths.drafter, paths.proposer_model_id)
+        return cls(request, position, row_costs, proposer, paths.max_draft_tokens, paths.tokens, paths.confidences)
 
 
 @dataclass(frozen=True, slots=True)
-class TreeRows:
-    """Trees in the form in which they are sent, which the worker takes without building an object for each."""
+class DraftedTrees:
+    """Trees in the form in which they are sent, which the worker takes without building a ``DraftTree`` for each."""
 
-    rows: Sequence[TreeRow]
+    rows: Sequence[DraftedRow]
     draft_step_us: int = 0
     taken_s: float | None = None  # when the drafter stopped extending them
 
     @classmethod
-    def of(cls, trees: Iterable[tuple[AheadRequest, DraftTree]]) -> TreeRows:
-        if isinstance(trees, TreeRows):
+    def of(cls, trees: Iterable[tuple[AheadRequest, DraftTree]]) -> DraftedTrees:
+        if isinstance(trees, DraftedTrees):
             return trees
-        rows: list[TreeRow] = []
+        rows: list[DraftedRow] = []
         draft_step_us = 0
         for request, tree in trees:
             draft_step_us = max(draft_step_us, tree.draft_step_us)
-            proposers = tree.proposers or [Paths(*NO_PROPOSER, 0, b"", b"")]
-            rows += [(request, tree.position, Proposer(*paths[:2]), *paths[2:], tree.row_costs) for paths in proposers]
+            with_paths = [DraftedRow.of(request, tree.position, tree.row_costs, paths) for paths in tree.proposers]
+            rows += with_paths or [DraftedRow(request, tree.position, tree.row_costs)]
         return cls(rows, draft_step_us)
 
     def __iter__(self) -> Iterator[tuple[AheadRequest, DraftTree]]:
-        for (request, position, row_costs), rows in groupby(self.rows, itemgetter(0, 1, -1)):
+        for (request, position, row_costs), rows in groupby(self.rows, attrgetter("request", "position", "row_costs")):
             proposers = tuple(
-                Paths(*proposer, limit, tokens, confidences)
-                for _, _, proposer, limit, tokens, confidences, _ in rows
-                if tokens
+                Paths(*row.proposer, row.max_draft_tokens, row.tokens, row.confidences) for row in rows if row.tokens
             )
             yield request, DraftTree(position, proposers, row_costs, self.draft_step_us)
 

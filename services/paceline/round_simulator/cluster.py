@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from paceline.config.router import RouterConfig
-from paceline.round_simulator.events import Action, Device, EventQueue, StepClock
+from paceline.round_simulator.events import Action, Device, EventScheduler, StepClock
 from paceline.round_simulator.nodes import ROUTER, DraftNode, Host, VerifierNode
 from paceline.round_simulator.router import VirtualRouter
 from paceline.round_simulator.services import FREE_SERVICES, Interpreter, ServiceTimes
@@ -42,6 +42,7 @@ class VirtualCluster(VirtualRouter):
         draft_clock: the clock that the drafter advances by the duration of its steps.
         on_event: receives each session's events. It may submit further requests.
         shares_device: whether the draft worker computes on the first verifier's cores or GPU.
+        cohorts: the router's setting. A shared device always has one.
         more_verifiers: of the same model, with a device each.
     """
 
@@ -56,6 +57,7 @@ class VirtualCluster(VirtualRouter):
         shares_device: bool,
         draft_ahead: AheadMode = "never",
         modes: tuple[Mode, ...] = tuple(Mode),
+        cohorts: int = 0,
         services: ServiceTimes = FREE_SERVICES,
         more_verifiers: Sequence[SimulatedVerifier] = (),
     ) -> None:
@@ -64,11 +66,11 @@ class VirtualCluster(VirtualRouter):
             heartbeat_timeout_s=_NEVER_S,
             default_draft_tokens=RouterConfig.model_fields["default_draft_tokens"].default,
             max_lookup_tokens=RouterConfig.model_fields["max_lookup_tokens"].default,
-            cohorts=1 if shares_device else 0,
+            cohorts=1 if shares_device else cohorts,
             draft_ahead=draft_ahead,
             modes=modes,
         )
-        super().__init__(EventQueue(), policy)
+        super().__init__(EventScheduler(), policy)
         self._overheads = overheads
         self._services = services
         self._on_event = on_event

@@ -11,7 +11,7 @@ from itertools import count
 Action = Callable[[], None]
 
 
-class EventQueue:
+class EventScheduler:
     def __init__(self) -> None:
         self.now = 0.0
         self._events: list[tuple[float, int, Action]] = []
@@ -52,7 +52,7 @@ class Device:
     Up to ``capacity`` of them run at full speed. More jobs also take ``contention`` times as long.
     """
 
-    def __init__(self, events: EventQueue, contention: float = 1.0, capacity: float = 1.0) -> None:
+    def __init__(self, events: EventScheduler, contention: float = 1.0, capacity: float = 1.0) -> None:
         self._capacity = capacity
         self._contention = contention
         self._events = events

@@ -8,7 +8,7 @@ from functools import partial
 
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.round_simulator.events import Action, Device, EventQueue, StepClock
+from paceline.round_simulator.events import Action, Device, EventScheduler, StepClock
 from paceline.round_simulator.loops import DraftWorkerLoop, VerifierLoop
 from paceline.round_simulator.services import Interpreter, ServiceTimes
 from paceline.round_simulator.workers import SimulatedDraftWorker, SimulatedVerifier
@@ -22,7 +22,7 @@ ROUTER = "router"
 class Host:
     """What a worker runs on."""
 
-    events: EventQueue
+    events: EventScheduler
     device: Device
     interpreter: Interpreter
     times: ServiceTimes

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from paceline.placement.fair_queue import FairQueue
-from paceline.round_simulator.events import EventQueue
+from paceline.round_simulator.events import EventScheduler
 from paceline.router.rounds.actions import Open, RoundObserver
 from paceline.router.rounds.policy import RoundPolicy
 from paceline.router.rounds.rounds import Rounds
@@ -22,7 +22,7 @@ from paceline.types.workers import Release
 class VirtualRouter(ABC):
     def __init__(
         self,
-        events: EventQueue,
+        events: EventScheduler,
         policy: RoundPolicy,
         observers: Sequence[RoundObserver] = (),
         queue: FairQueue | None = None,

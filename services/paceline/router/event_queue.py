@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from paceline.router.pacer import Pacer
+from paceline.router.pacer import StreamPacer
 from paceline.router.rounds.sessions.session import SessionSpec
 from paceline.types.messages import Finish
 from paceline.types.requests import Chunk, Committed, Completed, Delivery, Event, Started, StreamEvent
@@ -22,7 +22,7 @@ class EventQueue:
     ``set_paused`` applies backpressure. No round starts while the session is paused, which bounds the queue.
     """
 
-    def __init__(self, delivery: Delivery, pacer: Pacer, set_paused: Callable[[bool], None]) -> None:
+    def __init__(self, delivery: Delivery, pacer: StreamPacer, set_paused: Callable[[bool], None]) -> None:
         self.is_gathering = False
         self._delivery = delivery
         self._pacer = pacer

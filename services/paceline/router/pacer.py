@@ -12,7 +12,7 @@ LOAD_WINDOW_S = 0.1
 _TIMER_RESOLUTION_S = 0.001
 
 
-class Pacer:
+class StreamPacer:
     """Holds each stream's rounds for at most ``max_hold_s``, and only while the router is busy.
 
     The verifiers' steps drive it. Its one timer fires only if a step is late.

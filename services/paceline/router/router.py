@@ -26,7 +26,7 @@ from paceline.router.generation import Generation, GenerationContext
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.images.chat import ChatImages
 from paceline.router.monitors import Monitors
-from paceline.router.pacer import Pacer
+from paceline.router.pacer import StreamPacer
 from paceline.router.preparation import Preparation, PreparationContext
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.counters import RouterStats, TenantState
@@ -150,7 +150,7 @@ class Router:
         self._texts = texts or TextPool()
         self._owns_texts = texts is None
         self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
-        pacer = Pacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
+        pacer = StreamPacer(config.stream_merge_ms / 1e3, asyncio.get_running_loop())
         self._sessions = Sessions(self._rounds, self._monitors, self._affinity, pacer, flush=self._flush, clock=clock)
         self._driver = Driver(
             config,

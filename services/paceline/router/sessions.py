@@ -9,7 +9,7 @@ from paceline.placement.ticket import Ticket
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.monitors import Monitors
-from paceline.router.pacer import Pacer
+from paceline.router.pacer import StreamPacer
 from paceline.router.rounds.rounds import Rounds
 from paceline.router.rounds.sessions.session import Session, SessionSpec
 from paceline.text.codec import TextCodec
@@ -28,7 +28,7 @@ class Sessions:
         rounds: Rounds,
         monitors: Monitors,
         affinity: AffinityIndex | None,
-        pacer: Pacer,
+        pacer: StreamPacer,
         *,
         flush: Callable[[], None],
         clock: Callable[[], float],

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from paceline.telemetry import names
 from paceline.telemetry.stretch import Stretch
-from paceline.types.facts import DRAINING, Placement, RoundFact
+from paceline.types.facts import DRAINING, RoundFact, VerifierChange
 
 MIN_WAIT_NS = 20_000_000  # a wait for a step or two explains nothing, so it counts only towards the totals
 _WAITS = frozenset({names.QUEUE, names.VERIFIER_QUEUE, names.CACHE_LOAD, names.DRAFT_WAIT, names.ENCODE_IMAGES})
@@ -80,7 +80,7 @@ class Timeline:
         if len(stretch.tokens) >= self._stretch_tokens:
             self.begin(names.DECODE, now_ns)
 
-    def _change_verifier(self, fact: RoundFact, placement: Placement, now_ns: int) -> None:
+    def _change_verifier(self, fact: RoundFact, placement: VerifierChange, now_ns: int) -> None:
         self.session_opened(0)  # if the round is reported first
         if self._current.name == names.DECODE:
             # A silent verifier is noticed only after a timeout, which is part of what the failover costs.
@@ -94,13 +94,13 @@ class Timeline:
         if fact.committed is not None:
             self._divide_first_round(fact, placement, now_ns)
 
-    def _describe_failover(self, placement: Placement) -> None:
+    def _describe_failover(self, placement: VerifierChange) -> None:
         reason = placement.failover
         self.num_failovers += 1
         self._current.attributes |= {names.REASON: reason, names.VERIFIER: placement.left_verifier}
         self._current.error = "" if reason == DRAINING else reason
 
-    def _divide_first_round(self, fact: RoundFact, placement: Placement, now_ns: int) -> None:
+    def _divide_first_round(self, fact: RoundFact, placement: VerifierChange, now_ns: int) -> None:
         """The cache loads from the session's opening on. Only the part that outlasts the wait for drafts is shown."""
         began_ns = now_ns - int(1e9 * fact.lasted_s)
         sent_ns = now_ns - 1000 * fact.waits.verify_us

@@ -87,7 +87,7 @@ DRAINING = "the verifier is draining"  # the one reason for a failover that is n
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class VerifierChange:
     """How a session came to a verifier, or lost it."""
 
     failover: str = ""  # why it left the previous one; empty if there was none
@@ -95,9 +95,12 @@ class Placement:
     left_verifier: str = ""  # the address of the previous one
 
 
-@static_frozen_dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RoundFact:
-    """One round of a session, once it is over."""
+    """One round of a session, once it is over. Observers share it, so they must not change it.
+
+    The round loop assigns the optional fields, because passing them as keywords builds a dictionary in every round.
+    """
 
     session_id: str
     trace: Trace  # the round's span, parent of the workers' spans
@@ -114,7 +117,7 @@ class RoundFact:
     ahead: AheadOutcome | None = None  # None unless the session is drafted ahead
     hidden_draft_us: int = 0  # estimated draft time that a hit saved
     late_score: LateDraftScore | None = None
-    placement: Placement | None = None  # set in the first round on a verifier, and in one that was lost with it
+    placement: VerifierChange | None = None  # set in the first round on a verifier, and in one that was lost with it
 
 
 @dataclass(frozen=True, slots=True)

@@ -312,19 +312,24 @@ class VerifierSession:
         if self.prompt_logprobs:
             prompt_logprobs = EncodedLogprobs([*self.prompt_logprobs, *to_logprobs(prompt_logprobs)])
         chain = pending.chain if num_drafts else NO_CHAIN
+        tokens = samples[:num_committed]
+        sources = token_sources(num_drafts, accepted)[:num_committed]
+        logprobs = details.scores.samples[:num_committed]
+        lossy = True in details.relaxed[:num_committed]
+        cached = min(self.num_cached_tokens, prompt_len) if base_len == prompt_len else 0
         verdict = Verdict(  # keywords would double the time that this takes
-            samples[:num_committed],
-            token_sources(num_drafts, accepted)[:num_committed],
+            tokens,
+            sources,
             num_drafts,
             accepted,
             text,
             self.output.finish,
             model_id,
-            details.scores.samples[:num_committed],
+            logprobs,
             prompt_logprobs,
-            True in details.relaxed[:num_committed],
+            lossy,
             pending.drafter,
-            min(self.num_cached_tokens, prompt_len) if base_len == prompt_len else 0,
+            cached,
             chain.row.tree_id,
             chain.row_index,
             chain.row.proposer,
@@ -388,7 +393,7 @@ class VerifierLimits:
     max_draft_tokens: int = 32
     session_ttl_s: float = 300.0
     share_prefixes: bool = True  # enables the prefix cache
-    max_itl_s: float = 0.0  # see PrefillPacer
+    max_itl_s: float = 0.0  # see PrefillLimiter
 
     def __post_init__(self) -> None:
         if self.step_tokens < MIN_TOKEN_BUDGET:

@@ -39,7 +39,7 @@ class Entry(RoundRequest):
         return self.request is not None and self.request.num_output_placeholders > 0
 
 
-class Batch:
+class VllmBatch:
     def __init__(
         self, core: EngineCore, info: EngineInfo, compile_grammar: CompileGrammar, images: VllmImages | None
     ) -> None:

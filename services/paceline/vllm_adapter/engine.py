@@ -29,7 +29,7 @@ from paceline.engine.round_engine import (
 )
 from paceline.engine.round_requests import CompileGrammar
 from paceline.speculation.step_shape import StepPrices, StepProfile, StepShape
-from paceline.vllm_adapter.batch import Batch, Entry
+from paceline.vllm_adapter.batch import Entry, VllmBatch
 from paceline.vllm_adapter.drafts import DraftPlan
 from paceline.vllm_adapter.images import VllmImages
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
@@ -66,7 +66,7 @@ class VllmEngine:
         self.needs_exact_lengths = False  # on the host, which lacks them while drafts are in flight
         self._scheduler = core.scheduler
         self._rank_died = rank_died
-        self._batch = Batch(core, info, compile_grammar, images)
+        self._batch = VllmBatch(core, info, compile_grammar, images)
         self._entries = self._batch.entries
         self._outputs = OutputReader(self._batch, info, widths)
         self._fillers = [[info.vocab_size - 1] * max(width, widths.min_width) for width in range(widths.max_width + 1)]

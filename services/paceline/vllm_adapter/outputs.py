@@ -20,7 +20,7 @@ from paceline.engine.round_engine import (
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.speculation.head import HeadRates
 from paceline.speculation.step_shape import StepShape
-from paceline.vllm_adapter.batch import RUNNING, Batch, Entry
+from paceline.vllm_adapter.batch import RUNNING, Entry, VllmBatch
 from paceline.vllm_adapter.drafts import DraftPlan
 from paceline.vllm_adapter.requests import read_scores
 from paceline.vllm_adapter.step_inputs import RowMask
@@ -45,7 +45,7 @@ class Launch:
 
 
 class OutputReader:
-    def __init__(self, batch: Batch, info: EngineInfo, widths: Widths) -> None:
+    def __init__(self, batch: VllmBatch, info: EngineInfo, widths: Widths) -> None:
         self.num_recomputed_tokens = 0  # because of preemption
         self.head_rates = HeadRates()
         self._batch = batch

@@ -18,7 +18,7 @@ from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.loader.footprint import Footprint
 from paceline.round_simulator.cluster import VirtualCluster
-from paceline.round_simulator.events import Device, EventQueue, StepClock
+from paceline.round_simulator.events import Device, EventScheduler, StepClock
 from paceline.round_simulator.recording import Exchange, Prediction, Recording
 from paceline.round_simulator.step_times import Overheads, StepTimes
 from paceline.round_simulator.workers import CPU_STEP_TOKENS, simulated_draft_worker, simulated_verifier
@@ -182,7 +182,7 @@ def test_features_cost_a_message_and_more_for_each_further_session():
 
 
 def test_jobs_share_a_device():
-    events, finished = EventQueue(), {}
+    events, finished = EventScheduler(), {}
     device = Device(events)
     device.run(3.0, lambda: finished.update(long=events.now))
     events.at(1.0, lambda: device.run(0.5, lambda: finished.update(short=events.now)))
@@ -192,7 +192,7 @@ def test_jobs_share_a_device():
 
 
 def test_a_pause_delays_running_and_new_jobs_but_not_empty_ones():
-    events, finished = EventQueue(), {}
+    events, finished = EventScheduler(), {}
     device = Device(events)
     device.run(2.0, lambda: finished.update(running=events.now))
     events.at(1.0, lambda: device.pause(5.0))

@@ -9,7 +9,7 @@ import pytest
 import torch
 from paceline.drafters.ahead.lookup_paths import MIN_TURNS
 from paceline.drafters.choice import create_auto_drafter
-from paceline.drafters.interface import DraftRequest, TreeRows
+from paceline.drafters.interface import DraftedTrees, DraftRequest
 from paceline.drafters.lookups.drafter import ContinuationDrafter, NgramDrafter
 from paceline.drafters.lookups.history import CompletionHistory
 from paceline.drafters.lookups.prediction import PredictionDrafter
@@ -474,7 +474,7 @@ def test_another_drafters_trees_become_the_same_rows():
     bench.open("without paths", [OPTIONS.vocab_size])
     trees = bench.step().trees
     assert [len(tree.proposers) for _, tree in trees] == [2, 0]
-    assert TreeRows.of(list(trees)) == replace(trees, taken_s=None)
+    assert DraftedTrees.of(list(trees)) == replace(trees, taken_s=None)
 
 
 @pytest.mark.parametrize("is_right", [False, True])

@@ -9,13 +9,13 @@ import pytest
 import torch
 from paceline.draft.lanes import DrafterBatch, run_batch
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, Drafting, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures, DrafterBackend, DraftSteps
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.drafters.hidden.torch_backend import TorchBackend
+from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import select_backend
@@ -46,7 +46,7 @@ def bf16_network(config: HiddenConfig = CONFIG) -> HiddenDrafter:
 def backends(network: HiddenDrafter, tokens: int = 512) -> list[DrafterBackend]:
     kernels = kernels_for(network, select_backend(network.dtype, torch.device("cpu")).backend)
     native = [NativeBackend(network, kernels, tokens)] if kernels is not None else []
-    return [TorchBackend(network, tokens), *native]
+    return [TorchBlockBackend(network, tokens), *native]
 
 
 def native_or_skip(network: HiddenDrafter, tokens: int = 512) -> NativeBackend:
@@ -75,12 +75,12 @@ def features(start: int, end: int, name: str = "a", states: Tensor = STATES) -> 
 
 def test_native_kernels_match_the_network_and_are_batch_invariant() -> None:
     network = bf16_network()
-    native, plain = native_or_skip(network), TorchBackend(network, 512)
+    native, plain = native_or_skip(network), TorchBlockBackend(network, 512)
     requests = [BlockRequest("a", 7, 70), BlockRequest("b", 9, 3), BlockRequest("c", 11, 0)]
     for backend in (native, plain):
         assert all(backend.reserve(name, 96) for name in "abc")
-        backend.append([FeatureChunk("a", 0, STATES[:50]), FeatureChunk("b", 0, STATES[50:53])])
-        backend.append([FeatureChunk("a", 50, STATES[50:70])])
+        backend.append([ContextFeatures("a", 0, STATES[:50]), ContextFeatures("b", 0, STATES[50:53])])
+        backend.append([ContextFeatures("a", 50, STATES[50:70])])
     ours, theirs = native.block(requests), plain.block(requests)
     assert ours.shape == (K, 3, HIDDEN)
     error = (ours.float() - theirs.float()).square().mean().sqrt() / theirs.float().square().mean().sqrt()
@@ -104,7 +104,7 @@ def test_int8_weights_change_the_logits_by_rounding_only() -> None:
         ),
     ):
         assert backend.reserve("a", 96)
-        backend.append([FeatureChunk("a", 0, STATES[:50])])
+        backend.append([ContextFeatures("a", 0, STATES[:50])])
         logits.append(backend.base(backend.block([BlockRequest("a", 7, 50)])).float())
     full, quantised = logits
     assert 0 < (quantised - full).norm() / full.norm() < 0.05
@@ -115,12 +115,12 @@ def test_chunked_contexts_are_bitwise_equal_to_unchunked_ones() -> None:
     native = native_or_skip(network)
     assert native.reserve("whole", 96)
     assert native.reserve("grown", 96)
-    native.append([FeatureChunk("whole", 0, STATES[:80])])
+    native.append([ContextFeatures("whole", 0, STATES[:80])])
     at = 0
     for count in (17, 1, 3, 40, 1, 18):
         if at:
             native.block([BlockRequest("grown", 5, at)])  # the next features overwrite its rows
-        native.append([FeatureChunk("grown", at, STATES[at : at + count])])
+        native.append([ContextFeatures("grown", at, STATES[at : at + count])])
         at += count
     assert torch.equal(native.block([BlockRequest("grown", 5, 80)]), native.block([BlockRequest("whole", 5, 80)]))
 
@@ -128,7 +128,7 @@ def test_chunked_contexts_are_bitwise_equal_to_unchunked_ones() -> None:
 @pytest.mark.parametrize("config", [CONFIG, dflash(), dflash(sample_from_anchor=True)])
 def test_greedy_drafts_match_the_network(config: HiddenConfig) -> None:
     network = small_drafter(config).requires_grad_(False)
-    drafter = make_drafter(TorchBackend(network, 512), network)
+    drafter = make_drafter(TorchBlockBackend(network, 512), network)
     assert isinstance(drafter, FeatureDrafter)
     assert (drafter.name, drafter.needs_features) == (config.drafter, True)
     drafter.open(session())
@@ -167,7 +167,7 @@ def test_both_backends_agree_and_respect_the_draft_length() -> None:
 
 def test_a_request_with_an_incomplete_context_gets_an_empty_proposal() -> None:
     network = small_drafter().requires_grad_(False)
-    drafter = make_drafter(TorchBackend(network, 512), network)
+    drafter = make_drafter(TorchBlockBackend(network, 512), network)
     drafter.open(session())
     drafter.feed([features(0, 20)])
     assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens == ()  # features are late
@@ -185,7 +185,7 @@ def test_sampling_uses_the_targets_noise_and_token_ids() -> None:
     sampling = SamplingParams(temperature=0.9, seed=1234, max_tokens=64, ignore_eos=True)
     seen = set()
     for choice in range(8):
-        drafter = make_drafter(TorchBackend(network, 512), network)
+        drafter = make_drafter(TorchBlockBackend(network, 512), network)
         opened = session(sampling=sampling)
         opened.choice = choice
         drafter.open(opened)
@@ -215,7 +215,7 @@ def _target_logits(network: HiddenDrafter, base_len: int, drafts: tuple[int, ...
 def test_logit_bias_applies_to_drafts() -> None:
     network = small_drafter().requires_grad_(False)
     likeliest = int(_target_logits(network, 30, ()).argmax())
-    drafter = make_drafter(TorchBackend(network, 512), network)
+    drafter = make_drafter(TorchBlockBackend(network, 512), network)
     drafter.open(session(sampling=SamplingParams(temperature=0.0, max_tokens=64, logit_bias=((likeliest, -100.0),))))
     drafter.feed([features(0, 29)])
     [proposal] = drafter.propose([DraftRequest("a", 30, 4)])
@@ -234,7 +234,7 @@ def test_drafting_stops_at_a_stop_token_except_in_rejection_mode() -> None:
     )
     lengths = []
     for sampling in (plain, sharp):
-        drafter = make_drafter(TorchBackend(network, 512), network)
+        drafter = make_drafter(TorchBlockBackend(network, 512), network)
         drafter.open(session(sampling=sampling))
         drafter.feed([features(0, 29)])
         [proposal] = drafter.propose([DraftRequest("a", 30, K)])
@@ -246,7 +246,7 @@ def test_drafting_stops_at_a_stop_token_except_in_rejection_mode() -> None:
 def test_rejection_mode_sends_each_tokens_distribution() -> None:
     network = small_drafter().requires_grad_(False)
     sampling = SamplingParams(temperature=1.0, max_tokens=64, seed=7, verification_mode=VerificationMode.REJECTION)
-    drafter = make_drafter(TorchBackend(network, 512), network)
+    drafter = make_drafter(TorchBlockBackend(network, 512), network)
     drafter.open(session(sampling=sampling))
     drafter.feed([features(0, 29)])
     [proposal] = drafter.propose([DraftRequest("a", 30, K)])
@@ -261,7 +261,7 @@ def test_rejection_mode_sends_each_tokens_distribution() -> None:
 
 def test_evicted_contexts_are_reported() -> None:
     network = small_drafter().requires_grad_(False)
-    drafter = make_drafter(TorchBackend(network, 128), network)
+    drafter = make_drafter(TorchBlockBackend(network, 128), network)
     for name in "abc":
         drafter.open(session(name))
     drafter.feed([features(0, 29, "a"), features(0, 29, "b")])
@@ -284,7 +284,7 @@ def test_evicted_contexts_are_reported() -> None:
 
 def test_an_insufficient_time_budget_gives_no_drafts() -> None:
     network = small_drafter().requires_grad_(False)
-    served = ServedNetwork(network, TorchBackend(network, 512), projector="p", model_id="m")
+    served = ServedNetwork(network, TorchBlockBackend(network, 512), projector="p", model_id="m")
     times = iter(range(10**6))
     drafter = ContextDrafter(served, DraftProcessors(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: float(next(times)))
     drafter.open(session())  # a pass takes a second by this clock
@@ -296,7 +296,7 @@ def test_an_insufficient_time_budget_gives_no_drafts() -> None:
 @pytest.mark.parametrize("broken", ["a session", "the drafter"])
 def test_a_failing_session_does_not_affect_the_others(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
     network = small_drafter().requires_grad_(False)
-    backend = TorchBackend(network, 512)
+    backend = TorchBlockBackend(network, 512)
     drafter, names = make_drafter(backend, network), ("a", "b", "bad", "c")
     requests = tuple(DraftRequest(name, 30, 4) for name in names)
     for name in names:
@@ -304,7 +304,7 @@ def test_a_failing_session_does_not_affect_the_others(broken: str, monkeypatch: 
         drafter.feed([features(0, 29, name)])
     whole, begin = drafter.propose(requests), backend.begin
 
-    def breaking(batch_requests: Sequence[BlockRequest]) -> Drafting:
+    def breaking(batch_requests: Sequence[BlockRequest]) -> DraftSteps:
         if broken == "the drafter" or any(request.session_id == "bad" for request in batch_requests):
             raise IndexError("a bad index")
         return begin(batch_requests)
@@ -327,7 +327,7 @@ def test_the_fused_pass_matches_the_general_sampler(config):
     cases = [("a", 70, GREEDY), ("b", 14, SamplingParams(temperature=1.5, top_k=20, seed=2**35))]
     for name, length, _ in cases:
         assert native.reserve(name, 96)
-        native.append([FeatureChunk(name, 0, STATES[:length])])
+        native.append([ContextFeatures(name, 0, STATES[:length])])
     fused, general = (
         [
             DraftInProgress(session(name, sampling=sampling), length + 1, config.draft_tokens, frozenset(), None)

@@ -12,7 +12,7 @@ from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.loading import serve_on_gpu
 from paceline.drafters.hidden.paged_cache import TILE_TOKENS, PagedContextCache
 from paceline.drafters.hidden.step_sampler import StepSampler
-from paceline.drafters.hidden.torch_backend import TorchBackend
+from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.kv_cache.pages import BlockTable
@@ -64,7 +64,7 @@ def rounds(drafter, batches):
 @pytest.mark.parametrize("kind", NETWORKS)
 def test_drafts_equal_the_cpu_backends_as_batches_and_contexts_change(kind):
     network = NETWORKS[kind]()
-    reference = make_drafter(network, (EagleBackend if kind == "eagle3" else TorchBackend)(network, CAPACITY))
+    reference = make_drafter(network, (EagleBackend if kind == "eagle3" else TorchBlockBackend)(network, CAPACITY))
     batches = ["abcd", "cab", "a", "ba", "dca", "b", "bdca", "abc"]
     for actual, expected in zip(rounds(graphed(kind), batches), rounds(reference, batches), strict=True):
         assert all(proposal.tokens for proposal in expected)

@@ -11,7 +11,7 @@ import torch
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.loading import serve_on_gpu
-from paceline.drafters.hidden.torch_backend import TorchBackend
+from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import step_output
@@ -150,8 +150,8 @@ def test_sampling_is_the_same_on_any_device(compute: Callable[[Tensor, list[Row]
 
 
 BACKENDS: dict[str, Any] = {
-    "dspark": (small_drafter, TorchBackend),
-    "dflash": (lambda: small_drafter(dflash()), TorchBackend),
+    "dspark": (small_drafter, TorchBlockBackend),
+    "dflash": (lambda: small_drafter(dflash()), TorchBlockBackend),
     "eagle3": (small_eagle, EagleBackend),
 }
 

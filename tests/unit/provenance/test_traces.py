@@ -22,7 +22,7 @@ from paceline.telemetry.provider import extract, is_sampled, setup
 from paceline.telemetry.round_spans import TAIL_ROUNDS
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.errors import Unavailable
-from paceline.types.facts import Placement
+from paceline.types.facts import VerifierChange
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
@@ -116,7 +116,7 @@ async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> 
             committed = replace(
                 round_fact.committed, verdict=replace(round_fact.committed.verdict, lossy=anomaly == "lossy")
             )
-            placement = Placement("it died") if anomaly == "moved" and number == 2 else None
+            placement = VerifierChange("it died") if anomaly == "moved" and number == 2 else None
             spans.rounds_ended([replace(round_fact, committed=committed, placement=placement)])
         spans.end_request(handle, Unavailable() if anomaly == "failed" else completed(), drifted=anomaly == "drift")
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)

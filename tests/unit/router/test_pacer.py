@@ -4,7 +4,7 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from paceline.router.pacer import Pacer
+from paceline.router.pacer import StreamPacer
 
 MAX_HOLD_S = 0.03
 WARM_UP_STEPS = 80
@@ -18,7 +18,7 @@ class Streams:
         self.timer = None
         self.held_since = {}
         self.writes = []  # the time, and for how long the oldest round was held
-        self.pacer = Pacer(max_hold_s, self)
+        self.pacer = StreamPacer(max_hold_s, self)
 
     def time(self):
         return self.now

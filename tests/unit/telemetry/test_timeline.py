@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from paceline.telemetry import names
 from paceline.telemetry.timeline import Timeline
-from paceline.types.facts import DRAINING, Placement
+from paceline.types.facts import DRAINING, VerifierChange
 from paceline.types.messages import NO_TRACE, Timing
 from paceline.types.requests import Waits
 
@@ -13,11 +13,11 @@ from tests.unit.telemetry.telemetry_kit import fact, lost
 
 MS = 1_000_000
 DIED = "the verifier disconnected"
-LOST = replace(lost(NO_TRACE, 1), placement=Placement(DIED))
+LOST = replace(lost(NO_TRACE, 1), placement=VerifierChange(DIED))
 
 
 def first_round(lasted_ms, *, failover="", draft_ms=0, queue_ms=0, cache_ms=0):
-    placement = Placement(failover, Timing(queue_us=1000 * queue_ms, cache_load_us=1000 * cache_ms))
+    placement = VerifierChange(failover, Timing(queue_us=1000 * queue_ms, cache_load_us=1000 * cache_ms))
     waits = Waits(1000 * draft_ms, 1000 * (lasted_ms - draft_ms))
     return replace(fact(NO_TRACE), lasted_s=lasted_ms / 1000, waits=waits, placement=placement)
 

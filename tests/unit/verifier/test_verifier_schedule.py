@@ -9,8 +9,8 @@ from paceline.verifier.native.schedule import (
     MAX_ITL_SLOWDOWN,
     MIN_PREFILL_CHUNK,
     PREFILL_RESERVE_DIVISOR,
-    FairQueue,
-    PrefillPacer,
+    PrefillLimiter,
+    RoundRobinQueue,
     TokenAllocation,
     schedule_step,
 )
@@ -108,22 +108,22 @@ def test_no_session_overtakes_one_that_waits_for_kv_pages() -> None:
 
 def test_the_prefill_limit_follows_measured_step_times() -> None:
     curve = ((1, 0.010), (8, 0.012), (64, 0.068))
-    assert PrefillPacer(CostCurve(curve)).max_prefill_tokens(0) is None, "nobody waits"
-    pacer = PrefillPacer(CostCurve(curve))
-    first = pacer.max_prefill_tokens(8)
+    assert PrefillLimiter(CostCurve(curve)).max_prefill_tokens(0) is None, "nobody waits"
+    limiter = PrefillLimiter(CostCurve(curve))
+    first = limiter.max_prefill_tokens(8)
     assert first is not None
     assert 20 <= first <= 30, "24 ms more, at a millisecond a row"
-    assert pacer.max_prefill_tokens(8, in_flight=True) == max(MIN_PREFILL_CHUNK, first // 2)
+    assert limiter.max_prefill_tokens(8, in_flight=True) == max(MIN_PREFILL_CHUNK, first // 2)
     for _ in range(40):
-        pacer.observe(8, first, 0.012 + first * 0.002)  # the prompt is long: each row reads all before it
-    later = pacer.max_prefill_tokens(8)
+        limiter.observe(8, first, 0.012 + first * 0.002)  # the prompt is long: each row reads all before it
+    later = limiter.max_prefill_tokens(8)
     assert later == MIN_PREFILL_CHUNK
-    assert PrefillPacer(CostCurve(curve), 0.1125).max_prefill_tokens(8) == 100
+    assert PrefillLimiter(CostCurve(curve), 0.1125).max_prefill_tokens(8) == 100
     assert MAX_ITL_SLOWDOWN <= 3
 
 
 def test_an_empty_cost_curve_does_not_limit_prefills() -> None:
-    assert PrefillPacer(CostCurve()).max_prefill_tokens(8) is None
+    assert PrefillLimiter(CostCurve()).max_prefill_tokens(8) is None
 
 
 def test_the_last_chunk_carries_drafts_if_budget_is_left() -> None:
@@ -131,7 +131,7 @@ def test_the_last_chunk_carries_drafts_if_budget_is_left() -> None:
 
 
 def test_the_queue_is_round_robin_between_routers_and_fifo_within() -> None:
-    queue = FairQueue()
+    queue = RoundRobinQueue()
     for router, session in (("a", "a1"), ("a", "a2"), ("a", "a3"), ("b", "b1"), ("c", "c1"), ("c", "c2")):
         queue.push(router, session)
     assert queue.order() == ["a1", "b1", "c1", "a2", "c2", "a3"]
@@ -146,7 +146,7 @@ def test_the_queue_is_round_robin_between_routers_and_fifo_within() -> None:
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 60)), min_size=1, max_size=12), st.integers(2, 24))
 def test_no_session_starves_under_continuous_decodes(sessions: list[tuple[int, int]], token_budget: int) -> None:
     """Rounds under way return at once; every prompt is through and everyone served within a bounded number of steps."""
-    queue, missing = FairQueue(), {}
+    queue, missing = RoundRobinQueue(), {}
     for i, (router, prompt) in enumerate(sessions):
         queue.push(f"r{router}", f"{router}:{i}")
         missing[f"{router}:{i}"] = prompt

@@ -14,15 +14,15 @@ from operator import attrgetter
 
 from paceline.drafters.ahead.delivery import is_due, take_due
 from paceline.drafters.ahead.lookup_paths import path_length
-from paceline.drafters.ahead.pacing import Pacing
-from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest, TreeRow, TreeRows
+from paceline.drafters.ahead.pass_sizer import PassSizer
+from paceline.drafters.interface import AheadRequest, AheadResult, DraftedRow, DraftedTrees, DraftRequest
 from paceline.drafters.model_drafts import ModelDraft, ModelSession, engine_step, fast_step
 from paceline.engine.interface import DraftStepper, PagedEngine
 from paceline.speculation.guesses import max_tokens_of
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
 from paceline.types.draft_tree import Paths
-from paceline.types.messages import EMPTY_PROPOSAL, NO_PROPOSER, Proposer
+from paceline.types.messages import EMPTY_PROPOSAL
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 Clock = Callable[[], float]
@@ -98,14 +98,12 @@ class _Chain:
         self.survival = 0.0
         self._lead = EMPTY_PROPOSAL
 
-    def take_row(self) -> TreeRow:
+    def take_row(self) -> DraftedRow:
         self.has_changed = False
         if not self._lead.tokens:
-            return self.request, self._text_len, NO_PROPOSER, 0, b"", b"", self._row_costs
-        paths = Paths.of(self._lead)
-        proposer = Proposer(paths.drafter, paths.proposer_model_id)
-        limit = self._max_draft_tokens
-        return self.request, self._text_len, proposer, limit, paths.tokens, paths.confidences, self._row_costs
+            return DraftedRow(self.request, self._text_len, self._row_costs)
+        paths = Paths.of(self._lead, self._max_draft_tokens)
+        return DraftedRow.of(self.request, self._text_len, self._row_costs, paths)
 
     def _start(self) -> None:
         session = self.state.session
@@ -128,7 +126,7 @@ class ChainDrafting:
         self._host = host
         self._stepper = stepper
         self._step_times = step_times
-        self._pacing = Pacing()
+        self._sizer = PassSizer()
         self._chains: dict[str, _Chain] = {}
         self._num_nodes = 0  # this and the next: in the current run
         self._num_committed = 0
@@ -158,14 +156,14 @@ class ChainDrafting:
         else:
             self._stepper.run_consecutively(partial(self._run_passes, clock, interrupted))
         now = clock()
-        pass_s = self._pacing.shortest_pass_s
+        pass_s = self._sizer.shortest_pass_s
         rows = []
         if not self.pending or is_due(chains, now, pass_s):
             due = take_due(chains, now, pass_s, is_growing=self.pending)
             rows = [chain.take_row() for chain in due if chain.has_changed]
         step_s = self._step_times.measured_step_s(len(requests))
         return AheadResult(
-            TreeRows(rows, max(1, round(1e6 * step_s)), now),
+            DraftedTrees(rows, max(1, round(1e6 * step_s)), now),
             self._num_nodes,
             needed_s=self._num_committed * step_s / len(requests),
         )
@@ -187,8 +185,8 @@ class ChainDrafting:
                 return
             step_s = self._step(growing)
             now = clock()
-            self._pacing.observe(step_s, max(0.0, now - began_s - step_s))
-            if interrupted() or is_due(chains, now, self._pacing.shortest_pass_s):
+            self._sizer.observe(step_s, max(0.0, now - began_s - step_s))
+            if interrupted() or is_due(chains, now, self._sizer.shortest_pass_s):
                 return
 
     def _choose(self) -> dict[_Chain, ModelDraft]:

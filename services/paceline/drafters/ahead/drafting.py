@@ -17,15 +17,15 @@ import numpy as np
 from paceline.drafters.ahead.delivery import is_due, take_due
 from paceline.drafters.ahead.followed_session import NO_TREE, FollowedSession, TreeHost
 from paceline.drafters.ahead.forest import CPU_CUTOFFS, DEVICE_CUTOFFS, Forest
-from paceline.drafters.ahead.pacing import Pacing
+from paceline.drafters.ahead.pass_sizer import PassSizer
 from paceline.drafters.ahead.single_steps import engine_step, fast_step
-from paceline.drafters.interface import AheadRequest, AheadResult, TreeRow, TreeRows
+from paceline.drafters.interface import AheadRequest, AheadResult, DraftedRow, DraftedTrees
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS
 from paceline.engine.chains import ChainBatch, Chains, ChainStepper, Ints
 from paceline.engine.interface import RUNNERS_UP, DraftStepper
 from paceline.speculation.step_budget import StepBudget
 from paceline.speculation.tree_timing import TreeTimer
-from paceline.types.messages import NO_PROPOSER, Proposer
+from paceline.types.messages import Proposer
 
 Clock = Callable[[], float]
 _DUE_S = attrgetter("due_s")
@@ -58,7 +58,7 @@ class AheadDrafting:
         self._step_times = step_times
         cutoffs = CPU_CUTOFFS if chain_stepper is None else DEVICE_CUTOFFS
         self._forest = Forest(host.engine, min(MAX_CATCH_UP_TOKENS, host.step_tokens), cutoffs)
-        self._pacing = Pacing()
+        self._sizer = PassSizer()
         self._sessions: dict[str, FollowedSession] = {}
         self._requests: Sequence[AheadRequest] | None = ()  # that ``_sessions`` follow; None if they may differ
         self._by_tree: dict[int, FollowedSession] = {}
@@ -100,13 +100,13 @@ class AheadDrafting:
         now = clock()
         rows = []
         if not self.pending or self._is_due(now):
-            due = take_due(self._sessions.values(), now, self._pacing.shortest_pass_s, is_growing=self.pending)
+            due = take_due(self._sessions.values(), now, self._sizer.shortest_pass_s, is_growing=self.pending)
             if self.pending and self._chain_stepper is not None:
                 self._running = self._start_pass(clock)
             rows = self._pack([session for session in due if session.has_changed])
         chain_step_s = self._step_times.measured_step_s(len(requests))
         return AheadResult(
-            TreeRows(rows, max(1, round(1e6 * chain_step_s)), now),
+            DraftedTrees(rows, max(1, round(1e6 * chain_step_s)), now),
             self._num_nodes,
             self._forest.num_branches - num_earlier_branches,
             self._num_committed * chain_step_s / len(requests),
@@ -127,18 +127,18 @@ class AheadDrafting:
     def _start_pass(self, clock: Clock) -> _Pass | None:
         """Return None if no tree can grow."""
         forest = self._forest
-        pacing = self._pacing
+        sizer = self._sizer
         began_s = clock()
         self._apply_commits()
         self._plant()
-        max_branches = round(pacing.width * len(self._sessions))
-        num_runners_up = min(RUNNERS_UP, round(pacing.width) - 1)
+        max_branches = round(sizer.width * len(self._sessions))
+        num_runners_up = min(RUNNERS_UP, round(sizer.width) - 1)
         while len(rows := forest.choose(max_branches, self._host.step_tokens, may_branch=num_runners_up > 0)):
             sessions = [self._by_tree[tree] for tree in set(forest.trees_of(rows))]
             has_processors = any(map(_PROCESSOR, sessions))
             stepper = None if has_processors else self._chain_stepper
             first = min(map(_TIMER, sessions), key=_DUE_S)
-            num_steps = pacing.num_steps(first.due_s - began_s, first.schedule.next_commits_s - began_s)
+            num_steps = sizer.num_steps(first.due_s - began_s, first.schedule.next_commits_s - began_s)
             rows, batch = forest.batch(rows, num_steps if stepper else 1, num_runners_up)
             if len(rows):  # otherwise they have all stopped for lack of KV pages
                 now = clock()
@@ -187,8 +187,8 @@ class AheadDrafting:
             model_s = duration_s
         self._step_times.observe(num_computed // batch.num_steps, duration_s / batch.num_steps)
         now = clock()
-        self._pacing.observe(model_s / batch.num_steps, running.host_s + now - running.started_s - model_s)
-        self._pacing.adapt_width(
+        self._sizer.observe(model_s / batch.num_steps, running.host_s + now - running.started_s - model_s)
+        self._sizer.adapt_width(
             len(rows),
             running.host_s + late_s + now - computed_s,
             best_step_s=best_step_s,
@@ -279,20 +279,19 @@ class AheadDrafting:
         return chains, {index: FloatingPointError("the logits are not finite") for index in failed.tolist()}
 
     def _is_due(self, now: float) -> bool:
-        return is_due(self._sessions.values(), now, self._pacing.shortest_pass_s)
+        return is_due(self._sessions.values(), now, self._sizer.shortest_pass_s)
 
-    def _pack(self, sessions: Sequence[FollowedSession]) -> list[TreeRow]:
+    def _pack(self, sessions: Sequence[FollowedSession]) -> list[DraftedRow]:
         proposer = Proposer(self._host.drafter, self._host.engine.info.model_id)
         packed = self._forest.pack()
-        rows: list[TreeRow] = []
+        rows: list[DraftedRow] = []
         for session in sessions:
             session.has_changed = False
+            request, position, row_costs = session.request, session.text_len, session.row_costs
             if session.tree == NO_TREE:
-                rows.append((session.request, session.text_len, NO_PROPOSER, 0, b"", b"", session.row_costs))
+                rows.append(DraftedRow(request, position, row_costs))
             else:
                 tokens, confidences = packed[session.tree]
                 limit = session.max_draft_tokens
-                rows.append(
-                    (session.request, session.text_len, proposer, limit, tokens, confidences, session.row_costs)
-                )
+                rows.append(DraftedRow(request, position, row_costs, proposer, limit, tokens, confidences))
         return rows

@@ -12,7 +12,7 @@ from heapq import nsmallest
 from itertools import takewhile
 from operator import attrgetter, eq
 
-from paceline.drafters.interface import AheadRequest, DraftRequest, DraftSession, TreeRow
+from paceline.drafters.interface import AheadRequest, DraftedRow, DraftRequest, DraftSession
 from paceline.speculation.pricing import FREE
 from paceline.types.draft_tree import FRACTIONS, MAX_PATH_TOKENS, TOKEN_BYTES, Paths
 from paceline.types.messages import Proposal, Proposer
@@ -76,14 +76,14 @@ class _Session:
         first, *later = map(FRACTIONS.__getitem__, self.paths.confidences[1:])
         return first * self.request.limits.prices.best_prefix(later)[1]
 
-    def row(self, row_costs: bytes) -> TreeRow:
+    def row(self, row_costs: bytes) -> DraftedRow:
         paths = self.paths
         assert paths is not None
         start = 1 + self.text_len - self.position  # after the separator and the tokens committed since
         tokens = paths.tokens[:TOKEN_BYTES] + paths.tokens[TOKEN_BYTES * start :]
         confidences = paths.confidences[:1] + paths.confidences[start:]
         proposer = Proposer(paths.drafter, paths.proposer_model_id)
-        return self.request, self.text_len, proposer, paths.max_draft_tokens, tokens, confidences, row_costs
+        return DraftedRow(self.request, self.text_len, row_costs, proposer, paths.max_draft_tokens, tokens, confidences)
 
 
 class LookupPaths:
@@ -100,15 +100,15 @@ class LookupPaths:
     def close(self, session_id: str) -> None:
         self._sessions.pop(session_id, None)
 
-    def add_to(self, rows: Sequence[TreeRow]) -> list[TreeRow]:
+    def add_to(self, rows: Sequence[DraftedRow]) -> list[DraftedRow]:
         """Add the paths to a model's trees. A tree replaces the one before it, so each repeats its path."""
-        sessions = [self._sessions.get(row[0].limits.session_id) for row in rows]
+        sessions = [self._sessions.get(row.request.limits.session_id) for row in rows]
         urgent = []
         waiting = []
         for row, session in zip(rows, sessions, strict=True):
             if session is None:
                 continue
-            if session.follow(row[0], row[1]) and session.text_len < session.copying_until:
+            if session.follow(row.request, row.position) and session.text_len < session.copying_until:
                 urgent.append(session)
             else:
                 waiting.append(session)
@@ -118,13 +118,12 @@ class LookupPaths:
             if session is None or session.paths is None:
                 extended.append(row)
                 continue
-            *_, model_tokens, _, row_costs = row
-            if model_tokens:
+            if row.tokens:
                 extended.append(row)
-            extended.append(session.row(row_costs))
+            extended.append(session.row(row.row_costs))
         return extended
 
-    def new_trees(self, requests: Sequence[AheadRequest]) -> list[TreeRow]:
+    def new_trees(self, requests: Sequence[AheadRequest]) -> list[DraftedRow]:
         """For sessions without a model's tree, return the paths that are worth verifying and that verifiers lack."""
         urgent = []
         waiting = []

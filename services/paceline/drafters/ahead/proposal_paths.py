@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from paceline.drafters.ahead.lookup_paths import LookupPaths, path_length
-from paceline.drafters.interface import AheadRequest, AheadResult, Drafter, DraftRequest, DraftSession, TreeRows
+from paceline.drafters.interface import AheadRequest, AheadResult, DraftedTrees, Drafter, DraftRequest, DraftSession
 from paceline.runtime.threads.failure_isolation import isolate_failures
 from paceline.speculation.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.draft_tree import MAX_PATH_TOKENS
@@ -48,8 +48,8 @@ class ProposalPaths:
         """If the drafter raises, so does this, and the sessions that caused it get no more paths."""
         started_s = clock()
         rows = self._paths.new_trees(requests)
-        num_nodes = sum(len(confidences) - 1 for *_, confidences, _ in rows)
-        return AheadResult(TreeRows(rows), num_nodes, needed_s=clock() - started_s)
+        num_nodes = sum(len(row.confidences) - 1 for row in rows)
+        return AheadResult(DraftedTrees(rows), num_nodes, needed_s=clock() - started_s)
 
     def _search(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         proposals: list[Proposal] = []

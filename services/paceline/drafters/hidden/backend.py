@@ -18,7 +18,7 @@ Span = tuple[str, int, int]  # a session, and the start and end of a range of it
 
 
 @dataclass(frozen=True, slots=True)
-class FeatureChunk:
+class ContextFeatures:
     session_id: str
     start: int
     features: Tensor  # [N, H], projected, on the CPU
@@ -68,7 +68,7 @@ class DrafterNetwork(Protocol):
         """The draft vocabulary, on the weights' device."""
 
 
-class Drafting(Protocol):
+class DraftSteps(Protocol):
     """A batch of drafts in progress, generated left to right."""
 
     @property
@@ -104,10 +104,10 @@ class DrafterBackend(Protocol):
     def free(self, session_id: str) -> None:
         """Drop a session's context. Unknown sessions are ignored."""
 
-    def append(self, chunks: Sequence[FeatureChunk], /) -> None:
+    def append(self, chunks: Sequence[ContextFeatures], /) -> None:
         """Extend contexts. Each session appears once, and must be reserved that far."""
 
-    def begin(self, requests: Sequence[BlockRequest], /) -> Drafting:
+    def begin(self, requests: Sequence[BlockRequest], /) -> DraftSteps:
         """Start drafting. Each session must have ``min_context_len`` positions, and a block reserved after them."""
 
 
@@ -127,8 +127,8 @@ class BlockBackend(DrafterBackend, Protocol):
         """Estimate conditional acceptance probabilities, float32 [N], from rows [N, H] and previous tokens [N]."""
 
 
-class BlockDrafting:
-    """Implements ``Drafting`` on a ``BlockBackend``."""
+class BlockDraftSteps:
+    """Implements ``DraftSteps`` on a ``BlockBackend``."""
 
     def __init__(self, backend: BlockBackend, requests: Sequence[BlockRequest]) -> None:
         self._backend = backend

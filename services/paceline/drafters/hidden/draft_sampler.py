@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockRequest, Drafting
+from paceline.drafters.hidden.backend import BlockRequest, DraftSteps
 from paceline.drafters.hidden.step_sampler import StepSampler
 from paceline.drafters.interface import DraftSession
 from paceline.engine.transfer import index_tensor
@@ -94,7 +94,7 @@ class DraftSampler:
         self._logits_buffer = torch.empty(0, vocab_size)
 
     def sample_drafts(
-        self, drafting: Drafting, batch: Sequence[DraftInProgress], on_token: OnToken | None = None
+        self, drafting: DraftSteps, batch: Sequence[DraftInProgress], on_token: OnToken | None = None
     ) -> list[tuple[float, ...]]:
         """Complete one draft per session. Return their confidences, which are empty without a confidence head.
 
@@ -120,7 +120,7 @@ class DraftSampler:
         return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
 
     def _sample_on_device(
-        self, sampler: StepSampler, drafting: Drafting, batch: Sequence[DraftInProgress]
+        self, sampler: StepSampler, drafting: DraftSteps, batch: Sequence[DraftInProgress]
     ) -> list[tuple[float, ...]]:
         """Run every step for every session, copy the results to the host once, and cut the drafts there.
 

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, DrafterNetwork, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures, DrafterBackend, DrafterNetwork
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend
@@ -211,7 +211,7 @@ class ContextDrafter:
 
     def _append_features(self, chunks: Sequence[Features]) -> None:
         inputs = [
-            FeatureChunk(
+            ContextFeatures(
                 chunk.session_id, chunk.start, self._to_tensor(chunk), self._states[chunk.session_id].session.tokens
             )
             for chunk in chunks
@@ -253,7 +253,7 @@ class ContextDrafter:
             session_id for session_id in session_ids if self._backend.reserve(session_id, 1 + self._block_size)
         ]
         for session_id in session_ids:
-            self._backend.append([FeatureChunk(session_id, 0, features, (0,))])
+            self._backend.append([ContextFeatures(session_id, 0, features, (0,))])
         requests = [BlockRequest(session_id, 0, 1, (0, 0)) for session_id in session_ids]
         batch_sizes = [size for size in _PROFILED_BATCH_SIZES if size <= len(requests)]
         timings = [(size, min(self._time_pass(requests[:size]) for _ in range(3))) for size in batch_sizes]

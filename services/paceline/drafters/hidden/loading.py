@@ -28,7 +28,7 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.paged_backend import PagedBackend
 from paceline.drafters.hidden.shared_tensors import share_target_tensors
 from paceline.drafters.hidden.step_sampler import StepSampler
-from paceline.drafters.hidden.torch_backend import TorchBackend
+from paceline.drafters.hidden.torch_backend import TorchBlockBackend
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import BackendChoice
 from paceline.engine.grammar import Grammars, make_grammars
@@ -94,7 +94,9 @@ def load_drafter(
         else:
             kernels = kernels_for(network, choice.backend)
             has_kernels = kernels is not None
-            backend = NativeBackend(network, kernels, tokens, int8=int8) if kernels else TorchBackend(network, tokens)
+            backend = (
+                NativeBackend(network, kernels, tokens, int8=int8) if kernels else TorchBlockBackend(network, tokens)
+            )
         step_sampler = None
         if choice.device.type != "cpu" and not isinstance(backend, NativeBackend):
             backend, step_sampler = serve_on_gpu(network, tokens, capture)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafting, FeatureChunk
+from paceline.drafters.hidden.backend import BlockDraftSteps, BlockRequest, ContextFeatures, DraftSteps
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS, FusedPass
 from paceline.drafters.hidden.layers import DrafterLayer, frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
@@ -46,13 +46,13 @@ class NativeBackend:
     def free(self, session_id: str) -> None:
         self._table.free(session_id)
 
-    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+    def append(self, chunks: Sequence[ContextFeatures]) -> None:
         spans = [Span(chunk.session_id, chunk.start, len(chunk.features)) for chunk in chunks]
         features = torch.cat([chunk.features for chunk in chunks]) if len(chunks) > 1 else chunks[0].features
         self._model.append(spans, features.to(self.dtype).contiguous())
 
-    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
-        return BlockDrafting(self, requests)
+    def begin(self, requests: Sequence[BlockRequest]) -> DraftSteps:
+        return BlockDraftSteps(self, requests)
 
     def block(self, requests: Sequence[BlockRequest]) -> Tensor:
         spans = [Span(request.session_id, request.position, self._weights.block_size) for request in requests]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockRequest, FeatureChunk
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.paged_cache import PagedContextCache
 from paceline.drafters.hidden.torch_backend import BaseTorchBackend
@@ -42,7 +42,7 @@ class PagedBackend(BaseTorchBackend):
         per_round = config.draft_tokens + 1
         self._context_kv.capture(capture, [(size * per_round,) for size in buckets(max_sessions)], context)
 
-    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+    def append(self, chunks: Sequence[ContextFeatures]) -> None:
         spans = [(chunk.session_id, chunk.start, chunk.start + len(chunk.features)) for chunk in chunks]
         positions, slots = self._cache.locate(spans)
         features = torch.cat([chunk.features for chunk in chunks])

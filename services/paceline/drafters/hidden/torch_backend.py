@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafting, FeatureChunk
+from paceline.drafters.hidden.backend import BlockDraftSteps, BlockRequest, ContextFeatures, DraftSteps
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.kv_cache.pages import BlockTable
 
@@ -37,10 +37,10 @@ class BaseTorchBackend(ABC):
         self._table.free(session_id)
 
     @abstractmethod
-    def append(self, chunks: Sequence[FeatureChunk]) -> None: ...
+    def append(self, chunks: Sequence[ContextFeatures]) -> None: ...
 
-    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
-        return BlockDrafting(self, requests)
+    def begin(self, requests: Sequence[BlockRequest]) -> DraftSteps:
+        return BlockDraftSteps(self, requests)
 
     @abstractmethod
     def block(self, requests: Sequence[BlockRequest]) -> Tensor: ...
@@ -56,7 +56,7 @@ class BaseTorchBackend(ABC):
         return None if logits is None else logits.float().sigmoid()
 
 
-class TorchBackend(BaseTorchBackend):
+class TorchBlockBackend(BaseTorchBackend):
     """For the CPU. Each context is a separate tensor, and the block table only enforces the capacity of ``tokens``."""
 
     def __init__(self, network: HiddenDrafter, tokens: int) -> None:
@@ -67,7 +67,7 @@ class TorchBackend(BaseTorchBackend):
         super().free(session_id)
         self._caches.pop(session_id, None)
 
-    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+    def append(self, chunks: Sequence[ContextFeatures]) -> None:
         for chunk in chunks:
             cache = self._caches.setdefault(chunk.session_id, ContextCache())
             assert chunk.start == len(cache), (chunk.session_id, chunk.start, len(cache))

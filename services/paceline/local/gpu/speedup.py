@@ -37,7 +37,7 @@ HEAD_KINDS = {  # by vLLM's name of the method
 
 
 @dataclass(frozen=True, slots=True)
-class Drafting:
+class SpeedupEstimator:
     """A target and a drafter whose steps alternate."""
 
     target: GpuModel
@@ -72,23 +72,25 @@ class Drafting:
         return draft_s + verify_s + self.trips_s + self.doubling_s * math.log2(all_requests)
 
 
-def head_drafting(target: GpuModel, method: str) -> Drafting:
+def head_drafting(target: GpuModel, method: str) -> SpeedupEstimator:
     kind = HEAD_KINDS[method]
     head = GpuModel(_head_size(target.size, kind), target.card, target.ranks)
-    return Drafting(target, head, kind.acceptance, kind.num_tokens, kind.drafts_at_once)
+    return SpeedupEstimator(target, head, kind.acceptance, kind.num_tokens, kind.drafts_at_once)
 
 
-def pool_drafting(target: GpuModel, drafter: GpuModel, acceptance: float, max_tokens: int, verifiers: int) -> Drafting:
+def pool_drafting(
+    target: GpuModel, drafter: GpuModel, acceptance: float, max_tokens: int, verifiers: int
+) -> SpeedupEstimator:
     """A draft worker with its own GPU drafts ahead, which for one request is about as fast as drafting in the engine.
 
     With more requests, trees are narrower and later. That counts as a delay in each round.
     """
-    return Drafting(target, drafter, acceptance, max_tokens, verifiers=verifiers, doubling_s=_POOL_DOUBLING_S)
+    return SpeedupEstimator(target, drafter, acceptance, max_tokens, verifiers=verifiers, doubling_s=_POOL_DOUBLING_S)
 
 
 def model_drafting(
     target: GpuModel, draft: DraftOption, max_tokens: int, own_card: Card | None, verifiers: int = 1
-) -> Drafting:
+) -> SpeedupEstimator:
     """Without its own GPU, a draft worker cannot draft ahead, so rounds also wait for messages."""
     pool = pool_drafting(target, GpuModel(draft.size, own_card or target.card), draft.acceptance, max_tokens, verifiers)
     return pool if own_card else replace(pool, trips_s=_WAITING_TRIPS_S)

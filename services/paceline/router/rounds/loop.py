@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.router.rounds.credit import CreditGrants
-from paceline.router.rounds.drafts.drafting import Drafting
+from paceline.router.rounds.drafts.drafting import DraftCoordinator
 from paceline.router.rounds.leasing import Leasing
 from paceline.router.rounds.records import RoundRecords, network_us
 from paceline.router.rounds.sessions.lease import Lease
@@ -29,7 +29,7 @@ from paceline.router.rounds.shared_state import RoundsState
 from paceline.router.rounds.verifier_placement import VerifierPlacement
 from paceline.types.draft_tree import FRACTIONS
 from paceline.types.errors import StaleLease, dead_end
-from paceline.types.facts import AheadOutcome, Placement, RoundFact
+from paceline.types.facts import AheadOutcome, RoundFact, VerifierChange
 from paceline.types.messages import (
     HEAD,
     STILL_HELD,
@@ -58,7 +58,7 @@ class RoundLoop:
         leases: Leasing,
         verifiers: VerifierPlacement,
         *,
-        drafting: Drafting,
+        drafting: DraftCoordinator,
         grants: CreditGrants,
     ) -> None:
         self._state = state
@@ -172,38 +172,27 @@ class RoundLoop:
                 draft = tree_lease or session.draft
                 if session.on_credit or tree_lease is not None:
                     session.record_pairing(verifier, draft)
-                ahead = None
+                fact = RoundFact(session.session_id, session.trace, session.round_id, committed)
+                fact.pairing = session.pairing
+                fact.verifier = verifier.worker
+                fact.expected_cached_tokens = verifier.expected_cached_tokens
+                fact.draft_worker = draft.worker if draft else ""
+                fact.missed_draft = slot.is_missed
                 if slot.ahead_since_round:
-                    ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
-                is_first = session.rounds_on_verifier == 1
-                if is_first:
+                    fact.ahead = _HIT if tree_lease else _MISS if slot.has_tree(len(session.tokens)) else _ABSENT
+                if tree_lease:
+                    fact.hidden_draft_us = slot.draft_step_us * drafted
+                if slot.sample:
+                    fact.late_score = slot.score_sample(session.tokens)
+                if session.rounds_on_verifier == 1:
+                    attempts = session.attempts
+                    fact.placement = VerifierChange(attempts.failover, result.timing, attempts.left_verifier)
                     if session.stats.rounds == 1:
                         session.queue_time.record_first_round(session.times, result.timing)
                     computed = None if index else len(session.spec.prompt) - verdict.cached
                     state.workers.verifiers[verifier.worker].load.end_prefill(session.session_id, computed, now)
-                lasted_s, since_s, waits = session.times.commit(now)
-                facts.append(
-                    RoundFact(
-                        session.session_id,
-                        session.trace,
-                        session.round_id,
-                        committed,
-                        lasted_s,
-                        slot.is_missed,
-                        waits,
-                        draft.worker if draft else "",
-                        verifier.worker,
-                        verifier.expected_cached_tokens,
-                        since_s,
-                        session.pairing,
-                        ahead,
-                        slot.draft_step_us * drafted if tree_lease else 0,
-                        slot.score_sample(session.tokens) if slot.sample else None,
-                        Placement(session.attempts.failover, result.timing, session.attempts.left_verifier)
-                        if is_first
-                        else None,
-                    )
-                )
+                fact.lasted_s, fact.since_s, fact.waits = session.times.commit(now)
+                facts.append(fact)
 
                 # End the output, begin the next round, or follow the verifier into the one that it began on credit.
                 if verdict.finish is not None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from paceline.router.rounds.actions import RoundObserver
 from paceline.router.rounds.sessions.session import Phase, Session
 from paceline.router.rounds.shared_state import RoundsState
-from paceline.types.facts import Placement, RoundFact
+from paceline.types.facts import RoundFact, VerifierChange
 from paceline.types.messages import Timing
 
 log = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ class RoundRecords:
         self.traced = traced and bool(observers)
         self.facts: list[RoundFact] = []  # not reported yet
 
-    def round_lost(self, session: Session, placement: Placement | None = None) -> None:
+    def round_lost(self, session: Session, placement: VerifierChange | None = None) -> None:
         """Report a round that will never get a verdict, so that the workers' spans still have a parent."""
         if session.phase not in {Phase.DRAFTING, Phase.READY, Phase.VERIFYING}:
             return

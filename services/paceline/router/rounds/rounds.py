@@ -18,7 +18,7 @@ from paceline.placement.ticket import Ticket
 from paceline.router.rounds.actions import Actions, Open, RoundObserver
 from paceline.router.rounds.counters import LeaseState, ModeState, QueueTotals
 from paceline.router.rounds.credit import CreditGrants
-from paceline.router.rounds.drafts.drafting import Drafting
+from paceline.router.rounds.drafts.drafting import DraftCoordinator
 from paceline.router.rounds.drafts.placement import DraftPlacement
 from paceline.router.rounds.drafts.relay import Relay
 from paceline.router.rounds.expiry import Expiry
@@ -77,7 +77,7 @@ class Rounds:
         grants = CreditGrants(state, round_spans=self._records.traced)
         self._relay = Relay(state)
         self._drafts = DraftPlacement(state, self._leases, self._relay)
-        self._drafting = Drafting(state, self._drafts)
+        self._drafting = DraftCoordinator(state, self._drafts)
         self._loop = RoundLoop(
             state, self._records, self._leases, self._verifiers, drafting=self._drafting, grants=grants
         )

@@ -41,7 +41,7 @@ from paceline.types.errors import (
     is_draining_refusal,
     isolated_failure_error,
 )
-from paceline.types.facts import DRAINING, Placement
+from paceline.types.facts import DRAINING, VerifierChange
 from paceline.types.requests import Started
 from paceline.types.workers import Side, VerifierInfo
 
@@ -300,7 +300,7 @@ class VerifierPlacement:
         message = f"the verifier {reason}"
         session.attempts.record_error(Unavailable(message))
         session.attempts.record_failover(message, session.verifier.worker if session.verifier else "")
-        self._records.round_lost(session, Placement(message, left_verifier=session.attempts.left_verifier))
+        self._records.round_lost(session, VerifierChange(message, left_verifier=session.attempts.left_verifier))
         self._leases.drop(session, Side.VERIFIER, release=release)
         session.enter(Phase.OPENING)
         self.place(session, now)

@@ -268,16 +268,16 @@ class DelegatingVerifier(Verifier):
     def _commit(self, request: _Request, pending: PendingRound, output: RequestOutput) -> Verdict | Resync | None:
         """Return None if the round's prefill continues in a later step."""
         session = request.session
-        tokens, width, _, _, details, failure = output
-        if failure:
-            raise RuntimeError(f"the engine failed on this request with {failure}")
+        tokens, details = output.tokens, output.details
+        if output.failure:
+            raise RuntimeError(f"the engine failed on this request with {output.failure}")
         session.mark_running(None if details is None else details.num_cached_tokens)
         features = None if details is None else details.features
         if not tokens:
             if details is not None and features is not None:
                 self._keep_features(session, features, features.start + details.num_rows)
             return None
-        num_drafts, num_tokens = self._judge(session, pending, output) if width else (0, 1)
+        num_drafts, num_tokens = self._judge(session, pending, output) if output.width else (0, 1)
         if num_tokens < len(tokens):
             request.outputs.appendleft(output.after(num_tokens, self.info.features))
         else:

@@ -3,9 +3,9 @@
 As in vLLM, there are no separate phases, only tokens that are not in the KV cache yet. A running round with one such
 token is a decode. Any other round is a prefill, including one that waits for KV pages; its last chunk is sampled.
 
-1. Decodes get one token each, in ``FairQueue`` order. Draft tokens follow as ``draft_scheduler`` admits them. A
+1. Decodes get one token each, in ``RoundRobinQueue`` order. Draft tokens follow as ``draft_scheduler`` admits them. A
    quarter of the budget is reserved if prefills are waiting.
-2. Prefills get the rest, up to the limit of ``PrefillPacer``: half for the oldest, then shortest first. Prompts thus
+2. Prefills get the rest, up to the limit of ``PrefillLimiter``: half for the oldest, then shortest first. Prompts thus
    finish one after another instead of all slowly, and a long one delays neither a short one nor a prefix cache hit.
 3. If a prefill finds no KV pages, no later one is admitted: small sessions would take all the pages that become free.
 4. Prefills that complete in this step get any remaining budget for their draft tokens.
@@ -106,7 +106,7 @@ def _schedule_prefills(prefills: Sequence[TokenAllocation], token_budget: int) -
     return token_budget
 
 
-class PrefillPacer:
+class PrefillLimiter:
     """Limits the prefill tokens of a step to bound the inter-token latency (ITL) of running requests.
 
     A step costs its decode-only time plus a time per prefill token, which grows with prompt length. Both are measured.
@@ -153,7 +153,7 @@ class PrefillPacer:
             self._curve.observe(num_decode_tokens, duration_s)
 
 
-class FairQueue:
+class RoundRobinQueue:
     """The waiting sessions: FIFO for each router, and round-robin between routers.
 
     Invariants: no router's queue is empty, and a session is queued at most once.

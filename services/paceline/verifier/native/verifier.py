@@ -17,7 +17,7 @@ from paceline.types.images import ImageSpan
 from paceline.types.messages import StepReport
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.follow_up import FollowUp
-from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
+from paceline.verifier.native.schedule import PrefillLimiter, RoundRobinQueue, TokenAllocation, schedule_step
 from paceline.verifier.native.step_share import StepShare, find_light_tenants
 from paceline.verifier.sessions import NO_DETAILS, PREEMPT_IDLE_S, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import StepOutput, Verifier
@@ -45,7 +45,7 @@ class NativeVerifier(Verifier):
     ) -> None:
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
         self._kv = kv
-        self._pacer = PrefillPacer(self._curve, limits.max_itl_s)
+        self._prefill_limiter = PrefillLimiter(self._curve, limits.max_itl_s)
         self._share = StepShare(self._curve, limits.max_itl_s)
         self._planned_at = 0.0
         self._admission = KvAdmission(
@@ -54,7 +54,7 @@ class NativeVerifier(Verifier):
             share_prefixes=limits.share_prefixes,
             on_preempt=partial(self.feeds.set_computed, num_tokens=0),
         )
-        self._queue = FairQueue()
+        self._queue = RoundRobinQueue()
         self._plan: StepPlan | None = None  # the running step
         self._sessions: list[VerifierSession | None] = []  # of its slices; None where the row is discarded
         self._batch: dict[VerifierSession | None, Slice] = {}  # the same, for look-up
@@ -81,7 +81,7 @@ class NativeVerifier(Verifier):
         return [(session.ledger.opening.cache_scope, tuple(session.ledger.cache_tokens)) for session in self._table]
 
     def estimate_prefill_s(self, num_tokens: int) -> float:
-        return num_tokens * self._pacer.prefill_token_s()
+        return num_tokens * self._prefill_limiter.prefill_token_s()
 
     def begin_kv_load(self, session_id: str) -> None:
         """Keep a session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
@@ -106,7 +106,7 @@ class NativeVerifier(Verifier):
             return 0.0
         _, num_in_flight = self._admission.count_decode_tokens(now)
         prefill_only = num_in_flight and self._schedulable()
-        return self._pacer.decode_wait_s() if prefill_only else 0.0
+        return self._prefill_limiter.decode_wait_s() if prefill_only else 0.0
 
     def plan(self, now: float) -> StepPlan | None:
         """Return the next step, if there is work. The previous step must have been completed or failed."""
@@ -118,7 +118,9 @@ class NativeVerifier(Verifier):
         self._admission.reserve_or_preempt(sessions, now)
         allocations = [self._allocation(session, now) for session in sessions]
         num_queued, num_in_flight = self._admission.count_decode_tokens(now)
-        max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
+        max_prefill_tokens = self._prefill_limiter.max_prefill_tokens(
+            num_queued + num_in_flight, in_flight=num_in_flight > 0
+        )
         schedule_step(allocations, token_budget, max_prefill_tokens)
         batch = {
             session: item for session, item in zip(sessions, allocations, strict=True) if item.num_scheduled_tokens
@@ -309,7 +311,7 @@ class NativeVerifier(Verifier):
 
     def _observe_step(self, plan: StepPlan, result: StepResult, now: float) -> None:
         num_rows = plan.rows
-        self._pacer.observe(num_rows - self._num_prefill_tokens, self._num_prefill_tokens, result.duration_s)
+        self._prefill_limiter.observe(num_rows - self._num_prefill_tokens, self._num_prefill_tokens, result.duration_s)
         self._share.observe(num_rows, now - self._planned_at)
 
     def _publish_abandoned_chunks(self, plan: StepPlan, result: StepResult) -> None:

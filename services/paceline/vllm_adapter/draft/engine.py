@@ -20,7 +20,7 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.resources import resources_of
 from paceline.engine.step_output import draw
 from paceline.vllm_adapter.draft import coexistence
-from paceline.vllm_adapter.draft.runner import Span, SpanRunner
+from paceline.vllm_adapter.draft.runner import SpanRunner, TokenSpan
 
 _TIMED_ROWS = (1, 4, 16, 64, 256)
 _PROBE_TOKENS = 8  # within one page
@@ -94,7 +94,7 @@ class VllmDraftEngine:
     def check(self) -> None:
         """Raise unless decodes on a shared page give the logits of a prefill, which vLLM does not promise."""
         tokens = [row * self.info.vocab_size // (2 * _PROBE_TOKENS) + 1 for row in range(_PROBE_TOKENS)]
-        whole = Span(("", 0), self._scratch, 0, tokens, _PROBE_TOKENS - 1)
+        whole = TokenSpan(("", 0), self._scratch, 0, tokens, _PROBE_TOKENS - 1)
         expected = self._runner.run([whole]).float()
         self._runner.run([whole._replace(tokens=tokens[:1] * _PROBE_TOKENS)])  # as rejected drafts would
         decoded = self._runner.run(whole.as_decodes()[1:]).float()
@@ -109,14 +109,16 @@ class VllmDraftEngine:
         return self._cost_curve
 
     def _synthetic_step(self, num_rows: int) -> Callable[[], object]:
-        spans = [Span(("", row), self._scratch, 1, (0,), 1) for row in range(num_rows)]
+        spans = [TokenSpan(("", row), self._scratch, 1, (0,), 1) for row in range(num_rows)]
         return lambda: self._runner.run(spans).argmax(1).tolist()
 
     def _forward(self, plan: StepPlan, tokens: Tensor | None = None) -> Tensor:
         table = self._table
         table.begin(plan)
         spans = [
-            Span((one.session_id, 0), table.session_pages(one.session_id).pages, one.start, one.tokens, one.samples)
+            TokenSpan(
+                (one.session_id, 0), table.session_pages(one.session_id).pages, one.start, one.tokens, one.samples
+            )
             for one in plan.slices
         ]
         # A round starts with two rows after a fully accepted draft, and with more after rounds without drafts. As

@@ -22,7 +22,7 @@ from paceline.engine.transfer import index_tensor
 MAX_PASSES_IN_FLIGHT = 2  # the runner has this many copies of the host buffers that its kernels read
 
 
-class Span(NamedTuple):
+class TokenSpan(NamedTuple):
     """Consecutive tokens of a session, which are one request to vLLM."""
 
     key: tuple[str, int]  # unique in a pass; a key that recurs with the same pages does not upload them again
@@ -35,14 +35,14 @@ class Span(NamedTuple):
     def is_decode(self) -> bool:
         return len(self.tokens) == 1 and self.start > 0
 
-    def as_decodes(self) -> list[Span]:
+    def as_decodes(self) -> list[TokenSpan]:
         """Split it into one-row requests on the same pages, a shape for which vLLM has full CUDA graphs.
 
         Each row still sees those before it, because a layer stores all keys and values before it attends.
         """
         first_logit = len(self.tokens) - self.num_logits
         return [
-            Span((self.key[0], row), self.pages, self.start + row, (token,), int(row >= first_logit))
+            TokenSpan((self.key[0], row), self.pages, self.start + row, (token,), int(row >= first_logit))
             for row, token in enumerate(self.tokens)
         ]
 
@@ -70,7 +70,7 @@ class SpanRunner:
         self._page_sources[destination] = source
 
     @torch.inference_mode()
-    def run(self, spans: Sequence[Span], tokens: Tensor | None = None) -> Tensor:
+    def run(self, spans: Sequence[TokenSpan], tokens: Tensor | None = None) -> Tensor:
         """Enqueue the spans, and return their logits [R, V] without waiting for them.
 
         Args:
@@ -84,7 +84,7 @@ class SpanRunner:
         while len(self._in_flight) > max_in_flight:
             self._in_flight.popleft().synchronize()
 
-    def _run_pass(self, spans: Sequence[Span], tokens: Tensor | None) -> Tensor:
+    def _run_pass(self, spans: Sequence[TokenSpan], tokens: Tensor | None) -> Tensor:
         self.wait(MAX_PASSES_IN_FLIGHT - 1)
         try:
             requests = self._assign_slots(spans)
@@ -100,7 +100,7 @@ class SpanRunner:
         self._page_sources.clear()
         return self._take_logits(requests)
 
-    def _assign_slots(self, spans: Sequence[Span]) -> dict[str, Span]:
+    def _assign_slots(self, spans: Sequence[TokenSpan]) -> dict[str, TokenSpan]:
         """Return the spans by request id, after adding those again that the runner's slots do not match."""
         requests = {}
         added = SchedulerOutput.make_empty()
@@ -114,7 +114,7 @@ class SpanRunner:
         self._runner.add_requests(added)
         return requests
 
-    def _write_decodes(self, decodes: dict[str, Span], tokens: Tensor | None) -> None:
+    def _write_decodes(self, decodes: dict[str, TokenSpan], tokens: Tensor | None) -> None:
         """The runner reads a decode's position and token from where its own sampler would have left them."""
         if not decodes:
             return
@@ -124,7 +124,7 @@ class SpanRunner:
         states.num_computed_tokens.gpu.index_copy_(0, indices, positions.int())
         states.last_sampled_tokens.index_copy_(0, indices, (given if tokens is None else tokens)[:, None])
 
-    def _schedule(self, requests: dict[str, Span]) -> SchedulerOutput:
+    def _schedule(self, requests: dict[str, TokenSpan]) -> SchedulerOutput:
         schedule = SchedulerOutput.make_empty()
         schedule.num_scheduled_tokens = {name: len(span.tokens) for name, span in requests.items()}
         schedule.total_num_scheduled_tokens = sum(schedule.num_scheduled_tokens.values())
@@ -135,7 +135,7 @@ class SpanRunner:
         cached.new_block_ids = [None] * len(requests)
         return schedule
 
-    def _take_logits(self, requests: dict[str, Span]) -> Tensor:
+    def _take_logits(self, requests: dict[str, TokenSpan]) -> Tensor:
         state, self._runner.execute_model_state = self._runner.execute_model_state, None
         batch = state.input_batch  # which the runner has reordered and padded
         ends = dict(zip(batch.req_ids, batch.query_start_loc_np[1:].tolist(), strict=False))
@@ -147,7 +147,7 @@ class SpanRunner:
         return logits
 
 
-def _new_request(request_id: str, span: Span) -> NewRequestData:
+def _new_request(request_id: str, span: TokenSpan) -> NewRequestData:
     """Computed tokens are never read, so zeros stand for them. After a prompt of one token, any position decodes."""
     prompt = [0] if span.is_decode else [0] * span.start + list(span.tokens)
     return NewRequestData(

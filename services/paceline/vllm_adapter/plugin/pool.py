@@ -12,7 +12,7 @@ from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.rpc.trust import Connect
 from paceline.types.workers import VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
-from paceline.vllm_adapter.plugin.session import Session
+from paceline.vllm_adapter.plugin.session import PluginSession
 from paceline.vllm_adapter.plugin.worker import Worker
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ class Pool:
         self._target = target
         self._connect = connect
         self._workers: dict[str, Worker] = {}
-        self._sessions: dict[str, Session] = {}  # by request id
+        self._sessions: dict[str, PluginSession] = {}  # by request id
         self._round: Round | None = None
         self._warn = RateLimitedLogger(log)
 
@@ -61,7 +61,7 @@ class Pool:
             await asyncio.gather(*(worker.close() for worker in workers.values()))
 
     def add(self, request_id: str, tokens: Sequence[int], prompt_len: int, max_tokens: int) -> None:
-        session = self._sessions[request_id] = Session(request_id, tokens, prompt_len, max_tokens)
+        session = self._sessions[request_id] = PluginSession(request_id, tokens, prompt_len, max_tokens)
         self._place(session)
 
     def remove(self, request_id: str) -> None:
@@ -90,7 +90,7 @@ class Pool:
             if worker.end_round() and any(other.accepts_sessions for other in self._workers.values()):
                 worker.release_all()
 
-    def _on_draft(self, session: Session, tokens: tuple[int, ...]) -> None:
+    def _on_draft(self, session: PluginSession, tokens: tuple[int, ...]) -> None:
         if (current := self._round) is None:
             return
         if tokens:
@@ -119,7 +119,7 @@ class Pool:
                 if not any(worker.holds(session) for worker in self._workers.values()) and not self._place(session):
                     break
 
-    def _place(self, session: Session) -> bool:
+    def _place(self, session: PluginSession) -> bool:
         """Open the session on the least loaded worker. Returns False if no worker accepts sessions."""
         available = [worker for worker in self._workers.values() if worker.accepts_sessions]
         if not available:

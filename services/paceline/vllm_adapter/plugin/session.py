@@ -16,7 +16,7 @@ from paceline.types.workers import Release, Side
 TOKEN_US = 10**12
 
 
-class Session:
+class PluginSession:
     """One request, from its admission until it finishes or is preempted. Each ``open`` starts a new lease.
 
     Args:

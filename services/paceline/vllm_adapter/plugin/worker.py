@@ -24,7 +24,7 @@ from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
 from paceline.types.workers import DraftInfo, Release, Side, VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
-from paceline.vllm_adapter.plugin.session import Session
+from paceline.vllm_adapter.plugin.session import PluginSession
 
 log = logging.getLogger(__name__)
 
@@ -37,12 +37,12 @@ DRAFTING_SHARE = 0.8  # of the deadline; the rest is for the network and seriali
 RENEW_AHEAD_ROUNDS = 32  # such a round waits for the worker's reply, which shows that it is alive
 DEFAULT_MAX_SESSIONS = 1024  # for a worker that reports no limit
 
-OnDraft = Callable[[Session, tuple[int, ...]], None]
+OnDraft = Callable[[PluginSession, tuple[int, ...]], None]
 
 
 @dataclass(slots=True)
 class _Lease:
-    session: Session
+    session: PluginSession
     buffer: DraftBuffer
     ahead_tokens: int = 0  # the draft length for which the worker was asked to draft ahead
     release: asyncio.Future[Release] = field(default_factory=asyncio.Future)  # set when the lease ends
@@ -127,7 +127,7 @@ class Worker:
             return "it is draining or has no usable drafter"
         return "it misses the deadline" if self.paused else "it is full or refuses sessions"
 
-    def holds(self, session: Session) -> bool:
+    def holds(self, session: PluginSession) -> bool:
         return session.session_id in self._leases
 
     def resume_if_due(self) -> None:
@@ -144,7 +144,7 @@ class Worker:
 
     # Leases -----------------------------------------------------------------------------------------------------------
 
-    def open(self, session: Session) -> None:
+    def open(self, session: PluginSession) -> None:
         """Open a session in the background. Rounds skip it until that has succeeded."""
         opening = session.open(self._router_id, self._drafter, self._options.tenant, self._target.tokenizer_fingerprint)
         buffer = DraftBuffer(max_drafts=MAX_PATH_TOKENS, vocab_size=self._target.vocab_size)
@@ -153,7 +153,7 @@ class Worker:
         self._holders.add(holder)
         holder.add_done_callback(self._holders.discard)
 
-    def release(self, session: Session) -> None:
+    def release(self, session: PluginSession) -> None:
         """End the session's lease, if it has one here."""
         lease = self._leases.pop(session.session_id, None)
         if lease is None:
@@ -186,7 +186,7 @@ class Worker:
     # Rounds -----------------------------------------------------------------------------------------------------------
 
     def ask(
-        self, sessions: Sequence[Session], max_draft_tokens: int, step_s: float
+        self, sessions: Sequence[PluginSession], max_draft_tokens: int, step_s: float
     ) -> tuple[dict[str, tuple[int, ...]], int]:
         """Start a round for those of the sessions that are open here. ``step_s`` is the time until the next round.
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockRequest, DrafterNetwork, Drafting, FeatureChunk, Span, next_rows
+from paceline.drafters.hidden.backend import BlockRequest, ContextFeatures, DrafterNetwork, DraftSteps, Span, next_rows
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
@@ -25,7 +25,7 @@ from paceline.engine.transfer import upload
 from paceline.sampling.sampler import Row
 
 EagleStep = Callable[[int, Tensor, Sequence[int]], DraftLogits]
-"""Computes and caches one row per active session. It has the arguments of ``Drafting.logits``."""
+"""Computes and caches one row per active session. It has the arguments of ``DraftSteps.logits``."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class BaseEagleBackend(ABC):
         self._table.free(session_id)
         self._contexts.pop(session_id, None)
 
-    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+    def append(self, chunks: Sequence[ContextFeatures]) -> None:
         pending = []
         for chunk in chunks:
             context = self._contexts.setdefault(chunk.session_id, _Context(chunk.session_id, chunk.features[:0]))
@@ -88,7 +88,7 @@ class BaseEagleBackend(ABC):
             pending.append((context, chunk.tokens, min(context.length, len(chunk.tokens)) - 1))
         self._fill_caches(pending)
 
-    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
+    def begin(self, requests: Sequence[BlockRequest]) -> DraftSteps:
         contexts = [self._contexts[request.session_id] for request in requests]
         assert all(request.position == context.length for request, context in zip(requests, contexts, strict=True)), (
             requests
@@ -99,7 +99,7 @@ class BaseEagleBackend(ABC):
         for context in contexts:
             context.num_cached = min(context.num_cached, context.length - 1)  # a repeated request recomputes that row
         hidden = upload(torch.stack([context.features[-1] for context in contexts]), self._device)
-        return _EagleDrafting(self._config.draft_tokens, contexts, self._start(requests, hidden))
+        return _EagleDraftSteps(self._config.draft_tokens, contexts, self._start(requests, hidden))
 
     def _fill_caches(self, pending: Sequence[tuple[_Context, Sequence[int], int]]) -> None:
         """For each (context, tokens, end), compute and cache the context rows before ``end``, unless they can wait."""
@@ -175,7 +175,7 @@ class EagleBackend(BaseEagleBackend):
 
 
 @dataclass(frozen=True, slots=True)
-class _EagleDrafting:
+class _EagleDraftSteps:
     """Step 0 computes each context's last row, which stays cached. Later steps compute draft rows."""
 
     steps: int

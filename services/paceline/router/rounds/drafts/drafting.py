@@ -38,7 +38,7 @@ from paceline.types.workers import DrafterInfo
 _PLAIN = Mode.PLAIN  # looking up an enum's member costs as much as a call
 
 
-class Drafting:
+class DraftCoordinator:
     def __init__(self, state: RoundsState, placement: DraftPlacement) -> None:
         self._state = state
         self._placement = placement

@@ -34,7 +34,7 @@ def count_pieces(layout: BlockLayout, group: int) -> int:
     return 1 if is_plain else -(-layout.groups[group].block_bytes // PIECE_BYTES)
 
 
-class Chain:
+class SessionBlocks:
     """Follows a session's committed tokens. Positions are in tokens, and are multiples of the layout's alignment."""
 
     def __init__(self, cache: RemoteBlockCache, numerics_class: str, source: SessionOpen | NewRequest) -> None:

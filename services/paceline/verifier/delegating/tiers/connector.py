@@ -19,7 +19,7 @@ from paceline.prefix_cache.tiers import PrefixMatch, TieredCache
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.messages import SessionOpen
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache, Residence
-from paceline.verifier.delegating.tiers.chain import Chain, count_pieces, keys_of
+from paceline.verifier.delegating.tiers.chain import SessionBlocks, count_pieces, keys_of
 from paceline.verifier.delegating.tiers.copies import Copies
 from paceline.verifier.delegating.tiers.room import Room
 from paceline.verifier.delegating.tiers.saver import Saver
@@ -56,7 +56,7 @@ class DelegatingKvConnector(KvConnectorBase):
         self._verifier = verifier
         self._cache = cache
         self._token_s = min((seconds / rows for rows, seconds in cost_curve), default=DEFAULT_PREFILL_TOKEN_S)
-        self._new_chain = partial(Chain, cache, prefix_class(info))
+        self._new_chain = partial(SessionBlocks, cache, prefix_class(info))
         self._room = Room(verifier)
         self._copies = Copies(cache, thread, tiers)
         self._loading_checkpoints: dict[bytes, asyncio.Event] = {}  # by prefix hash; set when they end
@@ -102,7 +102,7 @@ class DelegatingKvConnector(KvConnectorBase):
                 await self._load_checkpoint_once(chain)
         return queued_s
 
-    async def _load_full_blocks(self, chain: Chain, residence: Residence) -> None:
+    async def _load_full_blocks(self, chain: SessionBlocks, residence: Residence) -> None:
         def count_records(residence: Residence) -> int:
             return residence.num_resident // self._layout.alignment * self._run_records
 
@@ -116,7 +116,7 @@ class DelegatingKvConnector(KvConnectorBase):
         if keys := keys_of(chain.full_blocks(0, chain.end)):
             await self._load_missing(chain.tenant, keys, count_records(residence), count_again, load)
 
-    async def _load_checkpoint_once(self, chain: Chain) -> None:
+    async def _load_checkpoint_once(self, chain: SessionBlocks) -> None:
         """The choices of a request have the same prompt. One of them loads, and the others find its checkpoint."""
         key = chain.hash_at(chain.end)
         if (other_load := self._loading_checkpoints.get(key)) is not None:
@@ -128,7 +128,7 @@ class DelegatingKvConnector(KvConnectorBase):
         finally:
             self._loading_checkpoints.pop(key).set()
 
-    async def _load_checkpoint(self, chain: Chain) -> None:
+    async def _load_checkpoint(self, chain: SessionBlocks) -> None:
         num_resident, num_resumable, _ = await _look_up(chain)
         positions = range(num_resident, num_resumable, -self._layout.alignment)
         count = FIRST_CANDIDATES
@@ -143,7 +143,7 @@ class DelegatingKvConnector(KvConnectorBase):
             if found is not None and len(found.links) == len(keys):
                 await self._copies.load(chain, blocks, found)
 
-    async def _find_checkpoint(self, chain: Chain, positions: range) -> int:
+    async def _find_checkpoint(self, chain: SessionBlocks, positions: range) -> int:
         """Return the first of these descending positions that the tiers have a checkpoint for, or 0.
 
         It asks only for the group that needs the most blocks, since the others are stored with it.
@@ -160,5 +160,5 @@ class DelegatingKvConnector(KvConnectorBase):
         return position if position in positions else 0
 
 
-async def _look_up(chain: Chain) -> Residence:
+async def _look_up(chain: SessionBlocks) -> Residence:
     return await asyncio.to_thread(chain.prefix.look_up, chain.end)

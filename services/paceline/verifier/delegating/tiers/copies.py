@@ -16,7 +16,7 @@ from paceline.prefix_cache.tiers import PrefixMatch, TieredCache
 from paceline.runtime.threads.compute import ComputeThread
 from paceline.types.errors import Unavailable
 from paceline.verifier.delegating.process.block_cache import RemoteBlockCache, RemotePrefix
-from paceline.verifier.delegating.tiers.chain import Chain, KeyedBlock, keys_of
+from paceline.verifier.delegating.tiers.chain import KeyedBlock, SessionBlocks, keys_of
 from paceline.verifier.executor import STEP_TIMEOUT_S
 
 LOAD_BYTES = STAGING_BYTES // 2  # in one batch
@@ -50,11 +50,11 @@ class Copies:
         """Queue a blocking call to the engine."""
         return self._thread.start(call, limit_s=STEP_TIMEOUT_S)
 
-    async def read(self, chain: Chain, blocks: Sequence[KeyedBlock]) -> list[memoryview]:
+    async def read(self, chain: SessionBlocks, blocks: Sequence[KeyedBlock]) -> list[memoryview]:
         """Return the records of the leading blocks that the engine has. Together they must fit the staging file."""
         return await self.run(partial(self._read, chain.prefix, blocks))
 
-    async def load(self, chain: Chain, blocks: Sequence[KeyedBlock], found: PrefixMatch) -> None:
+    async def load(self, chain: SessionBlocks, blocks: Sequence[KeyedBlock], found: PrefixMatch) -> None:
         """Copy those of the blocks into the engine whose records ``found`` yields. It must begin with the first."""
         blocks = _complete(blocks, len(found.links))
         if not blocks:
@@ -67,7 +67,7 @@ class Copies:
                 with suppress(Unavailable):
                     await self.run(chain.prefix.finish_load)
 
-    async def _write_all(self, chain: Chain, blocks: Sequence[KeyedBlock], found: PrefixMatch) -> None:
+    async def _write_all(self, chain: SessionBlocks, blocks: Sequence[KeyedBlock], found: PrefixMatch) -> None:
         """Each write overlaps with reading the next batch."""
         payloads: list[memoryview] = []
         write: asyncio.Future[None] | None = None

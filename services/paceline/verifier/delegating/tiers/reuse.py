@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from paceline.types.table_sizes import TRACKED_BLOCKS
-from paceline.verifier.delegating.tiers.chain import Chain
+from paceline.verifier.delegating.tiers.chain import SessionBlocks
 
 MAX_ALLOWANCE_TOKENS = 1 << 20
 MIN_PROMPT_TOKENS = 512  # a shorter one is cheap to compute again, and is stored only on its second use
@@ -22,7 +22,7 @@ class Reuse:
         self._allowance_tokens = allowance_tokens
         self._was_reused: OrderedDict[bytes, bool] = OrderedDict()  # by prefix hash, oldest first
 
-    def record_use(self, chain: Chain) -> int:
+    def record_use(self, chain: SessionBlocks) -> int:
         """Return the length of the longest prefix of a new request that was seen before."""
         ends = range(chain.end, 0, -self._alignment)
         num_seen = next((end for end in ends if chain.hash_at(end) in self._was_reused), 0)
@@ -33,7 +33,7 @@ class Reuse:
             self._allowance_tokens = min(self._allowance_tokens + REWARD * self._alignment, MAX_ALLOWANCE_TOKENS)
         return num_seen
 
-    def record_new(self, chain: Chain, start: int) -> bool:
+    def record_new(self, chain: SessionBlocks, start: int) -> bool:
         """Remember a text from ``start`` on. Return whether to store that part."""
         for end in range(start + self._alignment, chain.end + 1, self._alignment):
             self._was_reused.setdefault(chain.hash_at(end), False)

@@ -18,7 +18,7 @@ from paceline.engine.round_engine import BatchResult, BatchUpdate, NewRequest
 from paceline.prefix_cache.blocks import HEADER_BYTES
 from paceline.prefix_cache.tiers import TieredCache, WritePolicy
 from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.verifier.delegating.tiers.chain import Chain, KeyedBlock, keys_of
+from paceline.verifier.delegating.tiers.chain import KeyedBlock, SessionBlocks, keys_of
 from paceline.verifier.delegating.tiers.copies import Copies, batches
 from paceline.verifier.delegating.tiers.reuse import Reuse
 from paceline.verifier.kv_connector import MAX_RECENT_PROMPTS
@@ -30,7 +30,7 @@ MAX_QUEUED_SAVES = 1024  # requests; further ones are not saved
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    chain: Chain
+    chain: SessionBlocks
     num_given: int  # tokens, when the engine was given it
     num_cached: int = 0  # tokens that were prefix cache hits
     saved_end: int = 0
@@ -45,11 +45,11 @@ class Saver:
         layout: BlockLayout,
         tiers: TieredCache,
         copies: Copies,
-        new_chain: Callable[[NewRequest], Chain],
+        new_chain: Callable[[NewRequest], SessionBlocks],
         *,
         outlasts_engine: bool,
     ) -> None:
-        self.recent: deque[Chain] = deque(maxlen=MAX_RECENT_PROMPTS)  # of closed requests, newest first
+        self.recent: deque[SessionBlocks] = deque(maxlen=MAX_RECENT_PROMPTS)  # of closed requests, newest first
         self._reuse = Reuse(layout.alignment)
         self._layout = layout
         self._tiers = tiers
@@ -63,7 +63,7 @@ class Saver:
         self._warn = RateLimitedLogger(log)
 
     @property
-    def chains(self) -> list[Chain]:
+    def chains(self) -> list[SessionBlocks]:
         return [request.chain for request in self._requests.values()]
 
     async def run(self) -> None:
@@ -95,7 +95,7 @@ class Saver:
                 if not self._copies_all:  # its output is saved when it is closed
                     del self._watched[request_id]
 
-    async def store(self, chain: Chain) -> None:
+    async def store(self, chain: SessionBlocks) -> None:
         """Write a text to the stores whatever the policy, with its last checkpoint and its prompt's."""
         with self._losing_only_hits():
             chain.update()
@@ -138,7 +138,7 @@ class Saver:
         except Exception as error:  # noqa: BLE001  # logged
             self._warn("failed to save KV blocks: %r", error, cause=error)
 
-    async def _parts(self, chain: Chain, start: int, end: int, ends: Sequence[int]) -> list[list[KeyedBlock]]:
+    async def _parts(self, chain: SessionBlocks, start: int, end: int, ends: Sequence[int]) -> list[list[KeyedBlock]]:
         """Return the full blocks in a range, and the engine's checkpoints. Each is useless after a missing block."""
         parts = [chain.full_blocks(start, end)]
         if self._layout.has_checkpoints:
@@ -147,7 +147,7 @@ class Saver:
             parts += map(chain.checkpoint, sorted(set(positions)))
         return parts
 
-    async def _keep(self, chain: Chain, start: int, ends: Sequence[int]) -> None:
+    async def _keep(self, chain: SessionBlocks, start: int, ends: Sequence[int]) -> None:
         """Copy new blocks to the memory tier."""
         for blocks in await self._parts(chain, start, chain.end, ends):
             missing = [block for block in blocks if block.keys[-1].key not in self._tiers.memory]
@@ -155,7 +155,7 @@ class Saver:
                 if not await self._copy(chain, batch, write_through=False):
                     break
 
-    async def _store(self, chain: Chain, end: int, ends: Sequence[int], *, start: int = 0) -> None:
+    async def _store(self, chain: SessionBlocks, end: int, ends: Sequence[int], *, start: int = 0) -> None:
         tiers = self._tiers
 
         def is_wanted(block: KeyedBlock) -> bool:
@@ -171,7 +171,7 @@ class Saver:
                 if not (any(map(is_wanted, batch)) and await self._copy(chain, batch, write_through=True)):
                     break
 
-    async def _copy(self, chain: Chain, blocks: Sequence[KeyedBlock], *, write_through: bool) -> bool:
+    async def _copy(self, chain: SessionBlocks, blocks: Sequence[KeyedBlock], *, write_through: bool) -> bool:
         """Return whether the engine had all of them."""
         keys = keys_of(blocks)
         records = await self._copies.read(chain, blocks)

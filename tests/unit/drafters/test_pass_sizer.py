@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from paceline.drafters.ahead.pacing import INITIAL_WIDTH, MAX_PASS_STEPS, Pacing
+from paceline.drafters.ahead.pass_sizer import INITIAL_WIDTH, MAX_PASS_STEPS, PassSizer
 from paceline.engine.chains import ChainBatch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import DraftSequence
@@ -11,10 +11,10 @@ from paceline.types.params import SamplingParams
 
 
 def paced(step_s=1.0, host_s=0.25, num_branches=64):
-    pacing = Pacing()
-    pacing.observe(step_s, host_s)
-    pacing.adapt_width(num_branches, host_s, best_step_s=1.0, interval_s=6.0, was_full=True)
-    return pacing
+    sizer = PassSizer()
+    sizer.observe(step_s, host_s)
+    sizer.adapt_width(num_branches, host_s, best_step_s=1.0, interval_s=6.0, was_full=True)
+    return sizer
 
 
 @pytest.mark.parametrize(

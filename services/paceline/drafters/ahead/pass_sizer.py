@@ -20,7 +20,7 @@ SLOW_HOST_STEPS = 1.5  # a host is slow if it leaves the model idle for more ste
 MAX_PASS_STEPS = 5  # commits, new branches and awaited drafts all wait for the end of a pass
 
 
-class Pacing:
+class PassSizer:
     def __init__(self) -> None:
         self.width = INITIAL_WIDTH  # branches per session and pass
         self._step_s = Ema(0.2)
