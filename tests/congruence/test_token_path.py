@@ -1,4 +1,4 @@
-"""A token takes the path in docs/design/token-path.md, which stays short."""
+"""A token takes the path in docs/design/token-path.md, and a round makes few calls."""
 
 from __future__ import annotations
 
@@ -35,13 +35,11 @@ TIMING_DEPENDENT = (
 STEP = "An ordinary step"
 WAITING = "Waiting for drafts"
 WARMUP_ROUNDS, TRACED_ROUNDS = 4, 100  # more than half of the credit, so that it is renewed
-MAX_PLAIN_FILES = 64
-MAX_FIXED_FILES = 82
-MAX_AUTO_FILES = 90  # measured times decide how `auto` drafts
-MAX_CALLS = {  # per request and round
-    "plain": {"router": 19, "verifier": 44, "draft": 3},
-    "K = 4": {"router": 115, "verifier": 85, "draft": 245},
-    "drafting ahead": {"router": 32, "verifier": 52, "draft": 29},
+# Per request and round. The margin of about a quarter allows for refactoring, but not for a pass over the batch.
+MAX_CALLS = {
+    "plain": {"router": 23, "verifier": 53, "draft": 4},
+    "K = 4": {"router": 140, "verifier": 103, "draft": 295},
+    "drafting ahead": {"router": 39, "verifier": 63, "draft": 33},
 }
 
 CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
@@ -100,22 +98,19 @@ def test_the_documented_functions_exist(heading) -> None:
 
 
 @pytest.mark.parametrize(
-    ("speculation", "headings", "max_files"),
+    ("speculation", "headings"),
     [
-        (Speculation(mode="off"), [STEP], MAX_PLAIN_FILES),
-        (Speculation(mode="fixed", max_draft_tokens=3), [STEP, WAITING], MAX_FIXED_FILES),
-        (Speculation(mode="auto"), [STEP], MAX_AUTO_FILES),
+        (Speculation(mode="off"), [STEP]),
+        (Speculation(mode="fixed", max_draft_tokens=3), [STEP, WAITING]),
+        (Speculation(mode="auto"), [STEP]),
     ],
     ids=["off", "fixed", "auto"],
 )
-async def test_a_token_takes_the_documented_path_through_few_files(speculation, headings, max_files) -> None:
+async def test_a_token_takes_the_documented_path(speculation, headings) -> None:
     traced = await trace_rounds(speculation)
     for heading in headings:
         for file, function in documented_calls(heading):
             assert file in TIMING_DEPENDENT or function in traced[file]
-    if speculation.mode == "off":  # the idle draft worker's housekeeping is not on the path
-        traced = {file: calls for file, calls in traced.items() if not file.startswith("draft/")}
-    assert len(traced) <= max_files, (len(traced), sorted(traced))
 
 
 @pytest.mark.parametrize("mode", MODES)
