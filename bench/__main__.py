@@ -17,7 +17,7 @@ Usage: python -m bench NAME [--quick] [--check] [--report] [--help]
        python -m bench all [--quick] [--check] [--report]
 
 Without arguments, this also lists the goals that the reports in bench/results missed.
-A run prints a missed goal as MISSED. --check fails only on a wrong result, or beyond a limit of bench/limits.yaml.
+A missed goal is printed as MISSED. --check fails only on a broken condition, or beyond a limit of bench/limits.yaml.
 --quick runs every case with fewer samples. `all` skips the runs marked *, which need `make bench NAME=...`."""
 
 

@@ -97,8 +97,12 @@ GROUPS: dict[str, dict[str, Run]] = {
         "tool_scaling": Run("tests.acceptance.tool_scaling", "Parsing a call takes time linear in its length"),
         "clients": Run("tests.acceptance.clients", "Third-party clients work unchanged", needs_make=True),
         "agents": Run("tests.acceptance.agents", "Coding agents edit files, also after a long queue", needs_make=True),
-        "traces": Run("tests.acceptance.traces", "Jaeger shows each word's model and why a request was slow", needs_make=True),
-        "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", needs_make=True),
+        "traces": Run(
+            "tests.acceptance.traces", "Jaeger shows each word's model and why a request was slow", needs_make=True
+        ),
+        "interchange": Run(
+            "tests.acceptance.interchange", "speculators computes our drafters' logits", needs_make=True
+        ),
         "vocabularies": Run("tests.acceptance.vocabularies", "GGUF vocabularies give llama.cpp's ids", needs_make=True),
         "gguf_families": Run("tests.acceptance.gguf_families", "GGUF files of recent families give llama.cpp's logits"),
         "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", needs_make=True),

@@ -131,7 +131,7 @@ def check_wait(outputs: dict[str, list[TimedOutput]], name: str, reference: str,
     wait_s = [output.wait_s for output in outputs[name]]
     reference_s = [output.wait_s for output in outputs[reference]]
     ratio = stats.ratio(wait_s, reference_s) if len(wait_s) >= stats.MIN_REPEATS else sum(wait_s) / sum(reference_s)
-    return stats.at_most(f"{name} / {reference}", ratio, bar)
+    return stats.goal_at_most(f"{name} / {reference}", ratio, bar)
 
 
 async def check_tiers(arguments: Namespace) -> bool:

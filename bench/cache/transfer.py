@@ -103,7 +103,7 @@ async def check_throughput(transfers: dict[str, Transfer], repeats: int) -> bool
             print(f"{case}, {name}: {stats.spread([BYTES_PER_TIMING / 1e9 / elapsed_s for elapsed_s in times])} GB/s")
         for name, bar in (("paceline", MIN_THROUGHPUT_SHARE), ("paceline, sealed", MIN_SEALED_THROUGHPUT_SHARE)):
             share = stats.ratio(seconds["redis-benchmark"], seconds[name])
-            met &= stats.at_least(f"{case}, {name}, share of redis-benchmark's throughput", share, bar)
+            met &= stats.goal_at_least(f"{case}, {name}, share of redis-benchmark's throughput", share, bar)
     return met
 
 
@@ -190,7 +190,7 @@ async def check_lookups(client: RedisClient) -> bool:
         round_trips = (client.counts.round_trips - round_trips_before) / NUM_LOOKUPS
         label = f"{name} of {LOOKUP_BLOCKS} blocks"
         met &= stats.at_most(f"{label}, round trips", round_trips, MAX_ROUND_TRIPS)
-        met &= stats.at_most(f"{label}, median CPU ms", statistics.median(cpu_ms), MAX_LOOKUP_CPU_MS)
+        met &= stats.goal_at_most(f"{label}, median CPU ms", statistics.median(cpu_ms), MAX_LOOKUP_CPU_MS)
     return met
 
 

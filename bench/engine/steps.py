@@ -170,7 +170,7 @@ class StepBenchmark:
             return stats.ratio(seconds["step"], floor_s)
 
         print(f"{name}, step / ({fastest} + KV read): {step_over_floor('KV read')}")
-        return stats.at_most(f"{name}, step / floor", step_over_floor("KV copy"), STEP_BARS[shape])
+        return stats.goal_at_most(f"{name}, step / floor", step_over_floor("KV copy"), STEP_BARS[shape])
 
     def _compare_with_torch(self, engine: TorchEngine) -> None:
         for shape in STEP_BARS:

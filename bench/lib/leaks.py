@@ -1,4 +1,4 @@
-"""A leak check that ``bench pressure`` and the end-to-end tests share."""
+"""A check that requests under KV cache pressure leak nothing."""
 
 from __future__ import annotations
 

@@ -102,21 +102,30 @@ def bars(met: Mapping[str, bool]) -> bool:
     return bool(met) and all(met.values())
 
 
-def at_most(name: str, estimate: Interval | float | None, goal: float, *, heading: str = "") -> bool:
-    """Print whether the estimate meets its goal, and return whether it is within its regression limit.
+def at_most(name: str, estimate: Interval | float | None, bound: float) -> bool:
+    """Print a condition, and return whether it holds. None means no data, which fails.
 
-    Without an entry in ``bench/limits.yaml``, the goal is the limit. None means no data, which fails. If a report
-    repeats ``name`` under several headings, its entries have the form "heading: name".
+    An entry in ``bench/limits.yaml`` replaces the bound in that decision.
     """
-    return _judge(name, estimate, "at most", goal, heading)
+    return _judge(name, estimate, "at most", bound, required=True)
 
 
-def at_least(name: str, estimate: Interval | float | None, goal: float, *, heading: str = "") -> bool:
-    """Like ``at_most``, for a figure that should be high."""
-    return _judge(name, estimate, "at least", goal, heading)
+def at_least(name: str, estimate: Interval | float | None, bound: float) -> bool:
+    """Like ``at_most``, for a figure that must be high."""
+    return _judge(name, estimate, "at least", bound, required=True)
 
 
-def _judge(name: str, estimate: Interval | float | None, bound: str, goal: float, heading: str) -> bool:
+def goal_at_most(name: str, estimate: Interval | float | None, goal: float) -> bool:
+    """Print whether a figure meets its goal. Return False only without data, or beyond its regression limit."""
+    return _judge(name, estimate, "at most", goal, required=False)
+
+
+def goal_at_least(name: str, estimate: Interval | float | None, goal: float) -> bool:
+    """Like ``goal_at_most``, for a figure that should be high."""
+    return _judge(name, estimate, "at least", goal, required=False)
+
+
+def _judge(name: str, estimate: Interval | float | None, bound: str, goal: float, *, required: bool) -> bool:
     """Judge by the point estimate, because the favourable end of the interval would let noise pass a bar."""
     label = f"{name} {bound} {goal:g}"
     if estimate is None or not math.isfinite(estimate):
@@ -128,10 +137,11 @@ def _judge(name: str, estimate: Interval | float | None, bound: str, goal: float
     if isinstance(estimate, Interval) and meets(estimate.low, goal) != meets(estimate.high, goal):
         line += " (inconclusive)"
     current = limits.current()
-    limit = current.find(f"{heading}: {name}" if heading else name)
+    limit = current.find(name)
     if limit is None:
-        print(line, flush=True)
-        return met
+        failed = required and not met
+        print(f"{line}; FAILED" if failed else line, flush=True)
+        return not failed
     within = meets(float(estimate), limit)
     print(f"{line}; {limit_verdict(limit, within=within, enforced=current.enforced)}", flush=True)
     return within or not current.enforced

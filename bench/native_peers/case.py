@@ -149,17 +149,17 @@ class CaseRun:
         print(f"  prefill, {setting.name}")
         async with setting.start() as engine:
             ratio = await comparison.compare_short_prefill(ours, engine, short, arguments.repeats)
-            self._met.append(stats.at_least(f"short prefill rate as a multiple of {name}'s", ratio, PREFILL_BAR))
+            self._met.append(stats.goal_at_least(f"short prefill rate as a multiple of {name}'s", ratio, PREFILL_BAR))
             for reading in longer:
                 ratio, is_bound = await comparison.compare_long_prefill(engine, reading, arguments.stop_after)
                 label = f"long prefill rate as a multiple of {name}'s{' (a lower bound)' if is_bound else ''}"
-                self._met.append(stats.at_least(label, ratio, PREFILL_BAR))
+                self._met.append(stats.goal_at_least(label, ratio, PREFILL_BAR))
 
     def _judge(self, ours: Ours) -> None:
         if self._ratios:
             fastest, ratio = min(self._ratios.items(), key=lambda item: float(item[1]))
             label = f"plain decoding rate as a multiple of the fastest peer's ({fastest})"
-            self._met.append(stats.at_least(label, ratio, PLAIN_BAR))
+            self._met.append(stats.goal_at_least(label, ratio, PLAIN_BAR))
         if len(self._readings) == 2:
             short, long = self._readings
             short_rate = statistics.median([prefill_rate(short.first), *ours.short_prefill_rates])
@@ -168,8 +168,10 @@ class CaseRun:
                 [pair.speedup for pair in long.pairs], [pair.speedup for pair in short.pairs]
             )
             self._met += [
-                stats.at_least("our long prefill rate divided by our short one", rate, LONG_PREFILL_BAR),
-                stats.at_least("gain after the long document divided by that after the short", gain, LONG_GAIN_BAR),
+                stats.goal_at_least("our long prefill rate divided by our short one", rate, LONG_PREFILL_BAR),
+                stats.goal_at_least(
+                    "gain after the long document divided by that after the short", gain, LONG_GAIN_BAR
+                ),
             ]
         if not self._is_plain_only:
             self._met.append(check_identical(ours.compared))

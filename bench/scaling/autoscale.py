@@ -61,13 +61,15 @@ def print_table(name: str, num_seeds: int, results: Mapping[Row, Result]) -> Non
 def judge(case: Case, results: Mapping[Row, Result]) -> bool:
     ours = results[OURS]
     cost_goal = MAX_DAILY_COST_RATIO if case.kind == "daily" else MAX_COST_RATIO
-    met = stats.at_most("cost relative to fixed", ours.gpu_hours / results[FIXED].gpu_hours, cost_goal)
+    met = stats.goal_at_most("cost relative to fixed", ours.gpu_hours / results[FIXED].gpu_hours, cost_goal)
     if HPA in results:
         met &= stats.at_most("points below the best HPA", results[HPA].attainment - ours.attainment, MAX_DEFICIT_POINTS)
     if case.kind == "spike":
         met &= stats.at_least("percent in time", ours.attainment, MIN_SPIKE_ATTAINMENT)
     if case.kind == "prefixes":
-        met &= stats.at_least("fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE)
+        met &= stats.at_least(
+            "fraction of the best possible share", ours.attainment / ours.possible, MIN_SHARE_OF_POSSIBLE
+        )
     for row in (CHART_AUTOSCALER, CHART_SESSIONS) if case.kind == "steady" else ():
         met &= stats.at_least(f"percent in time with the {row.policy}", results[row].attainment, MIN_CHART_ATTAINMENT)
     return met
@@ -99,7 +101,7 @@ def main() -> int:
                 print_table(runs[0].name, len(runs), results)
                 num_met += judge(runs[0], results)
                 step()
-        print(f"{num_met} of {len(selected)} scenarios are within their limits")
+        print(f"{num_met} of {len(selected)} scenarios passed")
     return 0 if num_met == len(selected) or not arguments.check else 1
 
 

@@ -158,7 +158,9 @@ def check_large(duration_s: int) -> bool:
     met = [check_close(name, fluid[name], exact[name], FLUID_TOLERANCE) for name in FLUID_FIGURES]
     check_close("ttft_p50_ms", fluid["ttft_p50_ms"], exact["ttft_p50_ms"], None)
     simulate_large(10, duration_s, fluid=True)
-    return stats.at_most(f"seconds to simulate {duration_s} s event by event", exact_s, duration_s / 2) and all(met)
+    return stats.goal_at_most(f"seconds to simulate {duration_s} s event by event", exact_s, duration_s / 2) and all(
+        met
+    )
 
 
 def main() -> int:

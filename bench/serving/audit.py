@@ -168,7 +168,7 @@ async def measure_log(folder: Path, sizes: Sizes) -> bool:
     print(f"{num_tokens} tokens, {len(committed.verdict.tokens)} per round, in {auditor.writer.done} records")
     print(f"{num_tokens / wall_s:.0f} tokens/s logged")
     print(f"tokens per CPU second: {tokens_per_s:.0f} logged, {router_tokens_per_s:.0f} committed by a router")
-    met = stats.at_least("token rate, logged / committed", tokens_per_s / router_tokens_per_s, MIN_LOG_RATE_RATIO)
+    met = stats.goal_at_least("token rate, logged / committed", tokens_per_s / router_tokens_per_s, MIN_LOG_RATE_RATIO)
     return check_tamper_detection(folder) and met
 
 
@@ -227,7 +227,7 @@ async def measure_lookup(folder: Path, sizes: Sizes) -> bool:
     for count, ids in logs.items():
         print(f"{count * sizes.file_bytes >> 20} MiB, {len(ids)} requests: {stats.millis(seconds[count])} ms")
     ratio = statistics.mean(seconds[10]) / statistics.mean(seconds[1])
-    return stats.at_most("look-up time, tenfold log / log", ratio, MAX_LOOKUP_RATIO)
+    return stats.goal_at_most("look-up time, tenfold log / log", ratio, MAX_LOOKUP_RATIO)
 
 
 async def measure_disk(folder: Path, sizes: Sizes) -> bool:
@@ -308,11 +308,11 @@ async def measure_cost(folder: Path, sizes: Sizes) -> bool:
     baseline_options = demo_options("router.telemetry.metrics=false")
     with paceline_up(ROOT, baseline_options) as baseline:
         overhead = await cpu_overhead(baseline, folder / "round", prompts, "round")
-        met = stats.at_most("CPU time per token, with / without", overhead, MAX_CPU_RATIO)
+        met = stats.goal_at_most("CPU time per token, with / without", overhead, MAX_CPU_RATIO)
         met &= check_replays(baseline, folder / "round", len(prompts))
     with paceline_up(ROOT, baseline_options) as baseline:  # The first one has the prompts in its prefix cache.
         overhead = await cpu_overhead(baseline, folder / "step", prompts, "step", WORKERS)
-        met &= stats.at_most("CPU time per token at level step, with / without", overhead, MAX_STEP_CPU_RATIO)
+        met &= stats.goal_at_most("CPU time per token at level step, with / without", overhead, MAX_STEP_CPU_RATIO)
     return met
 
 
@@ -412,7 +412,7 @@ async def measure_exporter(folder: Path, sizes: Sizes) -> bool:
         met = True
         for fault in COLLECTOR_FAULTS:
             ratio = stats.ratio(latency_s[fault], latency_s["works"])
-            met &= stats.at_most(f"latency if the collector {fault} / works", ratio, MAX_LATENCY_RATIO)
+            met &= stats.goal_at_most(f"latency if the collector {fault} / works", ratio, MAX_LATENCY_RATIO)
             num_lost = routers[fault].snapshot().oversight.spans_lost
             bar = f"  spans counted as lost at least {num_spans - max_held_spans} of {num_spans}: {num_lost}"
             met &= stats.bars({bar: num_spans - num_lost <= max_held_spans})

@@ -222,9 +222,11 @@ def report(modest_alone: TenantStats, overloaded: StatsByTenant, relative_goodpu
     cpu_ms = [1e3 * sample for observed in overloaded.values() for sample in observed.rejection_cpu_s]
     wall_ms = [1e3 * sample for observed in overloaded.values() for sample in observed.rejection_wall_s]
     print(f"slowest rejection: {max(wall_ms):.2f} ms of wall-clock time")
-    met &= stats.at_most("CPU ms of any rejection", max(cpu_ms), MAX_REJECTION_MS)
-    met &= stats.at_most("p99 wall-clock ms of a rejection", statistics.quantiles(wall_ms, n=100)[-1], MAX_REJECTION_MS)
-    return stats.at_least("goodput / capacity", relative_goodput, MIN_GOODPUT) and met
+    met &= stats.goal_at_most("CPU ms of any rejection", max(cpu_ms), MAX_REJECTION_MS)
+    met &= stats.goal_at_most(
+        "p99 wall-clock ms of a rejection", statistics.quantiles(wall_ms, n=100)[-1], MAX_REJECTION_MS
+    )
+    return stats.goal_at_least("goodput / capacity", relative_goodput, MIN_GOODPUT) and met
 
 
 def main() -> int:

@@ -120,7 +120,7 @@ def main() -> int:
             runs.append(first_run())
             print(runs[-1], flush=True)
         print(f"median seconds: {statistics.median(run.total_s for run in runs):.0f}")
-        met = stats.at_most("longest silence in seconds", max(run.longest_silence_s for run in runs), 15)
+        met = stats.goal_at_most("longest silence in seconds", max(run.longest_silence_s for run in runs), 15)
     return 0 if met or not arguments.check else 1
 
 

@@ -41,7 +41,7 @@ async def _speed(http: aiohttp.ClientSession) -> bool:
             started = time.perf_counter()
             await asyncio.gather(*(_post(http, STREAM | {"store": side == "with"}) for _ in range(NUM_STREAMS)))
             seconds[side].append(time.perf_counter() - started)
-    return stats.at_least(
+    return stats.goal_at_least(
         "speed of 64 streams, against none stored", stats.ratio(seconds["without"], seconds["with"]), 0.97
     )
 

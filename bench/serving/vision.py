@@ -126,13 +126,15 @@ async def _compare(http: httpx.AsyncClient, salt: str) -> bool:
     speedup = stats.ratio(samples["transformers, each later token"], samples["Paceline, each later token"])
     return all(
         [
-            stats.at_most(
+            stats.goal_at_most(
                 "time to first token, against transformers",
                 stats.ratio(first, samples["transformers, first token"]),
                 1.1,
             ),
-            stats.at_most("second turn, against the first", stats.ratio(samples["Paceline, second turn"], first), 0.2),
-            stats.at_least("decoding speed, against transformers", speedup, 2),
+            stats.goal_at_most(
+                "second turn, against the first", stats.ratio(samples["Paceline, second turn"], first), 0.2
+            ),
+            stats.goal_at_least("decoding speed, against transformers", speedup, 2),
         ]
     )
 

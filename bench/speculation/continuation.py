@@ -149,10 +149,10 @@ async def measure(arguments: Namespace) -> bool:
         await bench.complete(first, DRAFTED)  # stores a response for the near repeats to draft from
         near = await bench.compare("near repeats", others)
         exact = await bench.compare("exact repeats", others)
-    met = stats.at_least("exact repeats relative to plain decoding", exact.tokens_per_second, EXACT_BAR)
-    met &= stats.at_least("near repeats relative to plain decoding", near.tokens_per_second, NEAR_BAR)
+    met = stats.goal_at_least("exact repeats relative to plain decoding", exact.tokens_per_second, EXACT_BAR)
+    met &= stats.goal_at_least("near repeats relative to plain decoding", near.tokens_per_second, NEAR_BAR)
     name = "unseen prompts, tokens per CPU second relative to plain decoding's"
-    met &= stats.at_least(name, unseen.tokens_per_cpu_second, UNSEEN_BAR)
+    met &= stats.goal_at_least(name, unseen.tokens_per_cpu_second, UNSEEN_BAR)
     return bench.equality.judge() and met
 
 

@@ -136,9 +136,9 @@ def main() -> int:
             )
             ratios.append((ours.tokens_per_step / old, ours.tokens_per_step / suffix, ours.cpu_us / released[0].cpu_us))
         over_release, over_suffix, cpu = map(geometric_mean, zip(*ratios, strict=True))
-        met = stats.at_least("tokens per step against 0.5.0", over_release, 1.08)
-        met &= stats.at_least("tokens per step against suffix decoding", over_suffix, 1.03)
-        met &= stats.at_most("CPU time per output token against 0.5.0", cpu, 1.0)
+        met = stats.goal_at_least("tokens per step against 0.5.0", over_release, 1.08)
+        met &= stats.goal_at_least("tokens per step against suffix decoding", over_suffix, 1.03)
+        met &= stats.goal_at_most("CPU time per output token against 0.5.0", cpu, 1.0)
         met &= stats.at_most("bytes per token of history", history_bytes_per_token(), 100)
     return 0 if met or not arguments.check else 1
 

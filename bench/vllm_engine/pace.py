@@ -154,10 +154,10 @@ def judge(case: Case, timings: Mapping[str, Sequence[Timing]], *, is_largest: bo
         if case.has_head or (name == CHUNKED and case.step_times is StepTimes.FIXED):
             print(f"{label}: {share}")
         else:
-            met.append(stats.at_least(label, share, MIN_SHARE[case.step_times]))
+            met.append(stats.goal_at_least(label, share, MIN_SHARE[case.step_times]))
     if is_largest:
         label = f"{case}, the engine's CPU time per step against that of {PLAIN}"
-        met.append(stats.at_most(label, stats.ratio(cpu_ms[PACELINE], cpu_ms[PLAIN]), MAX_CPU_RATIO))
+        met.append(stats.goal_at_most(label, stats.ratio(cpu_ms[PACELINE], cpu_ms[PLAIN]), MAX_CPU_RATIO))
         ours, theirs = ([_without_runner_s(timing.usage) for timing in timings[name]] for name in (PACELINE, PLAIN))
         print(f"{case}, the same without the model runner: {stats.ratio(ours, theirs)}")
     return all(met)

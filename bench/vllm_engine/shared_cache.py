@@ -166,7 +166,9 @@ async def measure_agents(setup: Setup, arguments: Namespace) -> bool:
     print(f"agents: {len(prompts)} prompts of {sum(map(len, prompts))} tokens; an unlimited cache prefills {needed}")
     async with setup.paceline("agents", kv_tokens, setup.tiers, verifiers=2) as server:
         ours = await replay(pace.PACELINE, [server], conversations)
-    met = stats.at_most(f"agents, {setup.name}, prefill against an unlimited cache", ours / needed, MAX_PREFILL_RATIO)
+    met = stats.goal_at_most(
+        f"agents, {setup.name}, prefill against an unlimited cache", ours / needed, MAX_PREFILL_RATIO
+    )
     if setup.kv_kib == arguments.kv_kib[0]:  # without tiers, the size does not matter
         async with AsyncExitStack() as stack:
             starts = (stack.enter_async_context(setup.vllm(f"vllm-{index}", kv_tokens)) for index in range(2))
@@ -237,7 +239,7 @@ async def measure_decoding(setup: Setup, arguments: Namespace) -> bool:
         print(f"decoding, {name}: tokens/s {stats.spread(rates[name])}; {loaded:.0%} of the old prompts were cached")
     loads = sides["with tiers"].num_cached > 0.9 * sides["with tiers"].num_repeated
     share = stats.ratio(rates["with tiers"], rates["without tiers"])
-    met = stats.at_least(f"decoding, {setup.name}, share of the throughput without tiers", share, MIN_SHARE)
+    met = stats.goal_at_least(f"decoding, {setup.name}, share of the throughput without tiers", share, MIN_SHARE)
     return stats.bars({f"decoding, {setup.name}, nine tenths of the old prompts were loaded": loads}) and met
 
 

@@ -99,7 +99,7 @@ def compare_recovery(full: FolderProbe, tenth: FullFolder) -> bool:
     full.num_wrong += full.filled.num_records - len(full.folder.locations)
     full_s, tenth_s = sum(timings.seconds["full"]), timings.seconds["tenth"]
     print(f"folder recovery, s: {full_s:.3g} at full size, {stats.spread(tenth_s)} at a tenth")
-    return stats.at_most(
+    return stats.goal_at_most(
         "folder recovery, full size / a tenth,", full_s / statistics.fmean(tenth_s), MAX_RECOVERY_RATIO
     )
 

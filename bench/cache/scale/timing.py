@@ -43,4 +43,4 @@ def compare(name: str, full: Timings, tenth: Timings, bar: float | None = MAX_OP
     ratio = stats.ratio(large, small)
     if bar is None:
         print(f"{name}, full size / a tenth: {ratio}")
-    return bar is None or stats.at_most(f"{name}, full size / a tenth,", ratio, bar)
+    return bar is None or stats.goal_at_most(f"{name}, full size / a tenth,", ratio, bar)

@@ -65,7 +65,7 @@ def report(kernels: native.Kernels, weights: str, step: str) -> bool:
         print(f"  {name + ':':19}", ", ".join(f"{cores} cores {speedup:4.1f}" for cores, speedup in by_cores.items()))
     met = True
     for cores, bar in BARS.items():
-        met &= stats.at_least(f"calculated speedup on {cores} cores", results[WHOLE_STEP][cores], bar)
+        met &= stats.goal_at_least(f"calculated speedup on {cores} cores", results[WHOLE_STEP][cores], bar)
     return met
 
 

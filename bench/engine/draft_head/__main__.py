@@ -33,7 +33,9 @@ def _cost(repeats: int) -> list[bool]:
     for case, sampling in CASES.items():
         tokens_s, steps_s = pair.seconds(sampling, repeats)
         print(f"{case}, ms: a draft token {stats.millis(tokens_s)}, a plain step {stats.millis(steps_s)}")
-        met.append(stats.at_most(f"{case}, a draft token's share of a step", stats.ratio(tokens_s, steps_s), MAX_COST))
+        met.append(
+            stats.goal_at_most(f"{case}, a draft token's share of a step", stats.ratio(tokens_s, steps_s), MAX_COST)
+        )
     return met
 
 

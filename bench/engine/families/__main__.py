@@ -84,7 +84,9 @@ async def _compare(label: str, ours: Endpoint, setting: PeerServer, sizes: tuple
                 rates.append(await _tokens_per_s(server, sizes, seed=turn + 100))
     (_, our_rates), (_, peer_rates) = sides
     print(f"{label}, tokens/s: Paceline {stats.spread(our_rates)}; {setting.setting} {stats.spread(peer_rates)}")
-    return stats.at_least(f"{label}, speed relative to the best peer", stats.ratio(our_rates, peer_rates), MIN_SPEEDUP)
+    return stats.goal_at_least(
+        f"{label}, speed relative to the best peer", stats.ratio(our_rates, peer_rates), MIN_SPEEDUP
+    )
 
 
 async def _measure(model: str, arguments: Namespace) -> bool:

@@ -78,7 +78,7 @@ async def _speedup(case: str, client: AsyncClient, text_file: Path, arguments: N
     print(f"{case}, tokens/s: with the head {stats.spread(rates[drafted])}, plain {stats.spread(rates[plain])}")
     print(f"{case}, per round: {verified / rounds:.2f} drafts verified, accepted length {1 + accepted / rounds:.2f}")
     speedup = stats.ratio(rates[drafted], rates[plain])
-    is_fast = stats.at_least(f"{case}, speed relative to plain decoding at an imposed 80 %", speedup, MIN_SPEEDUP)
+    is_fast = stats.goal_at_least(f"{case}, speed relative to plain decoding at an imposed 80 %", speedup, MIN_SPEEDUP)
     return stats.bars({f"{case}, no token differs": all(one.token_ids == expected for one in results)}) and is_fast
 
 
@@ -99,7 +99,9 @@ def _rollback(file: Path) -> bool:
             seconds[session].append(stats.timed(partial(run_round, session, index)))
     after_rollback, without = seconds["rejecting"][1:], seconds["accepting"][1:]
     print(f"ms per round: after a rollback {stats.millis(after_rollback)}, without one {stats.millis(without)}")
-    return stats.at_most("time of a round with a rollback", stats.ratio(after_rollback, without), MAX_ROLLBACK_COST)
+    return stats.goal_at_most(
+        "time of a round with a rollback", stats.ratio(after_rollback, without), MAX_ROLLBACK_COST
+    )
 
 
 def main() -> int:

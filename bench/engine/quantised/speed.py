@@ -30,7 +30,7 @@ async def self_drafting(arguments: Namespace) -> bool:
     print(f"{len(pairs)} prompts x {bed.max_tokens} tokens: {stats.spread(plain)} -> {stats.spread(drafted)} tokens/s")
     print(round_summary(pair.default for pair in pairs))
     identical = check_identical([(pair.plain, pair.default) for pair in pairs])
-    return stats.at_least("speedup over plain decoding", stats.ratio(drafted, plain), 1.4) and identical
+    return stats.goal_at_least("speedup over plain decoding", stats.ratio(drafted, plain), 1.4) and identical
 
 
 async def compare_with_llama_cpp(arguments: Namespace, *, quantisation: str) -> bool:
@@ -56,4 +56,4 @@ async def _streams(bed: Testbed, server: LlamaCpp) -> bool:
         theirs.append(await server.speed([response.prompt_tokens for response in responses], bed.short_tokens))
     rates = f"{stats.spread(ours)}, llama.cpp {stats.spread(theirs)} tokens/s"
     print(f"{NUM_STREAMS} streams x {bed.short_tokens} tokens, prefill included: {rates}")
-    return stats.at_least(f"{NUM_STREAMS} streams relative to llama.cpp", stats.ratio(ours, theirs), 2)
+    return stats.goal_at_least(f"{NUM_STREAMS} streams relative to llama.cpp", stats.ratio(ours, theirs), 2)

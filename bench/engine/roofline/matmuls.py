@@ -61,7 +61,7 @@ class Roofline:
                 print(f"{name} / roofline: {ratio}", flush=True)
             else:
                 aim = "" if bar < RIDGE_AIM else f" (aim {RIDGE_AIM:g})"
-                met &= stats.at_most(f"{name} / roofline{aim}", ratio, bar)
+                met &= stats.goal_at_most(f"{name} / roofline{aim}", ratio, bar)
         return met
 
     def _time_over_roofline(

@@ -42,6 +42,6 @@ def judge(samples: Samples, ours: str, bar: float | None) -> bool:
     ratios = {name: figures.compare(samples, ours, name) for name in samples if name != ours}
     fastest = min(ratios, key=lambda name: statistics.median(ratios[name]))
     label = f"speed as a multiple of the fastest peer's ({fastest})"
-    met = bar is None or stats.at_least(label, stats.median(ratios[fastest]), bar)
+    met = bar is None or stats.goal_at_least(label, stats.median(ratios[fastest]), bar)
     num_disturbed = sum(sample.is_disturbed for group in samples.values() for sample in group)
     return stats.bars({f"requests in which a peer waited for a CPU: {num_disturbed}": not num_disturbed}) and met

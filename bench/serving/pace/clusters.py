@@ -97,9 +97,7 @@ async def router_for(
         command = ("-m", "paceline.router", "--config", str(config))
         supervisor = Supervisor(Path(folder))
         try:
-            (ready,) = await supervisor.start(
-                ProcessSpec("router", command, environment=checkout_environment(ROOT))
-            )
+            (ready,) = await supervisor.start(ProcessSpec("router", command, environment=checkout_environment(ROOT)))
             yield Endpoint(ready.address, f"http://{ready.http}", _with_router(pids, ready.pid, ready.pids[0]))
         finally:
             await supervisor.stop()

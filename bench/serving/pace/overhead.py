@@ -122,7 +122,7 @@ def check_served_step(results: Results) -> bool:
         f"a plain step takes {stats.millis(standalone_s)} ms on the standalone engine, "
         f"and {stats.ratio(end_to_end_s, standalone_s)} times that at the client"
     )
-    return stats.at_most(
+    return stats.goal_at_most(
         "served step time relative to standalone", stats.ratio(served_s, standalone_s), SERVED_STEP_BAR
     )
 

@@ -112,9 +112,7 @@ class ReplayCluster:
 
 
 @asynccontextmanager
-async def replay_cluster(
-    arguments: Namespace, *, useless_drafts: bool = False
-) -> AsyncIterator[ReplayCluster]:
+async def replay_cluster(arguments: Namespace, *, useless_drafts: bool = False) -> AsyncIterator[ReplayCluster]:
     with (
         recorded_answers(arguments, useless_drafts=useless_drafts) as path,
         replay_workers(path, _flat(STEP_S), _flat(DRAFT_STEP_S)) as workers,

@@ -128,4 +128,4 @@ def judge(name: str, values: Sequence[float], bar: float | None) -> bool:
     if bar is None:
         print(f"  {name}: {estimate}", flush=True)
         return True
-    return stats.at_least(f"{name}, median [range] of {len(values)},", estimate, bar)
+    return stats.goal_at_least(f"{name}, median [range] of {len(values)},", estimate, bar)

@@ -68,7 +68,7 @@ def report_times(starts: Starts) -> list[bool]:
         print(f"{kind} start after {seconds} s, CPU time {stats.spread([start.cpu_s for start in samples])} s")
     every = [start for samples in starts.values() for start in samples]
     return [
-        stats.at_most("longest silence in seconds", max(start.silence_s for start in every), MAX_SILENCE_S),
+        stats.goal_at_most("longest silence in seconds", max(start.silence_s for start in every), MAX_SILENCE_S),
         stats.bars({"one fingerprint in all starts": len({start.fingerprint for start in every}) == 1}),
     ]
 
@@ -97,9 +97,9 @@ def start_large_file(side: Installation, small_s_per_gb: float) -> list[bool]:
     print(f"large file: {size_gb:.1f} GB, first start after {first.seconds:.0f} s")
     time_ratio = first.seconds / size_gb / small_s_per_gb
     return [
-        stats.at_most("large file, time per GB as a multiple of the small one's", time_ratio, 1),
+        stats.goal_at_most("large file, time per GB as a multiple of the small one's", time_ratio, 1),
         stats.at_most("large file, peak GB beyond its size", first.peak_bytes / 1e9 - size_gb, MAX_EXTRA_MEMORY_GB),
-        stats.at_most("large file, longest silence in seconds", first.silence_s, MAX_SILENCE_S),
+        stats.goal_at_most("large file, longest silence in seconds", first.silence_s, MAX_SILENCE_S),
     ]
 
 

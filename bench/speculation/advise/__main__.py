@@ -161,7 +161,7 @@ async def time_command(split: Split, arguments: Namespace) -> bool:
     print(f"{len(advice.candidates)} candidates in {total_s:.1f} s: start and exit {start_s:.1f}, {phases}")
     print(f"the whole command relative to generation alone: {total_s / advice.seconds['generate']:.3g}")
     plain_s = start_s + sum(advice.seconds[name] for name in _PLAIN_PHASES)
-    return stats.at_most(
+    return stats.goal_at_most(
         "the whole command relative to starting, loading and generating", total_s / plain_s, MAX_TIME_RATIO
     )
 

@@ -55,12 +55,12 @@ class LoadCase:
             interval = stats.Interval(predicted.value, predicted.low, predicted.high)
             print(f"{self.streams} streams, {setting}: predicted {interval}, served {served[setting]:.3g}")
             error = abs(predicted.value / served[setting] - 1)
-            met.append(stats.at_most(f"{self.streams} streams, {setting}, error", error, MAX_ERROR))
+            met.append(stats.goal_at_most(f"{self.streams} streams, {setting}, error", error, MAX_ERROR))
         recommended = self.recommended
         print(f"{self.streams} streams, recommended: {recommended.name if recommended else 'do not speculate'}")
         share = (served[Setting(recommended)] if recommended else 1.0) / max(1.0, *served.values())
         met.append(
-            stats.at_least(
+            stats.goal_at_least(
                 f"{self.streams} streams, recommendation relative to the best setting", share, MIN_SHARE_OF_BEST
             )
         )

@@ -99,7 +99,7 @@ def judge_speedup(samples: Mapping[str, Samples], label: str, bar: float) -> boo
     """Compare drafting ahead with the fastest of the settings whose name starts with ``label``."""
     serial = [name for name in samples if name.startswith(f"{label},")]
     best = max(serial, key=lambda name: statistics.geometric_mean(samples[name].rates))
-    return stats.at_least(f"speedup over {best}", stats.ratio(samples[AHEAD].rates, samples[best].rates), bar)
+    return stats.goal_at_least(f"speedup over {best}", stats.ratio(samples[AHEAD].rates, samples[best].rates), bar)
 
 
 def judge_identical(expected: Sequence[Sequence[int]], samples: Mapping[str, Samples]) -> bool:

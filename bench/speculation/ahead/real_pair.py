@@ -62,8 +62,8 @@ async def pinned(arguments: Namespace) -> bool:
         speedup = stats.ratio(sampled[AHEAD].rates, sampled["serial, auto"].rates)
         print(f"speedup over serial, auto at temperature {SAMPLED_TEMPERATURE}: {speedup}")
         met = [
-            stats.at_least("hit rate, greedy", greedy[AHEAD].hit_rate, 0.7),
-            stats.at_least(f"hit rate at temperature {SAMPLED_TEMPERATURE}", sampled[AHEAD].hit_rate, 0.6),
+            stats.goal_at_least("hit rate, greedy", greedy[AHEAD].hit_rate, 0.7),
+            stats.goal_at_least(f"hit rate at temperature {SAMPLED_TEMPERATURE}", sampled[AHEAD].hit_rate, 0.6),
             judge_speedup(greedy, "serial", 1.1),
             *(judge_identical(samples["serial, auto"].outputs, samples) for samples in (greedy, sampled)),
             await _check_memory(workers.processes["draft-0"].admin, default, _requests(arguments)[:NUM_CANCELLED]),

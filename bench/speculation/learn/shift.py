@@ -65,17 +65,17 @@ async def run(arguments: Namespace) -> bool:
             retained = await _accepted_length(cluster, earlier) if points else None
             last = points[-1] if points else None
             met = [
-                stats.at_least(
+                stats.goal_at_least(
                     "accepted length as a multiple of the static drafter's",
                     last.accepted_length if last else None,
                     1.25,
                 ),
-                stats.at_least(
+                stats.goal_at_least(
                     "served speed as a multiple of the static drafter's", last.speed if last else None, 1.15
                 ),
                 stats.at_least("share of accepted length kept in the earlier domain", retained, 0.95),
                 *(
-                    stats.at_least(f"share of speed kept while {stage}", kept_speeds.get(stage), 0.9)
+                    stats.goal_at_least(f"share of speed kept while {stage}", kept_speeds.get(stage), 0.9)
                     for stage in _STAGES
                 ),
                 await cluster.check_outputs([*held_out, *earlier, *NEW_DOMAIN["served"][::20]]),

@@ -129,7 +129,9 @@ async def _judge_method(bursts: _Bursts, batches: Sequence[Sequence[workload.Pro
         wall = mean_ratio([burst.wall_s for burst in times[name]], [burst.wall_s for burst in times[PLAIN]])
         print(f"control, {name}, time relative to plain decoding: {float(ratio):.3f}; by wall time {_shown(wall)}")
         print(f"  with its interval: {_shown(ratio)}")
-        met.append(stats.at_most(f"control, {name}, error", abs(float(ratio) - 1 - delays[name]), CONTROL_TOLERANCE))
+        met.append(
+            stats.goal_at_most(f"control, {name}, error", abs(float(ratio) - 1 - delays[name]), CONTROL_TOLERANCE)
+        )
     return all(met)
 
 
@@ -152,7 +154,7 @@ def judge_speed(pairs: Sequence[BurstPair], times: Mapping[str, Sequence[BurstTi
     print(f"{name}, speed by wall time: {_shown(mean_ratio(durations_s[PLAIN], durations_s[DEFAULT]))}")
     corrected = corrected_by_side(times)
     speedup = mean_ratio(corrected[PLAIN], corrected[DEFAULT])
-    return stats.at_least(f"{name}, speed relative to plain decoding", speedup, BAR)
+    return stats.goal_at_least(f"{name}, speed relative to plain decoding", speedup, BAR)
 
 
 def judge_tokens(pairs: Sequence[BurstPair]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,8 +22,6 @@ _COUNTERS = (
     "rounds", "committed_tokens", "drafted_tokens", "verified_tokens", "missed_drafts", "draft_wait_us",
     "verify_wait_us",
 )  # fmt: skip
-_ENDLESS = 1024  # output tokens of a stream that is cancelled
-_STEP_SPREAD_S = 0.03  # the chunks of one step arrive within this time
 
 
 def fixed(k: int, drafter: str = "model") -> Speculation:
@@ -56,20 +54,12 @@ class Response:
 
     @property
     def rate(self) -> float:
-        return decode_rate([self])
-
-
-def decode_rate(responses: Sequence[Response], settle_s: float = 0.0) -> float:
-    """Return total tokens/s from the moment every stream has its first chunk, which excludes all prefill.
-
-    Chunks within ``settle_s`` of that moment belong to the same step, and are excluded too.
-    """
-    first = max(response.arrivals[0] for response in responses)
-    start = max(moment for response in responses for moment in response.arrivals if moment <= first + settle_s)
-    later = [moment for response in responses for moment in response.arrivals if moment > start]
-    if not later:
-        raise ValueError("the response ended with its first chunk, so it has no decode rate")
-    return len(later) / (max(later) - start)
+        """Tokens/s after the first chunk, which excludes the prefill."""
+        first = self.arrivals[0]
+        later = [moment for moment in self.arrivals if moment > first]
+        if not later:
+            raise ValueError("the response ended with its first chunk, so it has no decode rate")
+        return len(later) / (max(later) - first)
 
 
 class Client:

@@ -69,7 +69,9 @@ class Comparison:
     def judge(self) -> bool:
         errors = self._estimate_errors
         print(f"\nlargest error of the estimate: {max(errors, default=0):.0%}")
-        is_close = stats.at_most("mean error of the estimate", fmean(errors) if errors else None, MAX_ESTIMATE_ERROR)
+        is_close = stats.goal_at_most(
+            "mean error of the estimate", fmean(errors) if errors else None, MAX_ESTIMATE_ERROR
+        )
         is_exact = not self._num_differing
         return stats.bars({f"tokens that differ from the recording: {self._num_differing}": is_exact}) and is_close
 

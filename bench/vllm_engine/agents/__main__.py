@@ -170,7 +170,9 @@ async def measure_case(case: Case, ours: Server, theirs: Server) -> bool:
     met = stats.bars({f"{title}, the same text": is_same})
     for head, by_set in ratios.items():
         decoding, whole_turns = map(geometric_mean, zip(*by_set, strict=True))
-        met &= stats.at_least(f"{title}, {HEADS[head]}, decoding against the best vllm serve", decoding, case.bar(head))
+        met &= stats.goal_at_least(
+            f"{title}, {HEADS[head]}, decoding against the best vllm serve", decoding, case.bar(head)
+        )
         print(f"{title}, {HEADS[head]}, whole turns against the best vllm serve: {whole_turns:.3g}", flush=True)
     return met
 

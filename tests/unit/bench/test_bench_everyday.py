@@ -139,11 +139,13 @@ async def test_paceline_reports_tokens_accepted_length_and_rounds_of_each_size(t
 
 
 @pytest.mark.parametrize(("default", "met"), [((1.4, 2.8, 4), True), ((1.3, 2.6, 8), False), ((1.4, 2.8, 3.9), False)])
+@pytest.mark.usefixtures("required_goals")
 def test_speed_is_judged_by_conversation(default, met):
     assert bars.judge_speedup(at_rates(plain=(1, 2, 4), default=default), 1.35) == met
 
 
 @pytest.mark.parametrize(("model", "goal"), [(TARGET, 1.1), (bars.UNSEEN_TARGET, 1.25), ("demo", 1)])
+@pytest.mark.usefixtures("required_goals")
 def test_each_model_has_its_goal_against_the_last_release(model, goal):
     assert bars.judge_gain(at_rates(default=[goal + 0.01], previous=[1]), model)
     assert not bars.judge_gain(at_rates(default=[goal - 0.01], previous=[1]), model)
@@ -164,6 +166,7 @@ def test_the_draft_workers_largest_size_counts(sizes, met):
 
 
 @pytest.mark.parametrize(("estimate", "met"), [("2.2", True), ("2.4", False), ("1.6", False), ("no", False)])
+@pytest.mark.usefixtures("required_goals")
 def test_the_estimate_must_be_near_the_median(estimate, met):
     default = sample(2, f"for an estimated {estimate} times the speed of plain decoding")
     assert bars.judge_estimate({"plain": [sample()], "default": [default]}) == met
@@ -172,6 +175,7 @@ def test_the_estimate_must_be_near_the_median(estimate, met):
 @pytest.mark.parametrize(
     ("english", "other", "met"), [(2, 2.3, True), (1.9, 3, False), (3, 2.1, False), (3, None, False)]
 )
+@pytest.mark.usefixtures("required_goals")
 def test_accepted_length_is_judged_by_language(english, other, met):
     groups = accepted.by_language(HELD_OUT)
     lengths = {accepted.ENGLISH: english, accepted.OTHER: other, accepted.THINKING: 1}
@@ -195,6 +199,7 @@ def test_a_differing_token_fails():
 
 
 @pytest.mark.parametrize(("prefill_s", "met"), [(3, False), (4, True)])
+@pytest.mark.usefixtures("required_goals")
 def test_a_round_may_take_as_long_as_the_prefill_of_its_rows(prefill_s, met):
     def answer(rows, round_s):
         count = 12 // rows
@@ -246,6 +251,7 @@ async def test_screening_builds_on_the_fastest_setting_and_survives_a_crash(tmp_
 
 
 @pytest.mark.parametrize(("fast", "met"), [(2, True), (3, False)])
+@pytest.mark.usefixtures("required_goals")
 def test_paceline_faces_the_fastest_peer(fast, met):
     assert comparison.judge(at_rates(slow=[1], ours=[4], fast=[fast]), "ours", 1.8) == met
 

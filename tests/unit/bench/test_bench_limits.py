@@ -1,4 +1,4 @@
-"""Goals are printed, and regression limits decide."""
+"""Goals are printed. Conditions and regression limits decide."""
 
 import re
 
@@ -16,7 +16,7 @@ FIGURE = re.compile(rf"bar: (?P<label>.*) (?P<bound>at least|at most) {NUMBER}: 
 SPEEDUP = re.compile(r"speedup(?! of the slowest)|speed (as a multiple|relative to)|default / off|default decoding")
 CLAIMED_SPEEDUP = 1.1  # the docs call less than this no gain
 ACCEPTED_PER_ROUND = re.compile(rf"per round: accepted tokens ({NUMBER})")
-DEMO_SPEEDUP = "median speedup over plain decoding"
+PEER_SPEEDUP = "speed as a multiple of the fastest peer's"
 TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_loop words it
 
 
@@ -30,23 +30,34 @@ TURNS = re.compile(r"(\d) of 5 turns right")  # as the stored report of agent_lo
         (1, None, "no data MISSED", False),
     ],
 )
-def test_the_limit_alone_decides(goal, figure, verdict, passes, capsys):
+@pytest.mark.parametrize("bar", [stats.at_least, stats.goal_at_least])
+def test_the_limit_alone_decides(bar, goal, figure, verdict, passes, *, capsys):
     with limits.applying(Limits({"*speedup": 2})):
-        assert stats.at_least("median speedup", figure, goal) is passes
+        assert bar("median speedup", figure, goal) is passes
     assert capsys.readouterr().out.endswith(f" {verdict}\n")
 
 
-def test_a_repeated_label_has_a_limit_for_each_heading():
-    with limits.applying(Limits({"spike: cost": 3, "*: cost": 1})):
-        assert stats.at_most("cost", 2, 1, heading="spike")
-        assert not stats.at_most("cost", 2, 5, heading="calm")
+@pytest.mark.parametrize(
+    ("bar", "figure", "verdict", "passes"),
+    [
+        (stats.goal_at_least, 1, "1 MISSED", True),
+        (stats.goal_at_most, 3, "3 MISSED", True),
+        (stats.goal_at_most, None, "no data MISSED", False),
+        (stats.at_least, 1, "1 MISSED; FAILED", False),
+        (stats.at_most, 3, "3 MISSED; FAILED", False),
+        (stats.at_most, 2, "2 met", True),
+    ],
+)
+def test_without_a_limit_only_a_condition_or_missing_data_fails(bar, figure, verdict, passes, capsys):
+    assert bar("figure", figure, 2) is passes
+    assert capsys.readouterr().out.endswith(f": {verdict}\n")
 
 
 @pytest.mark.parametrize("quick", [False, True])
 def test_a_quick_run_ignores_limits_but_not_wrong_results(quick):
-    with benchmark_run(base_parser(""), argv=["cache_scale", *["--quick"] * quick]):
-        assert stats.at_most("index look-up", 100, 1.5) is quick
-        assert not stats.at_most("wrong index entries", 1, 0)
+    with benchmark_run(base_parser(""), argv=["pace_off", *["--quick"] * quick]):
+        assert stats.goal_at_least("good drafts, 1 at a time", 1, 1.5) is quick
+        assert not stats.at_most("wrong answers", 1, 0)
         assert not stats.bars({"no token differs": False})
 
 
@@ -60,7 +71,8 @@ def test_limits_belong_to_runs():
 
 
 def test_a_processor_without_a_limit_of_its_own_gets_that_of_the_others():
-    found = [limits.of_report("speedup", name).find(DEMO_SPEEDUP) for name in ("Intel Skylake", "AMD Zen 3", "new")]
+    report = "native_peers_everyday_q4_k_m"
+    found = [limits.of_report(report, name).find(PEER_SPEEDUP) for name in ("Intel Skylake", "AMD Zen 3", "new")]
     assert found[0] > found[1] > found[2] > 1
 
 
@@ -93,16 +105,14 @@ def test_no_limit_accepts_losing_a_whole_speedup(processor):
 
 
 @pytest.mark.parametrize("report", sorted(RESULTS.glob("*.txt")), ids=lambda report: report.stem)
-def test_a_stored_report_is_within_its_limits(report):
+def test_a_stored_report_keeps_its_conditions_and_limits(report):
     own = limits.of_report(report.stem, processors.short_name(report.read_text().splitlines()[2]))
-    heading = ""
     text = TURNS.sub(r"right turns at least 5: \1", report.read_text())
     for line in text.splitlines():
         figure = FIGURE.match(line)
-        limit = figure and own.by_pattern.get(f"{heading}: {figure['label']}", own.find(figure["label"]))
-        if limit is not None:
+        if figure is None:
+            assert "bar: " not in line or "MISSED" not in line
+        elif (limit := own.find(figure["label"])) is not None:
             assert stats.BOUNDS[figure["bound"]](float(figure["value"]), limit), line
-        elif "bar: " in line:
-            assert "MISSED" not in line
-        elif not line.startswith(" "):
-            heading = line.split("  ")[0].partition("; seeds")[0]
+        else:
+            assert not line.endswith("; FAILED")

@@ -20,6 +20,7 @@ def burst(rows=(100, 50, 4, 4, 4), slowdown=1.0, idle=0.0, preempted=0.0):
     return BurstTimes(kernel_s * (1 + preempted + idle), steps, kernel_s * preempted)
 
 
+@pytest.mark.usefixtures("required_goals")
 def test_fast_decoding_does_not_excuse_a_slow_prefill():
     assert judge_speed(against_plain(), {"plain": [burst()], "default": [burst((100, 50, 4))]})
     assert not judge_speed(against_plain(), {"plain": [burst()], "default": [burst((100, 50, 4), idle=0.5)]})

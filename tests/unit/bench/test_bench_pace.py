@@ -33,6 +33,7 @@ def test_accepted_drafts_do_not_raise_the_share_of_the_engines_rate():
     assert engine_share(sample_of(125, 125, accepted_tokens=50)) == pytest.approx(0.8)
 
 
+@pytest.mark.usefixtures("required_goals")
 def test_a_bar_judges_the_median_of_the_pairs():
     values = ratios(tokens_per_s, [*map(sample_of, (9, 18, 60))], [*map(sample_of, (10, 20, 30))])
     assert judge("x", values, 0.89)

@@ -12,18 +12,14 @@ from bench.lib.stats import alternating
 from bench.speculation.pair import workload
 from bench.speculation.pair.__main__ import main
 from bench.speculation.pair.ceiling import oracle_rate
-from bench.speculation.pair.client import Response, decode_rate
+from bench.speculation.pair.client import Response
 from bench.speculation.pair.pairs import check_identical
 
 
 def test_decode_rate_leaves_out_the_whole_first_chunk() -> None:
     assert Response(0, [10, 10, 10, 11, 11, 12]).rate == 1.5
     with pytest.raises(ValueError, match="no decode rate"):
-        decode_rate([Response(0, [10, 10])])
-
-
-def test_decode_rate_of_a_batch_starts_after_the_last_prefill() -> None:
-    assert decode_rate([Response(0, [1, 2, 6]), Response(0, [5, 6, 7])]) == 1.5
+        _ = Response(0, [10, 10]).rate
 
 
 @pytest.mark.parametrize(

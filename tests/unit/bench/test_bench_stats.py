@@ -26,7 +26,7 @@ def test_verdicts(
 ) -> None:
     for judge, verdict in ((stats.at_least, lower), (stats.at_most, upper)):
         assert judge("gain", estimate, 2) is verdict.startswith("met")
-        assert capsys.readouterr().out.endswith(f" {verdict}\n")
+        assert capsys.readouterr().out.rstrip().removesuffix("; FAILED").endswith(f" {verdict}")
 
 
 def test_an_empty_set_of_bars_fails() -> None:

@@ -50,7 +50,7 @@ async def edit_file(bed: AutoTestbed) -> bool:
     for name, pair in (("without prediction", without_prediction), ("with prediction", with_prediction)):
         print(f"{name}:")
         print_rates([pair])
-        met &= stats.at_least(f"speedup {name}", pair.speedup, BAR)
+        met &= stats.goal_at_least(f"speedup {name}", pair.speedup, BAR)
         if limit is not None:
             ceiling.print_ceiling(pair.speedup, limit, BAR)
     return met

@@ -47,6 +47,6 @@ async def first_token(bed: AutoTestbed) -> bool:
         # The sides' prompts differ in their serial numbers, so comparing tokens takes another plain response.
         reference = await bed.client.complete(prompts["default"], PLAIN, min(_COMPARED_TOKENS, bed.max_tokens))
         compared.append((reference, replace(default, tokens=default.tokens[:_COMPARED_TOKENS])))
-    met = stats.at_most("time to first token as a multiple of plain decoding's", stats.median(ratios), BAR)
+    met = stats.goal_at_most("time to first token as a multiple of plain decoding's", stats.median(ratios), BAR)
     met &= stats.bars({f"uncached prompt tokens at least {num_tokens}: {min(uncached)}": min(uncached) >= num_tokens})
     return check_identical(compared) and met

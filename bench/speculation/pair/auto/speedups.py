@@ -46,7 +46,7 @@ def judge(name: str, pairs: Sequence[Pair], bar: float, ceilings: Mapping[Prompt
     A low ceiling excuses no miss, because a fault in translation would lower the ceiling too.
     """
     speedups = [pair.speedup for pair in pairs]
-    met = stats.at_least(name, stats.median(speedups), bar)
+    met = stats.goal_at_least(name, stats.median(speedups), bar)
     if not ceilings:
         return met
     reached = statistics.median(speedups)

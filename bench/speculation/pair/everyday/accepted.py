@@ -71,7 +71,7 @@ def judge(samples: Samples, groups: Groups) -> bool:
             ratios.append(one / other)
         label = f"relative accepted length {name}"
         if name in BARS:
-            met &= stats.at_least(label, stats.median(ratios), BARS[name])
+            met &= stats.goal_at_least(label, stats.median(ratios), BARS[name])
         else:
             print(f"{label}: {stats.spread(ratios)}")
     return met

@@ -24,15 +24,15 @@ _ESTIMATE = re.compile(r"for an estimated (\d+\.\d+) times the speed")
 
 def judge_speedup(samples: Samples, goal: float) -> bool:
     speedups = figures.compare(samples, "default", "plain")
-    met = stats.at_least("median speedup", stats.median(speedups), goal)
-    return stats.at_least("speedup of the slowest conversation", min(speedups), SLOWEST_BAR) and met
+    met = stats.goal_at_least("median speedup", stats.median(speedups), goal)
+    return stats.goal_at_least("speedup of the slowest conversation", min(speedups), SLOWEST_BAR) and met
 
 
 def judge_gain(samples: Samples, model: str) -> bool:
     figures.print_same_answers(samples, "default", "previous")
     ratios = figures.compare(samples, "default", "previous")
     goal = PREVIOUS_BARS.get(model, OTHER_PREVIOUS_BAR)
-    return stats.at_least("speed relative to the last release", stats.median(ratios), goal)
+    return stats.goal_at_least("speed relative to the last release", stats.median(ratios), goal)
 
 
 def judge_draft_memory(samples: Samples) -> bool:
@@ -50,7 +50,7 @@ def judge_estimate(samples: Samples) -> bool:
     estimates = sorted({text for sample in samples["default"] for text in _ESTIMATE.findall(sample.origin)})
     print(f"printed estimate: {', '.join(estimates) or 'none'}; measured {speedup:.3g}")
     error = max((abs(float(estimate) / speedup - 1) for estimate in estimates), default=None)
-    return stats.at_most("relative error of the estimate", error, ESTIMATE_ERROR_BAR)
+    return stats.goal_at_most("relative error of the estimate", error, ESTIMATE_ERROR_BAR)
 
 
 def judge_tokens(samples: Samples) -> bool:

@@ -80,5 +80,7 @@ def judge(curves: Sequence[ByRows]) -> bool:
         floors_s = [max(step_s, rows * row_s) for step_s, row_s in zip(one_row_s, prefill_s, strict=True)]
         ratios = [time_s / floor_s for time_s, floor_s in zip(times_s, floors_s, strict=True)]
         print(f"round of {rows} rows: {stats.millis(times_s)} ms")
-        met &= stats.at_most(f"{rows} rows over the larger of one row and their prefill", stats.median(ratios), BAR)
+        met &= stats.goal_at_most(
+            f"{rows} rows over the larger of one row and their prefill", stats.median(ratios), BAR
+        )
     return check_identical([(curve[1], curve[rows]) for curve in curves for rows in ROWS]) and met
