@@ -92,7 +92,15 @@ def measure(scenarios: Mapping[str, Scenario], recorded: ranks.Recording, seeds:
     return all(met)
 
 
-def serving_time_s(scenario: Scenario, policy: Policy, recorded: ranks.Recording, seed: int) -> float:
+def serving_time_s(
+    scenario: Scenario,
+    policy: Policy,
+    recorded: ranks.Recording,
+    seed: int,
+    *,
+    cohorts: int = 0,
+    drafter: type[ModelDrafter] = ModelDrafter,
+) -> float:
     machine = scenario.machine
     count = sum(phase.requests for phase in scenario.phases)
     text = traffic.requests(recorded, scenario.kinds, count, scenario.output_tokens, seed)
@@ -101,13 +109,14 @@ def serving_time_s(scenario: Scenario, policy: Policy, recorded: ranks.Recording
     clock = _StallingClock(interval_steps * machine.target.seconds(1), stall_steps * machine.target.seconds(1))
     cluster = VirtualCluster(
         simulated_verifier(target, CPU_STEP_TOKENS if machine.is_cpu else GPU_STEP_TOKENS),
-        _draft_worker(scenario, text, clock),
+        _draft_worker(scenario, text, clock, drafter),
         clock,
         machine.overheads,
         lambda *_: None,
         shares_device=machine.shares_device,
         draft_ahead="auto",
         modes=tuple(Mode) if policy is Policy.CHOSEN else (Mode(policy),),
+        cohorts=cohorts,
         services=machine.services,
     )
     speculation = SpeculationParams(SpeculationMode.OFF) if policy is Policy.PLAIN else SpeculationParams()
@@ -124,10 +133,12 @@ def serving_time_s(scenario: Scenario, policy: Policy, recorded: ranks.Recording
     return cluster.now
 
 
-def _draft_worker(scenario: Scenario, text: Recording, clock: StepClock) -> SimulatedDraftWorker:
+def _draft_worker(
+    scenario: Scenario, text: Recording, clock: StepClock, drafter: type[ModelDrafter]
+) -> SimulatedDraftWorker:
     machine = scenario.machine
     model = None
     if machine.draft is not None:
         engine = ReplayDraftModel(text, machine.draft, _KV_TOKENS, clock)
-        model = ModelDrafter(engine, step_tokens=STEP_TOKENS if machine.is_cpu else DEVICE_STEP_TOKENS)
+        model = drafter(engine, step_tokens=STEP_TOKENS if machine.is_cpu else DEVICE_STEP_TOKENS)
     return simulated_draft_worker(create_auto_drafter(model, NgramDrafter()), _DRAFT_HOST)

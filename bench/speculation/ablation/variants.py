@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from paceline.drafters.ahead.chain_drafting import ChainDrafting
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.speculation.controller import Mode
@@ -26,6 +27,11 @@ class EagerPrefillDrafter(ModelDrafter):
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         return super().propose([replace(request, load=None) for request in requests])
+
+
+class ChainDrafter(ModelDrafter):
+    def _new_ahead_drafting(self) -> ChainDrafting:
+        return self._new_chain_drafting()
 
 
 @dataclass(frozen=True)

@@ -39,17 +39,13 @@ def test_stalls_slow_the_drafter_and_runs_repeat_exactly():
     assert speedup(name, Policy.AHEAD, stalls="often") < speedup(name, Policy.AHEAD) == speedup(name, Policy.AHEAD)
 
 
-@pytest.mark.parametrize("label", ["up to two cohorts, against one, always waiting", "trees, against chains"])
-def test_a_comparison_really_removes_its_mechanism(label):
+@pytest.mark.parametrize("label", ["two cohorts, against one, always waiting", "trees, against chains"])
+def test_the_sides_of_a_comparison_differ(label):
     comparison = COMPARISONS[label]
-    # Two cohorts need a step time that grows with the batch, and drafts that take about as long.
-    machine = Machine(StepTimes(((1, STEP_S), (64, 16 * STEP_S))), StepTimes(((1, STEP_S), (256, STEP_S))))
-    scenario = Scenario(machine, (Phase(8, 8),), ("easy",), output_tokens=48)
-    if comparison.policy is Policy.CHOSEN:
-        scenario = replace(SCENARIOS["a 70B target, 1 stream"], phases=(Phase(1, 1),), output_tokens=64)
+    scenario = replace(SCENARIOS["a 70B target, 16 streams"], phases=(Phase(2, 2),), output_tokens=64)
     assert comparison.can_act(scenario)
     arguments = scenario, comparison.policy, TEXT, 0
-    assert comparison.without(*arguments) != serving_time_s(*arguments)
+    assert comparison.with_it(*arguments) != comparison.without(*arguments)
 
 
 def test_lookups_find_only_what_is_copied():
