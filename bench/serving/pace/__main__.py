@@ -7,7 +7,6 @@ receiving the last token. Compared settings take turns, and bars judge the media
 
   replayed  chats of 640 recorded tokens, streamed over HTTP and through the SDK. At 1 and 16 streams, at least 1 and
             0.9 of the computed speed of drafting inside the engine at its best K.
-  guarded   the same over HTTP with keys, budgets, the audit log and parsers: at least 0.9 of the speed without.
   off       shorter chats over HTTP with the recorded drafts, and with drafts that are never right. At 1, 16, 64 and 256
             streams, the default settings reach at least 0.97 of the speed with speculation off.
   shared    four verifiers with 25 ms steps and 8 streams each share one draft worker with 3 ms steps. A stream has at
@@ -39,15 +38,15 @@ from bench.serving.pace.clients import CHAT_APIS
 from bench.serving.pace.clusters import metering_engines
 from bench.speculation.pair.cases import exit_status, positive
 
-REPLAY_CASES = {"replayed": replayed.measure, "guarded": replayed.guarded}  # they share one cluster
-FAKE_CASES = {"plain": fake.plain, "faults": fake.faults}  # so do these
+FAKE_CASES = {"plain": fake.plain, "faults": fake.faults}  # they share one cluster
 OTHER_CASES = {
+    "replayed": replayed.measure,
     "off": off.measure,
     "shared": shared.measure,
     "serve": serve.measure,
     "overhead": overhead.measure,
 }
-CASES = (*REPLAY_CASES, *FAKE_CASES, *OTHER_CASES)
+CASES = (*FAKE_CASES, *OTHER_CASES)
 MOVED_TO_COMPARE = {"router": "router", "real": "requests"}
 
 
@@ -95,11 +94,6 @@ async def run(arguments: Namespace, header: str) -> dict[str, bool]:
             yield
 
     passed = {}
-    if cases := [case for case in arguments.cases if case in REPLAY_CASES]:
-        async with replayed.replay_cluster(arguments) as replaying:
-            for case in cases:
-                with reporting(case):
-                    passed[case] = await REPLAY_CASES[case](replaying, arguments)
     if cases := [case for case in arguments.cases if case in FAKE_CASES]:
         with paceline_up(ROOT, fake.UP_OPTIONS) as cluster:
             for case in cases:

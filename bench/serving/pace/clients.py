@@ -64,7 +64,7 @@ def parse_stream(response: bytes) -> tuple[str, int]:
 @asynccontextmanager
 async def http_chats(endpoint: Endpoint) -> AsyncIterator[Send]:
     url = urlsplit(endpoint.http_url)
-    headers = {"Host": url.netloc, "Content-Type": "application/json", "Connection": "close", **endpoint.headers}
+    headers = {"Host": url.netloc, "Content-Type": "application/json", "Connection": "close"}
     head = "POST /v1/chat/completions HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
 
     async def send(request: Request) -> Callable[[], Answer]:

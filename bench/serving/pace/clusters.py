@@ -28,11 +28,6 @@ class Endpoint(NamedTuple):
     address: str
     http_url: str
     pids: Pids
-    api_key: str = ""
-
-    @property
-    def headers(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self.api_key}"} if self.api_key else {}
 
 
 @contextmanager

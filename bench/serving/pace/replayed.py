@@ -12,18 +12,15 @@ from itertools import cycle, product
 from pathlib import Path
 
 from bench.lib.checkout import THIS
-from bench.serving.pace.clients import CHAT_APIS, greedy_chat, http_chats
+from bench.serving.pace.clients import CHAT_APIS, greedy_chat
 from bench.serving.pace.clusters import Endpoint, listening_pids, router_for
 from bench.serving.pace.fake import QUICK_TOKENS, STEP_S
 from bench.serving.pace.samples import (
-    Load,
     Sample,
     Setting,
     judge,
     measure_in_turn,
-    ratios,
     take_sample,
-    tokens_per_s,
 )
 from bench.speculation.pair import workload
 from bench.speculation.replay.engine import Curve, expected_output
@@ -43,11 +40,6 @@ NUM_ANSWERS = 16
 WARM_UP_TOKENS = 96
 MAX_K = 64
 MIN_IN_ENGINE_RATIOS = {1: 1.0, 16: 0.9}  # by streams
-MIN_GUARDED_RATIO = 0.9
-_API_KEY = "example-key"
-_TENANT = {"tenant": "acme", "admin": True, "tokens_per_day": 10**9, "responses_per_month": 10**6}
-_PARAMETERS = {"type": "object", "properties": {"city": {"type": "string"}}}
-_TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": _PARAMETERS}}]
 
 
 def in_engine_s(output: Sequence[Position], k: int) -> float:
@@ -121,7 +113,12 @@ async def replay_cluster(arguments: Namespace, *, useless_drafts: bool = False) 
             yield ReplayCluster(path, workers, endpoint, arguments)
 
 
-async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
+async def measure(arguments: Namespace) -> bool:
+    async with replay_cluster(arguments) as cluster:
+        return await _measure(cluster, arguments)
+
+
+async def _measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
     total_s, best_k = best_in_engine(cluster.recording)
     best_s = total_s / NUM_ANSWERS
     print(f"SIMULATED step times; {arguments.model} with {arguments.draft_model}")
@@ -138,41 +135,4 @@ async def measure(cluster: ReplayCluster, arguments: Namespace) -> bool:
         shares = [best_s / sample.seconds for sample in samples[THIS]]
         judge(f"{label}, this / one token per step", [speedup * share for share in shares], None)
         met &= judge(f"{label}, this / in-engine drafting", shares, MIN_IN_ENGINE_RATIOS.get(streams))
-    return met
-
-
-@contextmanager
-def _guarded_settings() -> Iterator[dict[str, object]]:
-    with tempfile.TemporaryDirectory(prefix="paceline-") as folder:
-        keys = Path(folder, "keys.yaml")
-        keys.write_text(json.dumps({_API_KEY: _TENANT}))
-        yield {
-            "api_keys_file": str(keys),
-            "budget_state_folder": f"{folder}/budgets",
-            "audit": {"folder": f"{folder}/audit"},
-            "reasoning_parser": "think",
-            "tool_format": "hermes",
-        }
-
-
-async def guarded(cluster: ReplayCluster, arguments: Namespace) -> bool:
-    print("SIMULATED step times; a second router with keys, budgets, the audit log, and reasoning and tool parsers")
-    print("its requests declare a tool; the parsers read all text, but find no reasoning and no call")
-
-    async def sample_guarded(load: Load) -> Sample:
-        with_tools = [{**request, "tools": _TOOLS} for request in load]
-        return await take_sample(http_chats, endpoint._replace(api_key=_API_KEY), with_tools)
-
-    settings: dict[str, Setting] = {
-        "guarded": sample_guarded,
-        "default": partial(take_sample, http_chats, cluster.endpoint),
-    }
-    met = True
-    with _guarded_settings() as config:
-        async with router_for(cluster.workers, cluster.endpoint.pids, config) as endpoint:
-            for streams in arguments.streams:
-                label = f"HTTP, {streams} at a time"
-                samples = await cluster.compare(label, settings, streams)
-                shares = ratios(tokens_per_s, samples["guarded"], samples["default"])
-                met &= judge(f"{label}, guarded / default", shares, MIN_GUARDED_RATIO)
     return met

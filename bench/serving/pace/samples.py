@@ -70,7 +70,7 @@ def _total_work(pids: Sequence[int]) -> EngineWork:
 
 async def _read_counts(endpoint: Endpoint) -> Counter[str]:
     url = f"{endpoint.http_url}/internal/status"
-    async with aiohttp.request("GET", url, headers=endpoint.headers, raise_for_status=True) as response:
+    async with aiohttp.request("GET", url, raise_for_status=True) as response:
         counts: Counter[str] = Counter((await response.json())["stats"]["rounds"])
     work = {name: _total_work(endpoint.pids[name]) for name in WORKERS}
     counts.update(steps=work["verifier"].steps, verifier_rows=work["verifier"].rows, draft_rows=work["draft"].rows)

@@ -54,7 +54,7 @@ def test_only_a_complete_stream_counts():
 
 
 def test_cases_that_share_a_cluster_run_together():
-    assert parse_options(["--cases", "faults,replayed,plain"]).cases == ["replayed", "plain", "faults"]
+    assert parse_options(["--cases", "faults,replayed,plain"]).cases == ["plain", "faults", "replayed"]
 
 
 @pytest.mark.parametrize(("case", "message"), [("real", "compare --cases requests"), ("plan", "unknown case")])
